@@ -15,7 +15,7 @@ from raftq.base.text.parsing import Duration, Size
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
 from raftq.client.message import BaseMessage, Message_co
-from raftq.client.options import ManyOptions, MessageOptions, QueueOptions, Start
+from raftq.client.options import ManyOptions, MessageOptions, QueueOptions, Start, SubscriptionOptions
 from raftq.client.ports import Outside
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SubscriptionUpdate
@@ -186,8 +186,8 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
         self, name: str, *, exist_ok: bool = False, **options: Unpack[QueueOptions]
     ) -> QueueSummary: ...
     async def update_queue(self, name: str, **options: Unpack[QueueOptions]) -> QueueSummary: ...
-    async def pause_queue(self, name: str) -> QueueSummary: ...
-    async def resume_queue(self, name: str) -> QueueSummary: ...
+    async def pause_queue(self, name: str, *, subscription: str | None = ...) -> QueueSummary: ...
+    async def resume_queue(self, name: str, *, subscription: str | None = ...) -> QueueSummary: ...
     async def delete_queue(self, name: str, *, force: bool = ...) -> None: ...
     async def get_queue(self, name: str) -> QueueSummary: ...
     async def list_queues(self) -> Sequence[QueueSummary]: ...
@@ -202,8 +202,10 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
         name: str,
         subscription: str,
         *,
-        filter: Filter,  # noqa: A002
+        filter: Filter | None = ...,  # noqa: A002
+        inherit: Iterable[str] = ...,
         dry_run: bool = ...,
+        **options: Unpack[SubscriptionOptions],
     ) -> SubscriptionUpdate: ...
 
     async def subscribe(
@@ -214,6 +216,7 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
         start: Start | None = ...,
         expires_after: Duration | None = ...,
         filter: Filter | None = ...,  # noqa: A002
+        **options: Unpack[SubscriptionOptions],
     ) -> None: ...
 
     async def update_labels(

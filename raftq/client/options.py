@@ -173,6 +173,26 @@ QueueOptions.__doc__ = "\n    ".join(
 )
 
 
+class SubscriptionOptions(TypedDict, total=False):
+    """The options that a subscription can have of its own. One that it does not have follows the queue.
+
+    Attributes:
+        paused: Deliver nothing to it. A pause of the queue holds too.
+        visibility_timeout: How long until an unsettled message is redelivered, in seconds.
+        delivery_limit: Failed deliveries before a message is dead-lettered, with or without a key; None is unlimited.
+        backoff: The delay before the first retry, in seconds. It doubles up to the queue's `max_backoff`.
+        max_in_flight: Most messages in flight, split evenly over the partitions; None is unlimited.
+        delivery_rate: Most deliveries, per second or like "600/m", with a burst of one second; None is unlimited.
+    """
+
+    paused: bool
+    visibility_timeout: Duration
+    delivery_limit: int | None
+    backoff: Duration | None
+    max_in_flight: int | None
+    delivery_rate: Rate | None
+
+
 def visibility_us(seconds: Duration | None) -> int:
     """Convert a visibility timeout. None becomes 0, which selects the queue's setting.
 

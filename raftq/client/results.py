@@ -7,7 +7,7 @@ from typing import Any, Final, Literal, TypeVar
 from raftq.base.batch import HeaderValue
 from raftq.base.filters import FilterValue
 from raftq.base.wire.operations import Freshness, StoredConfig
-from raftq.client.options import QueueOptions, public_options
+from raftq.client.options import QueueOptions, SubscriptionOptions, public_options
 from raftq.client.ports import SECOND_US
 from raftq.errors import NoQuorum
 
@@ -181,7 +181,8 @@ class QueueDescription:
     `restoring_from` is the id of a backup, until the queue's restore from it has finished.
     `standby_lag` is the age of a standby's copy in seconds; None before the first is complete.
     `filters` has the filter of each subscription that has one. `unmatched` counts the messages that
-    no subscription got, because they matched no filter.
+    no subscription got, because they matched no filter. `policies` has the options that subscriptions have of
+    their own, and `overrides` what those of `subscription` replace in `config`.
     """
 
     name: str
@@ -196,6 +197,18 @@ class QueueDescription:
     standby_lag: float | None = field(default=None, kw_only=True)
     filters: Mapping[str, dict[str, list[HeaderValue]]] = field(default_factory=dict, kw_only=True)
     unmatched: int = field(default=0, kw_only=True)
+    policies: Mapping[str, SubscriptionOptions] = field(default_factory=dict, kw_only=True)
+    overrides: StoredConfig = field(default_factory=StoredConfig, kw_only=True)
+
+    @property
+    def policy(self) -> SubscriptionOptions:
+        """The options that `subscription` has of its own."""
+        return self.policies.get(self.subscription, {})
+
+    @property
+    def subscription_options(self) -> QueueOptions:
+        """`options` as they apply to `subscription`."""
+        return public_options(self.config | self.overrides)
 
     @property
     def filter(self) -> dict[str, list[HeaderValue]] | None:
@@ -406,11 +419,15 @@ class Redriven:
 class SubscriptionUpdate:
     """What `update_subscription` has done, or in a dry run would do."""
 
-    filter: dict[str, list[FilterValue]]
-    """The new filter."""
-    previous_filter: dict[str, list[FilterValue]]
+    filter: dict[str, list[FilterValue]] | None
+    """The new filter; None if the call gave none."""
+    previous_filter: dict[str, list[FilterValue]] | None
     """The filter that it replaces."""
     changed: bool
-    """False if the subscription had this filter already."""
+    """False if the subscription had this filter and these options already."""
     raised_groups: tuple[int, ...] = ()
     """Always empty."""
+    policy: SubscriptionOptions | None = field(default=None, kw_only=True)
+    """All options that it has of its own afterwards; None if the call named no option."""
+    previous_policy: SubscriptionOptions | None = field(default=None, kw_only=True)
+    """Those that it had before."""

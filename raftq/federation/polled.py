@@ -48,7 +48,10 @@ class PolledParts(FederatedConsumer[Any]):
         """Wait for the home cluster and for one part. Raises: QueueNotFound."""
         reconnect = Reconnector(self._registry.outside, self._queue, enabled=True)
         self.info = await reconnect.run(self._first_info)
-        return await super().open()
+        await super().open()
+        for _, consumer in self._active:
+            self.info = consumer.info  # It has the subscription's own options too.
+        return self
 
     async def _first_info(self) -> QueueInfo:
         registry = self._registry

@@ -23,9 +23,10 @@ from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
 from raftq.client.administration.deleting import check_nothing_retained
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
+from raftq.client.administration.policy_changes import inherited_names
 from raftq.client.arguments import own_argument
 from raftq.client.internal.requests import ControlRequests
-from raftq.client.options import QueueOptions, Start, read_queue_options
+from raftq.client.options import QueueOptions, Start, SubscriptionOptions, read_queue_options
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SubscriptionUpdate
 from raftq.errors import (
@@ -398,6 +399,8 @@ class QueueAdministration:
             sum(part.open_partitions for part in found.values()),
             tuple(clusters),
             tuple(cluster for cluster in clusters if cluster not in found),
+            policies=first.policies,
+            overrides=first.overrides,
         )
 
     async def update_queue(self, name: str, **options: Unpack[QueueOptions]) -> FederatedQueue:
@@ -409,21 +412,21 @@ class QueueAdministration:
         with after_effect():
             return _summary(await self._registry.lookup(name), parts[0])
 
-    async def pause_queue(self, name: str) -> FederatedQueue:
-        """Stop the deliveries of every part of the queue `name`. Sends go on.
+    async def pause_queue(self, name: str, *, subscription: str | None = None) -> FederatedQueue:
+        """Stop the deliveries of every part of the queue `name`, or only those of its `subscription`. Sends go on.
 
         Raises: ConnectionFailed if a part is unavailable. The others are paused, without waiting for it.
         """
-        return await self._set_paused(name, is_paused=True)
+        return await self._set_paused(name, subscription, is_paused=True)
 
-    async def resume_queue(self, name: str) -> FederatedQueue:
-        """Let every part of the queue `name` deliver again.
+    async def resume_queue(self, name: str, *, subscription: str | None = None) -> FederatedQueue:
+        """End the pause of the queue `name`, or that of its `subscription`, in every part.
 
         Raises: ConnectionFailed if a part is unavailable. The others are resumed, without waiting for it.
         """
-        return await self._set_paused(name, is_paused=False)
+        return await self._set_paused(name, subscription, is_paused=False)
 
-    async def _set_paused(self, name: str, *, is_paused: bool) -> FederatedQueue:
+    async def _set_paused(self, name: str, subscription: str | None, *, is_paused: bool) -> FederatedQueue:
         queue = await self._registry.fetch(name)
         if queue.layout.move:
             raise moving_error(name, queue.layout)
@@ -432,7 +435,8 @@ class QueueAdministration:
         async def change(member: MemberClient) -> RaftqError | None:
             try:
                 await member.reach()
-                done[member.name] = await member.update_queue(name, paused=is_paused)
+                set_paused = member.pause_queue if is_paused else member.resume_queue
+                done[member.name] = await set_paused(name, subscription=subscription)
             except RaftqError as error:
                 return error
             return None
@@ -445,8 +449,9 @@ class QueueAdministration:
         if not done:
             raise error
         verb, where = "paused" if is_paused else "resumed", ", ".join(sorted(done))
+        what = "queue" if subscription is None else f"subscription {subscription!r} of queue"
         partly = type(error)(
-            f"queue {name!r} was {verb} only on {where}; repeat the call: {error}", reason=error.reason
+            f"{what} {name!r} was {verb} only on {where}; repeat the call: {error}", reason=error.reason
         )
         partly.outcome = "unknown"
         raise partly from error
@@ -491,15 +496,16 @@ class QueueAdministration:
         start: Start | None = None,
         expires_after: Duration | None = None,
         filter: Filter | None = None,  # noqa: A002
+        **options: Unpack[SubscriptionOptions],
     ) -> None:
         """Create a subscription on every part. One that exists and never expires needs only the available parts.
 
-        A federated queue takes no `filter`.
+        A federated queue takes no `filter`. A limit in `options` applies to each part.
         """
         refuse_filter(filter)
 
         async def subscribe_part(part: MemberClient) -> None:
-            await part.subscribe(name, subscription, start=start, expires_after=expires_after)
+            await part.subscribe(name, subscription, start=start, expires_after=expires_after, **options)
 
         layout = await self._settled_layout(name)
         if isinstance(start, int) and len(layout.involved) > 1:
@@ -514,14 +520,28 @@ class QueueAdministration:
         name: str,
         subscription: str,
         *,
-        filter: Filter,  # noqa: A002, ARG002
-        dry_run: bool = False,  # noqa: ARG002
+        filter: Filter | None = None,  # noqa: A002
+        inherit: Iterable[str] = (),
+        dry_run: bool = False,
+        **options: Unpack[SubscriptionOptions],
     ) -> SubscriptionUpdate:
-        """Raise `InvalidArgument`, because a federated queue has no filters."""
-        raise InvalidArgument(
-            f"subscription {subscription!r} of queue {name!r} has no filter to change, because a "
-            "federated queue cannot have one; use a queue in one cluster"
-        )
+        """Change a subscription's own options in every part. A federated queue takes no `filter`."""
+        if filter is not None:
+            raise InvalidArgument(
+                f"subscription {subscription!r} of queue {name!r} has no filter to change, because a "
+                "federated queue cannot have one; use a queue in one cluster"
+            )
+        inherited = inherited_names(inherit)
+        parts = await self._parts(name)
+
+        def update(part: MemberClient, *, dry_run: bool) -> Coroutine[Any, Any, SubscriptionUpdate]:
+            return part.update_subscription(name, subscription, inherit=inherited, dry_run=dry_run, **options)
+
+        # If one part refuses, none has changed.
+        updates = await together(update(part, dry_run=True) for part in parts)
+        if not dry_run:
+            updates = await apply_all(update(part, dry_run=False) for part in parts)
+        return next((each for each in updates if each.changed), updates[0])
 
     async def unsubscribe(self, name: str, subscription: str, *, force: bool = False) -> None:
         """Remove a subscription from every part; one with unfinished messages or dead letters only with `force`."""

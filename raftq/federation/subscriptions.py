@@ -13,13 +13,15 @@ from raftq.base.filters import Filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.partial_effects import after_effect, apply_all
 from raftq.base.placement.federation import Layout
-from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.queue_options import NO_POLICY, SubscriptionSpec
 from raftq.base.reserved_names import is_copied
 from raftq.base.single_flight import SingleFlight
+from raftq.base.subscription_policy import POLICY_OPTIONS
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.base.wire.refusals import missing_subscription
 from raftq.client.administration.deleting import check_no_backlog
+from raftq.client.administration.policy_changes import policies_in, public_policy
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
@@ -47,8 +49,11 @@ def check_unfiltered(queue: str, filtered: Iterable[str]) -> None:
 async def specs_of(member: MemberClient, queue: str, seconds: float) -> dict[str, SubscriptionSpec]:
     """The subscriptions of a part, by name. Raises: RaftqError."""
     described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue, after=-1), seconds)
+    policies = policies_in(described["outlooks"])
     return {
-        name: SubscriptionSpec(name, status.get("expires_after_us", 0), status.get("filter", ""))
+        name: SubscriptionSpec(
+            name, status.get("expires_after_us", 0), status.get("filter", ""), policy=policies.get(name, NO_POLICY)
+        )
         for name, status in described["outlooks"].items()
     }
 
@@ -57,7 +62,19 @@ async def subscribe_like(member: MemberClient, queue: str, spec: SubscriptionSpe
     """Give a part a subscription of another. Raises: RaftqError."""
     if spec.filter:
         check_unfiltered(queue, [spec.name])
-    await member.subscribe(queue, spec.name, expires_after=spec.expires_us / SECOND_US or None)
+    await member.subscribe(
+        queue, spec.name, expires_after=spec.expires_us / SECOND_US or None, **public_policy(spec.policy)
+    )
+
+
+async def copy_policies(model: MemberClient, part: MemberClient, queue: str, seconds: float) -> None:
+    """Give the subscriptions of a part the options that they have of their own on `model`. Raises: RaftqError."""
+    wanted = await specs_of(model, queue, seconds)
+    for name, spec in (await specs_of(part, queue, seconds)).items():
+        if name in wanted and wanted[name].policy.text != spec.policy.text:
+            options = public_policy(wanted[name].policy)
+            inherit = [each for each in POLICY_OPTIONS if each not in options]
+            await part.update_subscription(queue, name, inherit=inherit, **options)
 
 
 async def copy_subscriptions(model: MemberClient, part: MemberClient, queue: str, seconds: float) -> None:
@@ -74,7 +91,10 @@ async def copy_subscriptions(model: MemberClient, part: MemberClient, queue: str
     default = wanted.pop(DEFAULT_SUBSCRIPTION, None)
     missing = [spec for name, spec in wanted.items() if name not in present]
     await together(subscribe_like(part, queue, spec) for spec in missing)
-    if present.get(DEFAULT_SUBSCRIPTION) == default:
+    if any(spec.policy.text for spec in (*specs.values(), *present.values())):
+        await copy_policies(model, part, queue, seconds)
+    own_default = present.get(DEFAULT_SUBSCRIPTION)
+    if (own_default and own_default.without_policy()) == (default and default.without_policy()):
         return
     # The part's `default` is unwanted, or has other settings, which only creating it again can change.
     # It must stay if it is the only subscription, because a queue cannot delete its last one, or if

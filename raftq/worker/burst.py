@@ -82,11 +82,11 @@ def _has_work(queue: QueueDescription) -> bool:
     """Return whether the queue has messages that are running, or that are sure to be delivered soon."""
     if queue.in_flight or (isinstance(queue, FederatedDescription) and queue.unavailable):
         return True
-    options = queue.options
+    options = queue.subscription_options
     has_rate = options.get("delivery_rate") or options.get("delivery_rate_per_key")
     may_be_blocked = options.get("ordering") == "key" and queue.delayed and not has_rate
     return _deliverable(queue) and not may_be_blocked
 
 
 def _deliverable(queue: QueueDescription) -> bool:
-    return bool(queue.ready) and not queue.config.get("paused")
+    return bool(queue.ready) and not queue.subscription_options.get("paused")

@@ -38,14 +38,14 @@ from raftq.cli.queues import (
     deletion,
     deliveries,
     depths,
-    filter_changes,
     message_status,
     moves,
     past,
     standby,
     subscriptions,
+    update_subscription,
 )
-from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given
+from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given, policy_as_text
 from raftq.client.client import AsyncClient
 from raftq.client.results import (
     Outlook,
@@ -176,6 +176,9 @@ def describe(
         )
     if found.config.get("paused"):
         print_text(f"{found.name} is paused; to deliver again: {queue_command('resume', found.name)}")
+    if found.policy.get("paused"):
+        resume = queue_command("resume", found.name, "--subscription", found.subscription)
+        print_text(f"{found.subscription} is paused; to deliver again: {resume}")
     _show_counts(found)
     if target := found.config.get("dead_letter_queue"):
         print_text(f"  forwarded dead letters are counted in `{queue_command('describe', target)}`")
@@ -183,6 +186,8 @@ def describe(
         if other != found.subscription:
             print_text(f"  subscription {other}: {its.depth} unacknowledged, {its.dead} dead")
     _show_filters(found)
+    for other, policy in sorted(found.policies.items()):
+        print_text(f"  own options of {other}: {policy_as_text(policy)}")
     for partition in found.partitions:
         for other, problem in partition.not_forwarded.items():
             print_text(f"  dead letters of {other}, partition {partition.partition}: {problem}")
@@ -474,6 +479,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
         **_counts_map(found.counts),
         **asdict(found.outlook),
         **_filters_map(found),
+        **({"policy": found.policy, "policies": dict(found.policies)} if found.policies else {}),
         "open_partitions": found.open_partitions,
         **({} if found.key_count is None else {"keys": found.key_count}),
         "erased_before": found.erased_before,
@@ -522,7 +528,7 @@ def _show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
 
 # Registered last, so that the help lists them last.
 app.command()(subscriptions.subscribe)
-app.command()(filter_changes.update_subscription)
+app.command()(update_subscription.update_subscription)
 app.command()(subscriptions.unsubscribe)
 app.command()(message_status.status)
 app.command()(subscriptions.cancel)

@@ -23,27 +23,54 @@ _SHOWN_MAX: Final = 60
 """The most characters of a key in the table. JSON has the whole key."""
 
 
-def pause(name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
-    """Stop a queue's deliveries. Sends go on, and delivered messages can still be settled.
+_OnlyOption = Annotated[str | None, typer.Option("--subscription", "-s", help="Only this subscription.")]
+
+
+def pause(
+    name: QueueArgument,
+    subscription: _OnlyOption = None,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """Stop the deliveries of a queue or a subscription. Sends go on, and delivered messages can still be settled.
 
     ```
     raftq queue pause orders
+    raftq queue pause orders -s billing
     ```
     """
-    with_client(servers, lambda client: client.pause_queue(name))
-    text = f"paused {name}; to deliver again: {queue_command('resume', name)}"
-    print_result(as_json, text, name=name, paused=True)
+    with_client(servers, lambda client: client.pause_queue(name, subscription=subscription))
+    if subscription is None:
+        text = f"paused {name}; to deliver again: {queue_command('resume', name)}"
+        print_result(as_json, text, name=name, paused=True)
+        return
+    resume_it = queue_command("resume", name, "--subscription", subscription)
+    text = f"paused {subscription} of {name}; to deliver again: {resume_it}"
+    print_result(as_json, text, name=name, subscription=subscription, paused=True)
 
 
-def resume(name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
-    """Let a paused queue deliver again.
+def resume(
+    name: QueueArgument,
+    subscription: _OnlyOption = None,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+) -> None:
+    """End the pause of a queue or a subscription. A subscription delivers only if neither is paused.
 
     ```
     raftq queue resume orders
+    raftq queue resume orders -s billing
     ```
     """
-    with_client(servers, lambda client: client.resume_queue(name))
-    print_result(as_json, f"resumed {name}", name=name, paused=False)
+    queue = with_client(servers, lambda client: client.resume_queue(name, subscription=subscription))
+    if subscription is None:
+        print_result(as_json, f"resumed {name}", name=name, paused=False)
+        return
+    text = f"resumed {subscription} of {name}"
+    is_queue_paused = bool(queue.config.get("paused"))
+    if is_queue_paused:
+        text += f", but the whole queue is paused; to deliver again: {queue_command('resume', name)}"
+    print_result(as_json, text, name=name, subscription=subscription, paused=False, queue_paused=is_queue_paused)
 
 
 def keys(

@@ -1,11 +1,16 @@
-"""The flags of `raftq queue create` and `update`, generated from the table of queue options.
+"""The flags that set the options of a queue or a subscription, generated from the table of queue options.
 
 Rule: a command passes on only the flags that were given. The cluster applies the defaults.
 """
 
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, Final
 
 from raftq.base.queue_options import BY_GROUP, OPTIONS, Option
+from raftq.base.subscription_policy import POLICY_OPTIONS
+from raftq.base.text.parsing import exact_duration
+from raftq.base.text.rates import exact_rate, parse_rate
 from raftq.base.text.units import OPTIONS_NEEDING_UNIT
 from raftq.cli.framework.declared import optional
 from raftq.cli.framework.options import DURATION, DURATION_WITH_UNIT, SIZE
@@ -41,6 +46,34 @@ _EXIST_OK: Final = optional(
 _FLAGS: Final = {each.name: _flag(each) for each in BY_GROUP} | {"label": _LABEL}
 CREATE_FLAGS: Final = {"exist_ok": _EXIST_OK} | _FLAGS
 UPDATE_FLAGS: Final = {name: flag for name, flag in _FLAGS.items() if name == "label" or not OPTIONS[name].fixed}
+
+_POLICY_HELP: Final = {
+    "paused": "Deliver nothing to it. A pause of the queue holds too.",
+    "delivery_limit": "Failed deliveries before a message is dead-lettered, with or without a key.",
+    "backoff": "The delay before the first retry. It doubles with each failure.",
+    "max_in_flight": "Most messages in flight, split evenly over the partitions.",
+    "delivery_rate": "Most deliveries, per second or like 600/m.",
+}
+POLICY_FLAGS: Final = {
+    name: _flag(replace(OPTIONS[name], group="Its own options", help=_POLICY_HELP.get(name, OPTIONS[name].help)))
+    for name in POLICY_OPTIONS
+}
+
+
+def policy_as_text(policy: Mapping[str, Any]) -> str:
+    """Format a subscription's own options as users write them."""
+    texts = []
+    for name, value in policy.items():
+        option = OPTIONS[name]
+        if value is None:
+            value = option.unset.lower()
+        elif option.values.kind == "duration":
+            value = exact_duration(value)
+        elif option.values.kind == "rate":
+            rate = exact_rate(parse_rate(value, name))
+            value = f"{rate}/s" if isinstance(rate, int) else rate
+        texts.append(name if value is True else f"{name} = {value}")
+    return ", ".join(texts)
 
 
 def given(options: dict[str, Any]) -> Any:

@@ -1,7 +1,7 @@
 """The `raftq queue` commands for subscriptions, readers' cursors and scheduled messages."""
 
 from contextlib import suppress
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -10,6 +10,7 @@ from raftq.base.filters.text import filter_as_json, filter_as_text, parse_filter
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
+from raftq.cli.framework.declared import takes
 from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -22,6 +23,7 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_result, print_text, print_warning, printing_client_warnings
 from raftq.cli.framework.tables import print_table
+from raftq.cli.queues.queue_options import POLICY_FLAGS, given
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.client import AsyncClient
 from raftq.client.results import SubscriptionCounts
@@ -31,6 +33,7 @@ from raftq.jobs.calls.job_actions import refuse_plans
 SubscriptionArgument = Annotated[str, typer.Argument(metavar="SUBSCRIPTION", help="The subscription's name.")]
 
 
+@takes(POLICY_FLAGS)
 def subscribe(
     name: QueueArgument,
     subscription: SubscriptionArgument,
@@ -50,15 +53,17 @@ def subscribe(
     filters: FilterOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
+    **options: Any,
 ) -> None:
     """Create a subscription, which gets every message that matches its filter, if it has one.
 
-    An existing one is left unchanged. To give it another filter, use `raftq queue update-subscription`.
+    An existing one is left unchanged. To give it another filter or options, use `raftq queue update-subscription`.
 
     ```
     raftq queue subscribe orders billing
     raftq queue subscribe orders debugging --start latest --expires-after 1d
     raftq queue subscribe orders refunds --filter 'type=refund.#' --filter region=eu
+    raftq queue subscribe orders mails --delivery-rate 600/m --delivery-limit 8
     raftq receive orders --subscription billing
     ```
     """
@@ -72,7 +77,9 @@ def subscribe(
         if has_options and subscription in (await client.describe_queue(name)).subscriptions:
             text = f"{subscription} exists already, so --start and --expires-after are ignored"
             print_warning(f"{text}; unsubscribe it first to change them", as_json=as_json)
-        await client.subscribe(name, subscription, start=first, expires_after=expires_after, filter=wanted)
+        await client.subscribe(
+            name, subscription, start=first, expires_after=expires_after, filter=wanted, **given(options)
+        )
         return wanted and await _present_filter(client, name, subscription, wanted)
 
     with printing_client_warnings(as_json=as_json):

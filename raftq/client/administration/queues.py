@@ -7,7 +7,7 @@ import logging
 from collections.abc import Awaitable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Unpack
+from typing import Any, Unpack, cast
 
 from raftq.base import last_release
 from raftq.base.bare_offsets import only_partition
@@ -15,6 +15,8 @@ from raftq.base.batch import Batch
 from raftq.base.filters import Filter, decode_filter
 from raftq.base.filters.text import mistaken_patterns
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
+from raftq.base.subscription_policy import overrides
 from raftq.base.text.parsing import Duration
 from raftq.base.wire import operations as ops
 from raftq.base.wire.control import LETTERS_MAX, check_cursor, check_queue_name, check_subscription
@@ -24,9 +26,9 @@ from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.deleting import check_nothing_retained, delete_subscription
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
-from raftq.client.administration.filter_changes import update_filter
 from raftq.client.administration.listings import list_completely, list_stats
 from raftq.client.administration.message_status import StatusLookup
+from raftq.client.administration.policy_changes import call_with_policy, policies_in, public_policy, update_subscription
 from raftq.client.administration.positions import locate, read_references
 from raftq.client.administration.stats import (
     QueueStats,
@@ -37,12 +39,13 @@ from raftq.client.administration.subscribing import (
     subscribe_request,
     warn_of_mistaken_patterns,
     warn_of_newer_filter,
+    warn_of_other_policy,
     warn_of_sooner_expiry,
 )
 from raftq.client.administration.trimming import trim_log
 from raftq.client.arguments import own_argument
 from raftq.client.encryption import Open
-from raftq.client.options import QueueOptions, Start, check_number, read_queue_options
+from raftq.client.options import QueueOptions, Start, SubscriptionOptions, check_number, read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.reading.by_key import KeyDeletion
@@ -167,22 +170,40 @@ class Administration:
                 await self._router.queue(name, min(self._seconds, REFRESH_SECONDS))
         return _summary(reply["queue"])
 
-    async def pause_queue(self, name: str) -> QueueSummary:
+    async def pause_queue(self, name: str, *, subscription: str | None = None) -> QueueSummary:
         """Stop the deliveries of the queue `name`. Once it returns, no partition delivers.
 
         Sends go on, and delivered messages can still be settled. Pausing a paused queue changes nothing.
 
+        Args:
+            name: The name of the queue.
+            subscription: Pause only this subscription. It stays paused when the queue is resumed.
+
         Raises:
+            InvalidArgument: The subscription does not exist.
             QueueNotFound: The queue does not exist.
         """
-        return await self.update_queue(name, paused=True)
+        return await self._set_paused(name, subscription, is_paused=True)
 
-    async def resume_queue(self, name: str) -> QueueSummary:
+    async def resume_queue(self, name: str, *, subscription: str | None = None) -> QueueSummary:
         """Let the paused queue `name` deliver again. Resuming a running queue changes nothing.
 
-        Raises: QueueNotFound.
+        Args:
+            name: The name of the queue.
+            subscription: End this subscription's own pause instead. A pause of the queue still holds.
+
+        Raises:
+            InvalidArgument: The subscription does not exist.
+            QueueNotFound: The queue does not exist.
         """
-        return await self.update_queue(name, paused=False)
+        return await self._set_paused(name, subscription, is_paused=False)
+
+    async def _set_paused(self, name: str, subscription: str | None, *, is_paused: bool) -> QueueSummary:
+        if subscription is None:
+            return await self.update_queue(name, paused=is_paused)
+        queue = await self.get_queue(name)
+        await self.update_subscription(name, subscription, paused=is_paused)
+        return queue
 
     async def get_queue(self, name: str) -> QueueSummary:
         """Return the current configuration of the queue `name`, from the metadata leader.
@@ -321,6 +342,7 @@ class Administration:
             for page in pages
             for row in page["partitions"]
         )  # fmt: skip
+        policies = policies_in(reply["outlooks"])
         found = QueueDescription(
             reply["name"],
             reply["id"],
@@ -334,6 +356,8 @@ class Administration:
             standby_lag=standby_lag_of(reply),
             filters={each: decode_filter(text) for each, text in reply.get("filters", {}).items()},
             unmatched=sum(row.get("unmatched", 0) for page in pages for row in page["partitions"]),
+            policies={each: public_policy(policy) for each, policy in policies.items()},
+            overrides=cast("ops.StoredConfig", overrides(reply["config"], policies.get(subscription, NO_POLICY))),
         )
         # The default subscription may have been deleted; the description then still shows the
         # others.
@@ -502,6 +526,7 @@ class Administration:
         start: Start | None = None,
         expires_after: Duration | None = None,
         filter: Filter | None = None,  # noqa: A002
+        **options: Unpack[SubscriptionOptions],
     ) -> None:
         """Create a subscription in every partition, or in none. An existing one is left unchanged.
 
@@ -516,6 +541,9 @@ class Administration:
             filter: Deliver only the messages in which each of these headers matches its value, or one
                 of a list. In text, `*` stands for one word between dots and `#` for any number.
                 It allows no other `start` than "latest", and no `expires_after`.
+            **options: Its own `paused`, `visibility_timeout`, `delivery_limit`, `backoff`, `max_in_flight` and
+                `delivery_rate`; the others follow the queue. If an existing one has other options, it keeps
+                them, and a warning is logged.
 
         Raises:
             InvalidArgument: An argument is invalid, or the subscription exists and has never had this filter.
@@ -524,13 +552,15 @@ class Administration:
         """
         now = self._router.outside.clock.wall()
         request = subscribe_request(
-            name, subscription, start=start, expires_after=expires_after, filter=filter, now=now
+            name, subscription, start=start, expires_after=expires_after, filter=filter, options=options, now=now
         )
         if isinstance(start, int):
             info = await self._router.recent_queue(name, self._seconds)
             only_partition(name, len(info.groups), "start the subscription at a time, 'earliest' or 'latest'")
         mistaken = [] if filter is None else mistaken_patterns(filter)
-        reply = await self._call(request)
+        reply = await (call_with_policy(self._router, request, self._seconds) if options else self._call(request))
+        if other := reply.get("other_policy"):
+            warn_of_other_policy(name, subscription, public_policy(SubscriptionPolicy(*other)))
         if sooner := reply.get("sooner_expiry"):
             warn_of_sooner_expiry(name, subscription, sooner)
         if newer := reply.get("newer_filter"):
@@ -544,26 +574,40 @@ class Administration:
         name: str,
         subscription: str,
         *,
-        filter: Filter,  # noqa: A002
+        filter: Filter | None = None,  # noqa: A002
+        inherit: Iterable[str] = (),
         dry_run: bool = False,
+        **options: Unpack[SubscriptionOptions],
     ) -> SubscriptionUpdate:
-        """Replace the filter of a subscription, from the next message on.
+        """Give a subscription options of its own, or replace its filter from the next message on.
 
         Its backlog, dead letters, grants and order stay. Consumers that declare a former filter continue,
         and get what the new one matches. It needs the manage permission.
 
         Args:
             name: The name of the queue.
-            subscription: The name of a subscription that has a filter.
-            filter: The whole new filter, as in `subscribe`.
+            subscription: The name of the subscription.
+            filter: The whole new filter, as in `subscribe`, for a subscription that has one.
+            inherit: The names of the options that are to follow the queue again.
             dry_run: Only check the change, and report what it would do.
+            **options: The options to set, as in `subscribe`. Its other options stay.
 
         Raises:
-            InvalidArgument: The filter is invalid or too large, or the subscription is missing or has no filter.
+            InvalidArgument: An argument is invalid, or the subscription is missing or has no filter to replace.
+            UnsupportedVersion: Options were given, and the cluster is below feature level 10.
             QueueNotFound: The queue does not exist.
             NoQuorum: One of the queue's groups is down.
         """
-        return await update_filter(self._router, self._seconds, name, subscription, filter, dry_run=dry_run)
+        return await update_subscription(
+            self._router,
+            self._seconds,
+            name,
+            subscription,
+            filter=filter,
+            options=options,
+            inherit=inherit,
+            dry_run=dry_run,
+        )
 
     async def unsubscribe(self, name: str, subscription: str, *, force: bool = False) -> None:
         """Delete a subscription, if it exists. Other subscriptions keep their messages.

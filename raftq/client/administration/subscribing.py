@@ -1,13 +1,15 @@
 """Checks the arguments of `subscribe`, and turns them into a request."""
 
 import logging
+from collections.abc import Mapping
 
 from raftq.base.filters import Filter, describe_filter, encode_filter
+from raftq.base.subscription_policy import check_policy_names
 from raftq.base.text.parsing import Duration, duration_us
 from raftq.base.wire import operations as ops
 from raftq.base.wire.control import check_subscription
 from raftq.base.wire.operations.queues import check_filtered
-from raftq.client.options import Start, read_start
+from raftq.client.options import Start, read_queue_options, read_start
 from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument
 
@@ -21,6 +23,7 @@ def subscribe_request(
     start: Start | None,
     expires_after: Duration | None,
     filter: Filter | None,  # noqa: A002
+    options: Mapping[str, object],
     now: int,
 ) -> ops.Call[ops.Subscription]:
     """Check the arguments of `subscribe`, and return its request. Raises: InvalidArgument."""
@@ -36,6 +39,9 @@ def subscribe_request(
     if filter is not None:
         fields["filter"] = encode_filter(filter)
         check_filtered(fields)
+    if options:
+        check_policy_names(options)
+        fields["options"] = read_queue_options(options)
     return ops.SUBSCRIBE(**fields)
 
 
@@ -61,6 +67,17 @@ def warn_of_sooner_expiry(queue: str, subscription: str, expires_us: int) -> Non
         subscription,
         queue,
         expires_us / SECOND_US,
+    )
+
+
+def warn_of_other_policy(queue: str, subscription: str, policy: Mapping[str, object]) -> None:
+    """Warn that an existing subscription keeps other options than the program has declared."""
+    _log.warning(
+        "subscription %r of queue %r exists already, and keeps its options (%s); "
+        "change them with `update_subscription` or `raftq queue update-subscription`",
+        subscription,
+        queue,
+        ", ".join(f"{name}={value}" for name, value in policy.items()) or "those of the queue",
     )
 
 

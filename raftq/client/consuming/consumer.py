@@ -139,6 +139,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._proxy = SettlerProxy(self)
         self._seconds = seconds
         self._visibility_us = visibility_us(visibility_timeout)
+        self._has_own_timeout = bool(self._visibility_us)
         self._handling_us = _handling_us(max_handling_time)
         self._auto_ack = auto_ack
         self._reconnects = reconnect
@@ -223,6 +224,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         async with self._closing:
             self._reconnect.enabled = self._reconnects
         receiver, info = await self._reconnect.run(partial(self._open_receiver, self._proxy))
+        info = await receiver.with_policy(info)
         if self.is_open:
             return self
         self._loop = asyncio.get_running_loop()
@@ -232,7 +234,8 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             return self  # Nobody would stop its tasks.
         self._open_consumers.add(self)
         self._proxy.settler = self
-        self._visibility_us = self._visibility_us or info.visibility_us
+        if not self._has_own_timeout:
+            self._visibility_us = info.visibility_us
         if self.feed.is_worker:
             self._handling_us = 0
         else:
@@ -588,7 +591,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         return True
 
     async def current_info(self) -> QueueInfo | None:
-        """Internal: the queue's options as they are now, if the cluster can tell."""
+        """Internal: the subscription's options as they are now, if the cluster can tell."""
         return await self._receiver.current_info(self._seconds) if self._receiver else None
 
     # --- Carrying out the scheduler's decisions --------------------------------------------------
@@ -640,7 +643,19 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             finally:
                 self._settling.requeue(runs)
 
+    def _follow_timeout(self, timeout_us: int) -> None:
+        """Receive and extend with another visibility timeout."""
+        self._visibility_us = timeout_us
+        if not self.feed.is_worker:
+            self._scheduler.isolation_us = timeout_us
+        self._keep_alive.change(timeout_us)
+        if self._flow is not None:
+            self._flow.end()
+
     def _options_changed(self, info: QueueInfo) -> None:
+        self.info = info
+        if not self._has_own_timeout and info.visibility_us != self._visibility_us:
+            self._follow_timeout(info.visibility_us)
         pace = self.feed.pace  # The limits on prefetching that the queue's options impose.
         self._requeue(self.feed.configure(info))
         if self.feed.pace != pace and self.is_open:

@@ -1,13 +1,14 @@
 """Corrects the deadline of the messages that `receive` returns, for `Message.is_lost`.
 
 It is assumed to be one visibility timeout after their arrival. That is wrong if the response was held up, as
-in a frozen process, or if the queue's option has changed. A consumer's `KeepAlive` makes up for both.
+in a frozen process, or if the subscription has another timeout than is known.
+A consumer's `KeepAlive` makes up for both.
 
 The response has the true deadline, but in log time. So a difference only leads to a check. Believing it would
 make a client with a wrong clock lose every message.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -31,9 +32,12 @@ async def check_first_deadline(
     requested_at: int,
     log_deadline_us: int,
     timeout_us: int,
-    is_queue_timeout: bool,
+    look_up: Callable[[float], Awaitable[int]] | None,
 ) -> None:
-    """Check the messages of one response, which were assumed to last for `timeout_us`."""
+    """Check the messages of one response, which were assumed to last for `timeout_us`.
+
+    `look_up` returns the subscription's timeout within some seconds. It is None if the receive has named one.
+    """
     clock = router.outside.clock
     target = messages[0].source.target
     session = sessions.of(target.group)
@@ -42,9 +46,9 @@ async def check_first_deadline(
     if abs(left_us - timeout_us) <= _TOLERANCE_US:
         return
     seconds = router.allow(_REQUEST_SECONDS)
-    if is_queue_timeout:
+    if look_up is not None:
         with suppress(RaftqError):
-            timeout_us = (await router.queue(target.queue, seconds, refresh=True)).visibility_us
+            timeout_us = await look_up(seconds)
     if arrived_at - requested_at <= _TOLERANCE_US:
         session.clock_skew_us += left_us - timeout_us  # Nothing else explains a difference.
         left_us = timeout_us

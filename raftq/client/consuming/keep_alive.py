@@ -72,6 +72,11 @@ class KeepAlive(Generic[AnyMessage]):
         self._buffer.is_verifying = False
         self._late_at = self._now() + visibility_us // 2
 
+    def change(self, visibility_us: int) -> None:
+        """Use another visibility timeout, from a round that starts at once."""
+        self._visibility_us = visibility_us
+        self._is_due.set()
+
     def extend_now(self) -> None:
         """Start a round at once, because a delivery may have been lost."""
         self._is_due.set()
@@ -84,9 +89,9 @@ class KeepAlive(Generic[AnyMessage]):
             self._is_due.set()
 
     async def run(self) -> None:
-        pause = self._visibility_us / KEEP_ALIVE_FRACTION / SECOND_US
         extended_at = self._now()
         while True:
+            pause = self._visibility_us / KEEP_ALIVE_FRACTION / SECOND_US
             elapsed = (self._now() - extended_at) / SECOND_US
             if elapsed < pause:
                 with suppress(TimeoutError):

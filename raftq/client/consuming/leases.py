@@ -149,6 +149,8 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         if reply is None:
             return None
         handles = [handle for handle, _ in leases.ROW.iter_unpack(reply["leases"])]
+        if not self._visibility:
+            await self._policy.refresh(self._info)
         results = await self._settle(request.group, handles, self._timeout_us(0), seconds)
         if "ok" not in results:
             self._router.kept_leases.forget(request)
@@ -158,7 +160,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
         return requests.Delivered(tuple(each for each, result in pairs if result == "ok"), batches)
 
     def _timeout_us(self, _visibility_us: int, /) -> int:
-        return _SHORT_TIMEOUT_US if self._uses_short_timeout else self._visibility or self._info.visibility_us
+        return _SHORT_TIMEOUT_US if self._uses_short_timeout else super()._timeout_us(self._visibility or 0)
 
     async def _ack_foreign(self, letters: list[BaseMessage], seconds: float) -> None:
         await self._settle(letters[0].source.target.group, self._handles_of(letters), leases.ACK, seconds)

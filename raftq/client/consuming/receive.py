@@ -47,6 +47,7 @@ from raftq.client.consuming.flow import ConsumerDemand, PreferredGroup, ReceiveF
 from raftq.client.consuming.foreign import existing_subscriptions, take_markers
 from raftq.client.consuming.group_turns import FairGroupOrder
 from raftq.client.consuming.pace import is_fair
+from raftq.client.consuming.policy_cache import PolicyCache
 from raftq.client.consuming.settle import requeue, runs_of
 from raftq.client.consuming.watches import ReadinessWatches
 from raftq.client.encryption import MARK, Open
@@ -107,6 +108,7 @@ class Receiver(Generic[AnyMessage]):
         self._sessions = sessions
         self._info = info
         self._subscription = subscription
+        self._policy = PolicyCache(router, subscription)
         self._settler = settler
         self._kind = kind
         self._groups = list(info.by_group())
@@ -273,23 +275,34 @@ class Receiver(Generic[AnyMessage]):
 
     @contextmanager
     def observing(self, changed: Callable[[QueueInfo], None]) -> Iterator[None]:
-        """Report the queue's metadata now, and whenever the client learns of other options."""
+        """Report the queue's metadata as it applies to the subscription, now and whenever other options are learnt."""
 
         def observe(info: QueueInfo) -> None:
             if (info.name, info.id) == (self._info.name, self._info.id):
                 self._is_fair = is_fair(info)
-                changed(info)
+                changed(self._policy.applied_to(info))
 
-        observe(self._router.known(self._info.name) or self._info)
+        def observe_known() -> None:
+            observe(self._router.known(self._info.name) or self._info)
+
+        observe_known()
+        self._policy.changed = observe_known
         self._router.queue_observers[observe] = None
         try:
             yield
         finally:
             del self._router.queue_observers[observe]
+            self._policy.changed = None
 
     def check_options(self) -> None:
-        """Look the queue up in the background, unless the client has done so recently."""
+        """Look the queue and the subscription's policy up in the background, unless that was done recently."""
         self._router.suspect_move(self._info.name, QUEUE_CACHE_US)
+        self._policy.refresh_soon(self._info)
+
+    async def with_policy(self, info: QueueInfo) -> QueueInfo:
+        """Read the subscription's policy, and return the queue's metadata with that applied."""
+        await self._policy.refresh(info)
+        return self._policy.applied_to(info)
 
     async def renew_while(self, is_due: Callable[[], bool]) -> None:
         """Keep the subscription from expiring whenever `is_due`. Returns if it has no expiry."""
@@ -435,11 +448,11 @@ class Receiver(Generic[AnyMessage]):
             yield group, messages - len(found)
 
     async def current_info(self, seconds: float) -> QueueInfo | None:
-        """Return the queue's latest known metadata, or None if it is unavailable or the queue is gone."""
+        """Return the queue's latest metadata as it applies to the subscription; None if it is unavailable or gone."""
         with suppress(RaftqError):
             info = await self._router.queue(self._info.name, seconds, refresh=True)
             if info.id == self._info.id:
-                return info
+                return await self.with_policy(info)
         return None
 
     async def _follow_queue(self, seconds: float) -> None:
@@ -557,7 +570,7 @@ class Receiver(Generic[AnyMessage]):
                 requested_at=requested_at,
                 log_deadline_us=reply.deliveries[0].deadline,
                 timeout_us=self._timeout_us(visibility_us),
-                is_queue_timeout=not visibility_us,
+                look_up=None if visibility_us else self._current_timeout_us,
             )
         except asyncio.CancelledError:
             requeue(self._sessions, {found[0].source.target: reply.items()})
@@ -605,7 +618,14 @@ class Receiver(Generic[AnyMessage]):
 
     def _timeout_us(self, visibility_us: int, /) -> int:
         """Return the visibility timeout that a delivery gets if this one was requested."""
-        return visibility_us or (self._router.known(self._info.name) or self._info).visibility_us
+        if visibility_us:
+            return visibility_us
+        return self._policy.applied_to(self._router.known(self._info.name) or self._info).visibility_us
+
+    async def _current_timeout_us(self, seconds: float) -> int:
+        """Look up the subscription's visibility timeout. Raises: RaftqError."""
+        info = await self._router.queue(self._info.name, seconds, refresh=True)
+        return (await self.with_policy(info)).visibility_us
 
     async def _pass_over(self, letters: list[AnyMessage], *, wait: float) -> None:
         """Acknowledge foreign messages, which unblocks their keys. After `wait`, that goes on in the background.
@@ -645,7 +665,8 @@ class Receiver(Generic[AnyMessage]):
         credit: ReceiveCredit | None,
         /,
     ) -> tuple[SessionId, requests.Delivered]:
-        return await self._sessions.of(group).receive(request, deadline, credit, visibility_us=self._info.visibility_us)
+        timeout_us = self._policy.applied_to(self._info).visibility_us
+        return await self._sessions.of(group).receive(request, deadline, credit, visibility_us=timeout_us)
 
     async def _opener(self, sealed: list[AnyMessage], deadline: RetryDeadline) -> Open:
         def call(request: ops.Call[ops.Sources]) -> Awaitable[ops.Sources]:

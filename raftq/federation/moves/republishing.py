@@ -46,7 +46,14 @@ from raftq.federation.moves.checks import expires_early, why_unreadable
 from raftq.federation.moves.copy_options import follow_options, loosen_limits
 from raftq.federation.moves.direct_messages import DirectMessages, producer_name
 from raftq.federation.moves.ending import find_queue
-from raftq.federation.subscriptions import ask_for_default, check_unfiltered, copy_subscriptions, renew, specs_of
+from raftq.federation.subscriptions import (
+    ask_for_default,
+    check_unfiltered,
+    copy_policies,
+    copy_subscriptions,
+    renew,
+    specs_of,
+)
 
 Progress = Callable[[str, int, int | None], None]
 """Takes a description of the step, the messages copied so far, and their total if it is known."""
@@ -168,6 +175,10 @@ class RepublishingMove:
             raise QueueExists(f"cluster {self._target.name!r} has a queue {self._name!r} of its own")
         await create_part(self._source, self._target, self._name, exported_options(config))
         await self._target.subscribe(self._name, MOVE_GUARD_PREFIX)
+        specs = await specs_of(self._source, self._name, self._registry.timeout)
+        if any(spec.policy.text for spec in specs.values()):
+            # A target at a lower feature level must refuse them now. The last step cannot be cancelled.
+            await self._target.update_subscription(self._name, MOVE_GUARD_PREFIX, paused=True, dry_run=True)
         await self._target.unsubscribe(self._name, DEFAULT_SUBSCRIPTION, force=True)
 
     async def _replace_lost_target(self) -> None:
@@ -215,6 +226,7 @@ class RepublishingMove:
                     await ask_for_default(self._target, name, self._registry.timeout)
                 if not self._is_merge:
                     await follow_options(self._registry, source, self._target, name)
+                    await copy_policies(source, self._target, name, self._registry.timeout)
                 await together(source.unsubscribe(name, each, force=True) for each in older)
                 if summary.config.get("protected"):
                     await source.update_queue(name, protected=False)

@@ -114,7 +114,12 @@ def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
 
 def differences(call: SqsCall, queue: SqsQueue, values: Mapping[str, str]) -> list[str]:
     """The names of the normalized attributes that have another value in `queue`."""
-    present = _UNSHOWN | describe(call, queue)
+    return differing(describe(call, queue), values)
+
+
+def differing(described: dict[str, str], values: Mapping[str, str]) -> list[str]:
+    """The names of the normalized attributes that have another value among the `described` ones."""
+    present = _UNSHOWN | described
 
     def is_equal(name: str, text: str) -> bool:
         other = present.get(name, "")

@@ -12,7 +12,7 @@ from async_lru import alru_cache
 
 from raftq.client.internal.results import require_complete
 from raftq.client.internal.settings import Keyring
-from raftq.errors import InvalidQueueName, QueueNotFound
+from raftq.errors import InvalidQueueName, QueueNotFound, RaftqError
 from raftq.gateway.federation import GatewayClient
 from raftq.gateway.listing import queue_names
 from raftq.gateway.memory import GatewayMemory, MemoryClaim, MemoryOwner
@@ -26,6 +26,7 @@ from raftq.gateway.sqs.subscriptions import SEPARATOR, SqsSubscription, is_valid
 
 Json = dict[str, Any]
 
+_DESCRIBE_SECONDS: Final = 2.0
 _CACHE_SECONDS: Final = 1.0
 CACHE_AGE_SECONDS: Final = 1.2
 """The most that a cache entry lags behind the cluster, however long its reply took."""
@@ -50,6 +51,7 @@ class QueueCache:
 
     def __init__(self) -> None:
         self._entry = alru_cache(maxsize=10_000, ttl=_CACHE_SECONDS)(_fetch_entry)
+        self.has_own_timeout = alru_cache(maxsize=10_000, ttl=_CACHE_SECONDS)(_has_own_timeout)
 
     async def get(self, client: GatewayClient, name: str) -> SqsQueue:
         """Return the queue, at most `CACHE_AGE_SECONDS` out of date. Raises: QueueNotFound."""
@@ -61,12 +63,23 @@ class QueueCache:
 
     def clear(self) -> None:
         self._entry.cache_clear()
+        self.has_own_timeout.cache_clear()
 
 
 async def _fetch_entry(client: GatewayClient, name: str, _replaces: float | None) -> tuple[float, SqsQueue]:
     """Fetch a queue for the cache. `_replaces` is in the key, so all who reject an entry share its successor."""
     asked_at = asyncio.get_running_loop().time()
     return asked_at, await fetch(client, name)
+
+
+async def _has_own_timeout(client: GatewayClient, queue: str, subscription: str) -> bool:
+    """Whether the subscription has a visibility timeout of its own. If that is unknown, the cluster's applies."""
+    try:
+        async with asyncio.timeout(_DESCRIBE_SECONDS):
+            description = await client.describe_queue(queue, subscription=subscription)
+    except (RaftqError, TimeoutError):
+        return True
+    return "visibility_timeout" in description.policy
 
 
 async def fetch(client: GatewayClient, name: str) -> SqsQueue:

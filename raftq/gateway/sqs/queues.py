@@ -18,7 +18,17 @@ from raftq.base.security.permissions import User, names_subscription
 from raftq.client.internal.results import require_complete
 from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
 from raftq.gateway.listing import queue_names
-from raftq.gateway.sqs import attributes, content, filter_policy, permissions, redrive, scopes, sse, subscriptions
+from raftq.gateway.sqs import (
+    attributes,
+    content,
+    filter_policy,
+    permissions,
+    redrive,
+    scopes,
+    sse,
+    subscription_attributes,
+    subscriptions,
+)
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, check_range, invalid, missing
 from raftq.gateway.sqs.sqs_queue import MANAGED_SSE, MAX_MESSAGE_BYTES, SqsQueue
@@ -82,7 +92,7 @@ def _require_same_attributes(call: SqsCall, queue: SqsQueue, values: dict[str, s
 
 
 async def _subscribe(call: SqsCall, request: _CreateQueueRequest) -> Json:
-    """Create a subscription. Apart from its filter it has its queue's attributes and tags, which may be repeated."""
+    """Create a subscription. An attribute or tag that repeats its queue's is not its own, and follows the queue."""
     sqs_name = request.queue_name
     names = subscriptions.split_name(sqs_name)
     if not all(map(subscriptions.is_valid_name, names)):
@@ -92,13 +102,18 @@ async def _subscribe(call: SqsCall, request: _CreateQueueRequest) -> Json:
     wanted = filter_policy.parse(request.attributes)
     shared = {key: text for key, text in request.attributes.items() if key not in filter_policy.NAMES}
     values = attributes.normalize(shared, is_fifo=queue.is_fifo, is_new=True)
-    _require_same_attributes(call, queue, values)
+    own = {key: values[key] for key in attributes.differences(call, queue, values)}
+    options, refused = subscription_attributes.options_for(call, queue, own)
+    if refused:
+        raise _exists_with_other(refused[0])
+    if options:
+        await _require_same_options(call, subscription, own)
     if not request.tags.items() <= _tags(queue).items():
         raise invalid(f"A subscription has no tags of its own; tag the queue {queue.name}.")
     if wanted is None and filter_policy.POLICY in request.attributes:
         await _require_same_filter(call, names, wanted)
     try:
-        await call.client.subscribe(queue.name, subscription.name, filter=wanted)
+        await call.client.subscribe(queue.name, subscription.name, filter=wanted, **options)
     except InvalidArgument:
         if wanted is not None:  # Only the cluster knows the former filters, which it accepts.
             await _require_same_filter(call, names, wanted)
@@ -110,6 +125,17 @@ async def _subscribe(call: SqsCall, request: _CreateQueueRequest) -> Json:
         )
         _log.warning("* and # in a FilterPolicy match only themselves", queue=sqs_name)
     return {"QueueUrl": call.url(sqs_name)}
+
+
+async def _require_same_options(
+    call: SqsCall, subscription: subscriptions.SqsSubscription, own: dict[str, str]
+) -> None:
+    """Raise the error that SQS clients expect if the subscription exists with other attributes of its own."""
+    with suppress(QueueNotFound):
+        description = await subscriptions.describe(call.client, subscription)
+        present = subscription_attributes.describe(call, subscription.queue, description)
+        if differing := attributes.differing(present, own):
+            raise _exists_with_other(differing[0])
 
 
 async def _require_same_filter(call: SqsCall, names: subscriptions.SubscriptionNames, wanted: Filter | None) -> None:
@@ -218,6 +244,8 @@ async def get_queue_attributes(call: SqsCall, request: _GetAttributesRequest) ->
         permissions.warn_if_open(call)
     if subscription.is_selected or names & attributes.COUNTS.keys():
         description = await subscriptions.describe(call.client, subscription)
+        if subscription.is_selected:
+            values = subscription_attributes.describe(call, subscription.queue, description)
         counts = description.counts
         values |= {name: str(getattr(counts, field)) for name, field in attributes.COUNTS.items()}
         values |= filter_policy.describe(description.filter)
@@ -230,7 +258,11 @@ class _SetAttributesRequest(QueueRequest):
 
 async def set_queue_attributes(call: SqsCall, request: _SetAttributesRequest) -> None:
     filter_policy.refuse_in(request.attributes)
-    queue = await call.queue(request.queue_url)
+    subscription = await call.subscription(request.queue_url)
+    if subscription.is_selected:
+        await subscription_attributes.set_own(call, subscription, request.attributes)
+        return
+    queue = subscription.queue
     values = attributes.normalize(request.attributes, is_fifo=queue.is_fifo, is_new=False)
     if values.get("FifoQueue") == "true" and not queue.is_fifo:
         raise attributes.unknown("FifoQueue")

@@ -49,7 +49,8 @@ async def receive_message(call: SqsCall, request: _ReceiveMessageRequest) -> Jso
     if wait is None:
         wait = min(queue.number("ReceiveMessageWaitTimeSeconds"), attributes.MAX_WAIT)
     if visibility is None and not attributes.visibility_timeout(queue):
-        visibility = 0
+        has_own = await call.cache.has_own_timeout(call.client, queue.name, subscription.name)
+        visibility = None if has_own else 0
     poll = Poll(
         max_messages=request.max_number_of_messages,
         wait=wait,
