@@ -68,6 +68,8 @@ FOREIGN: Final = _add(Ending("foreign", drop="none", is_withdrawal=True))
 """It is a dead letter that has returned to another subscription."""
 PURGED: Final = _add(Ending("purged"))
 """Its queue or its lease was purged."""
+SOUGHT_PAST: Final = _add(Ending("sought_past", drop="intended", is_withdrawal=True))
+"""A seek has moved its subscription past it."""
 CANCELLED: Final = _add(Ending("cancelled", drop="intended", is_withdrawal=True))
 """It was cancelled, which applies to every subscription."""
 REPEATED: Final = _add(Ending("repeated", drop="intended"))

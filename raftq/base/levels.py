@@ -217,3 +217,5 @@ OVERTAKEN_ONLY: Final = Rule(10, "delivering an overdue message in timestamp ord
 """A message that has missed the reorder window is late only if one with a later timestamp has been delivered."""
 SUBSCRIPTION_POLICIES: Final = Rule(10, "a subscription's own options", is_plural=True)
 """A subscription can have its own pause, visibility timeout, retries and delivery limits."""
+SEEKS: Final = Rule(10, "seeking")
+"""A subscription of a log can move back or forth."""

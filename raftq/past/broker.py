@@ -6,7 +6,7 @@ It only translates, and judges nothing.
 from array import array
 from collections.abc import Collection, Iterable, Iterator
 
-from raftq.base.endings import SETTLED_BEFORE
+from raftq.base.endings import FOREIGN, SETTLED_BEFORE
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.ids import QueueId
 from raftq.broker.queue.machine import QueueMachine
@@ -23,6 +23,7 @@ from raftq.past.accounting.books import (
     Order,
     PartitionBooks,
     PartitionKey,
+    Seeking,
     uses_keys,
 )
 from raftq.past.accounting.duplicates import Original
@@ -149,6 +150,10 @@ class MachineBroker:
         subscription = self._subscription(key, name)
         return subscription is not None and subscription.is_joining
 
+    def unwanted(self, key: PartitionKey, name: str) -> Iterable[tuple[int, int]]:
+        subscription = self._subscription(key, name)
+        return () if subscription is None else subscription.discarded_ranges.get(FOREIGN, ())
+
     def running(self, key: PartitionKey, name: str) -> Collection[int]:
         subscription = self._subscription(key, name)
         running = () if subscription is None else subscription.sweeps
@@ -207,10 +212,22 @@ def _account(subscription: Subscription, end: int) -> Account:
             account.failures.put(span.start, span.stop, span.failures)
     for dead in subscription.dead.overlapping(0, end):
         account.dead.put(dead.start, dead.stop, Death(dead.reason, dead.delivery_count))
-    if subscription.is_joining:
+    account.seek = _seeking(subscription, account)
+    if subscription.is_running(sweeps.JOIN):
         account.unjoined = union(subscription.discarded_ranges.get(SETTLED_BEFORE, ()))
     account.ended_before = end - account.start - account.waiting.count() - account.dead.count
     return account
+
+
+def _seeking(subscription: Subscription, account: Account) -> Seeking | None:
+    if subscription.seek is None:
+        return None
+    overtaken = {hold.delivery for _, _, hold in account.held if subscription.is_overtaken(hold.delivery)}
+    seeking = Seeking(subscription.seek.revision, subscription.seek.target, overtaken)
+    for each in subscription.sweeps:
+        if each.action == sweeps.SEEK and each.stage == sweeps.RUNNING:
+            seeking.begin(account.waiting, each.cursor, each.stop)
+    return seeking
 
 
 def _orders(subscription: Subscription) -> dict[int, Order]:

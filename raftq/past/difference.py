@@ -144,7 +144,7 @@ def _new_state(before: Standing, after: Standing, now: Event) -> Iterator[Event]
         yield now._replace(what=after.state, reason=none_if_unset(after.reason), error=none_if_unset(after.error))
     elif after.state == DELAYED and before.state == READY:
         yield now._replace(what=DELAYED, until=Micros(after.until))
-    elif after.state == READY and before.state == DEAD:
+    elif after.state in {READY, DELAYED} and before.state in {DEAD, DISCARDED, SETTLED}:
         yield now._replace(what=REDRIVEN)
     elif after.state == READY and before.state == DELAYED:
         yield now._replace(what=READY)

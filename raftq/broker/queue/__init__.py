@@ -77,6 +77,8 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     75 WAKE                [8] make chosen scheduled messages or retries ready now
     76 AGE_OUT             [10] EXPIRE that leaves the subscriptions their unfinished messages
     77 DISCARD_UNASKED     [10] discard those in a "default" that no receive has asked for
+    78 SEEK                [10] move a subscription of a log back or forth, in steps
+    79 ORDER_SEEK          [10] record a seek of the whole queue in partition 0, or close that record
     86 SET_POLICY          [10] replace the options that a subscription has of its own
     87 SUBSCRIBE_WITH_POLICY  [10] SUBSCRIBE with such options
 

@@ -12,6 +12,11 @@ REMOVED: Final = "removed"
 """The messages were unfinished when their subscription or partition was deleted, or left the cluster."""
 GIVEN_BACK: Final = "given back"
 """A nack without a reason that counts no failure, as for prefetched messages that no handler has seen."""
+AGAIN: Final = "again"
+"""The reason of a "redriven" change that gives a subscription finished messages as new ones, dead or not.
+
+For those that it never had, the reason is "settled_before".
+"""
 DEPARTED: Final = "departed"
 """The move with the number `move` has taken the partition out of this group."""
 

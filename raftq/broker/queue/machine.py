@@ -24,6 +24,7 @@ from raftq.broker.queue.administration import (
     reconfigure,
     removal,
     retention,
+    seeking,
     sweeps,
     tick,
     trimming,
@@ -127,6 +128,8 @@ _PLAIN: Final[dict[int, Callable[[QueueGroupState, Meta, Any], Result[object]]]]
     layout.SET_POLICY: policy_changes.set_policy,
     layout.SUBSCRIBE_WITH_POLICY: operations.subscribe,
     layout.WAKE: waking.wake,
+    layout.SEEK: seeking.seek,
+    layout.ORDER_SEEK: seeking.order_seek,
 }
 """Commands that are safe to retry as they are. DELIVER deduplicates each receive, and admission each COMMIT."""
 

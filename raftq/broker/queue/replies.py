@@ -195,6 +195,10 @@ class FilterSet(NamedTuple):
     """The subscription has the filter."""
 
 
+class Sought(NamedTuple):
+    """The partition has taken its part of a seek."""
+
+
 class HoldSet(NamedTuple):
     """A mirror's retention hold is set or removed."""
 

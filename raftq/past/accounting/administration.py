@@ -15,6 +15,7 @@ from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.journal import MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Busy, RaftqError
+from raftq.past.accounting import seeks
 from raftq.past.accounting.books import EXPIRED_ALREADY, Account, Broker, Order, PartitionBooks
 from raftq.past.accounting.range_map import RangeMap
 from raftq.past.accounting.sizes import uses_sizes
@@ -148,6 +149,7 @@ ON_ONE_PARTITION: Final[dict[int, Callable[[Step, PartitionBooks, Broker], None]
     layout.SET_FILTER: _set_filter,
     layout.SET_POLICY: _set_policy,
     layout.SUBSCRIBE_WITH_POLICY: _subscribe,
+    layout.SEEK: seeks.enter,
     layout.PURGE: _purge,
     layout.SWEEP: _sweep,
     layout.SET_MISSING_TARGET: _set_missing_target,
@@ -248,7 +250,7 @@ def follow_sweeps(step: Step, books: PartitionBooks, account: Account, broker: B
         for part in _owed(step, books, account.unjoined, broker):
             step.report(BALANCE, books, account, *part, "are in the backlog, but the subscription did not get them")
         account.unjoined = None
-    return bool(account.orders) or account.unjoined is not None
+    return seeks.follow(step, books, account, broker) or bool(account.orders) or account.unjoined is not None
 
 
 def _owed(step: Step, books: PartitionBooks, offsets: RangeSet, broker: Broker) -> RangeSet:

@@ -24,7 +24,10 @@ class Balance:
     subscription: str
     queue_name: str | None = None
     stored: int = 0
-    """The messages that the queue stored for this subscription, whether or not its filter matches them."""
+    """The messages that the queue stored for this subscription, whether or not its filter matches them.
+
+    One that it got again after it had ended counts again.
+    """
     acknowledged: int = 0
     dead: int = 0
     """The dead letters. One that was redriven counts where it is now."""

@@ -26,7 +26,7 @@ from raftq.broker.queue.journal import WAITING, MessageChange
 from raftq.broker.queue.replies import Committed, Published, Settled
 from raftq.errors import RaftqError
 from raftq.log.machine import Meta
-from raftq.past.accounting import administration, deliveries, publishing, reasons
+from raftq.past.accounting import administration, deliveries, publishing, reasons, seeks
 from raftq.past.accounting.books import EXPIRED_ALREADY, UNEXPLAINED, Account, Broker, PartitionBooks, PartitionKey
 from raftq.past.accounting.reconcile import disagreements
 from raftq.past.accounting.step import BALANCE, RULES, CaughtUp, Step, Violation
@@ -88,6 +88,8 @@ class Bookkeeper:
         for audit, books, account, ranges, text in step.duties:
             for part in (part for each in ranges for part in account.waiting.covered(*each)):
                 step.report(audit, books, account, *part, text)
+        if step.coming_again:
+            seeks.check_coming_again(step)
         if step.nacked:
             deliveries.check_successors(step)
         self._conclude(step, addressed, broker)
@@ -175,6 +177,8 @@ class Bookkeeper:
             has_had_tick = self._ticks > books.opened_at_tick
             deliveries.deliver(step, books, account, change, self._ticked if has_had_tick else EXPIRED_ALREADY)
             self.checked[RULES] += change.stop - change.start
+        elif change.kind == "redriven" and change.reason:
+            seeks.reopen(step, books, account, change, broker)
         elif change.kind in _CHECKS:
             _CHECKS[change.kind](step, books, account, change)
         elif change.kind == WAITING:
@@ -276,7 +280,7 @@ class Bookkeeper:
 
     def _watch(self, books: PartitionBooks) -> None:
         for account in books.accounts.values():
-            if account.orders or account.unjoined is not None:
+            if account.orders or account.unjoined is not None or account.is_seeking:
                 self._sweeping[account] = books
 
     def _remove(self, books: PartitionBooks, stretches: Iterable[Stretch]) -> None:

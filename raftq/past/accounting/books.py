@@ -57,6 +57,26 @@ class Order(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
+class Seeking:
+    """A subscription's latest seek."""
+
+    revision: int
+    target: int
+    overtaken: set[int]
+    """The deliveries that were in flight when it began."""
+    is_running: bool = False
+    to_skip: RangeSet = field(default_factory=RangeSet)
+    to_repeat: RangeSet = field(default_factory=RangeSet)
+    """While it runs: what has waited below the target all along, and what has not waited from the target on."""
+
+    def begin(self, waiting: RangeSet, start: int, stop: int) -> None:
+        """Note that it has yet to visit [start, stop)."""
+        self.is_running = True
+        self.to_skip = union(waiting.covered(start, self.target))
+        self.to_repeat = union(waiting.missing(max(start, self.target), stop))
+
+
+@dataclass(slots=True, eq=False)
 class Account:
     """One subscription's messages in one partition."""
 
@@ -90,10 +110,15 @@ class Account:
     """The purges and redrives that are running in steps, by request."""
     unjoined: RangeSet | None = None
     """While a new subscription gets its backlog, the part that it has not got."""
+    seek: Seeking | None = None
     ended: Counter[str] = field(default_factory=Counter)
     """How many messages have ended in each way since the books were opened."""
     ended_before: int | None = None
     """How many had ended by then; None if the subscription was created later."""
+
+    @property
+    def is_seeking(self) -> bool:
+        return self.seek is not None and self.seek.is_running
 
     def set_filter(self, text: str) -> None:
         self.filter = json.loads(text) if text else {}
@@ -216,6 +241,8 @@ class PartitionBooks:
     def enqueue(self, account: Account, start: int, stop: int) -> None:
         """Make messages wait that are new to the subscription, or were dead."""
         account.waiting.include(start, stop)
+        if account.seek is not None:
+            account.seek.to_repeat.take(start, stop)
         if self._backlog is not None:
             self._backlog.include(start, stop)
         for key, offset in self.keyed(start, stop):
@@ -224,6 +251,8 @@ class PartitionBooks:
     def dequeue(self, account: Account, start: int, stop: int) -> None:
         """End the wait of messages. Call `forget` afterwards, unless they are dead."""
         account.waiting.remove(start, stop)
+        if account.seek is not None:
+            account.seek.to_skip.take(start, stop)
         if self._backlog is not None:
             self._backlog.take(start, stop)
             for other in self.accounts.values():
@@ -343,6 +372,10 @@ class Broker(Protocol):
         ...
 
     def is_joining(self, key: PartitionKey, name: str) -> bool: ...
+
+    def unwanted(self, key: PartitionKey, name: str) -> Iterable[tuple[int, int]]:
+        """The messages that have returned to another subscription, which a seek does not repeat."""
+        ...
 
     def running(self, key: PartitionKey, name: str) -> Collection[int]:
         """The requests of a subscription's unfinished purges and redrives."""

@@ -19,6 +19,7 @@ from raftq.broker.queue.commands.core import Nack, Release
 from raftq.broker.queue.config import BY_KEY
 from raftq.broker.queue.journal import GIVEN_BACK, MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.past.accounting import seeks
 from raftq.past.accounting.books import Account, Hold, PartitionBooks
 from raftq.past.accounting.key_order import blocker
 from raftq.past.accounting.limits import backoff_bounds, is_exhausted, share
@@ -80,6 +81,8 @@ def _check_times(step: Step, books: PartitionBooks, account: Account, start: int
 def _check_options(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:
     if books.config_of(account).paused:
         step.report(RULES, books, account, start, stop, "were delivered during a pause")
+    if account.is_seeking:
+        step.report(RULES, books, account, start, stop, "were delivered during a seek")
     for low, high, failures in account.failures.within(start, stop) if books.config.is_sqs else ():
         if is_exhausted(failures, books.delivery_limit(account)):
             text = f"were delivered after {failures} failures; the limit is {books.delivery_limit(account)}"
@@ -120,6 +123,9 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
         if change.kind == _TIMED_OUT and step.now < hold.deadline:
             text = f"timed out {hold.deadline - step.now} microseconds before their deadline"
             step.report(RULES, books, account, start, stop, text)
+        if account.seek is not None and hold.delivery in account.seek.overtaken:
+            seeks.end_overtaken(step, books, account, start, stop)
+            continue
         for key, offset in books.keyed(start, stop):
             account.by_key.enqueue(key, offset)
             if nack is not None and not nack.reject and books.config.ordering == BY_KEY:

@@ -15,6 +15,7 @@ from raftq.broker.queue.commands.offsets import Cancel
 from raftq.broker.queue.config import DEAD_LETTER, DISCARD, DROP_OLDEST
 from raftq.broker.queue.journal import MessageChange
 from raftq.broker.queue.structures.ranges import union
+from raftq.past.accounting import seeks
 from raftq.past.accounting.books import (
     ACKNOWLEDGED,
     EXPIRED_ALREADY,
@@ -136,6 +137,9 @@ class _Claim(NamedTuple):
         bound = max(self.books.trimmed, self.account.unasked_below)
         return kept.missing(self.change.start, min(self.change.stop, bound))
 
+    def sought_past(self) -> _Ranges:
+        return seeks.skippable(self.step, self.account)
+
     def removed(self) -> _Ranges:
         return self.books.facts.removed.covered(*self.bounds)
 
@@ -190,6 +194,7 @@ _RULES: Final = {
     (_DISCARDED, endings.ACKED_LATE): _Rule(_Claim.acked_late, _NO_COMMAND),
     (_DISCARDED, endings.CANCELLED): _Rule(_Claim.cancelled, "no cancel applies to them"),
     (_DISCARDED, endings.PURGED): _Rule(_Claim.purged, _NO_COMMAND),
+    (_DISCARDED, endings.SOUGHT_PAST): _Rule(_Claim.sought_past, _NO_COMMAND),
     (_DISCARDED, endings.PURGED_DEAD): _Rule(_Claim.purged_dead, _NO_COMMAND),
     (_DISCARDED, endings.FORWARDED): _Rule(_Claim.forwarded, "no command confirms their arrival"),
     (_DISCARDED, endings.RETENTION): _Rule(_Claim.trimmed, "no trim applies to them"),
@@ -211,6 +216,7 @@ def acknowledge(step: Step, books: PartitionBooks, account: Account, change: Mes
         unnamed = step.not_named(change)
     for part in unnamed:
         step.report(BALANCE, books, account, *part, "were acknowledged, but no ack names them")
+    seeks.expect_again(step, books, account, change)
     for start, stop in list(account.waiting.covered(change.start, change.stop)):
         books.dequeue(account, start, stop)
         account.redriven.take(start, stop)

@@ -51,11 +51,15 @@ def _settings_that_differ(books: PartitionBooks, state: PartitionBooks) -> list[
         shared = [each for name, each in partition.accounts.items() if name in books.accounts.keys() & state.accounts]
         return {each.name: (each.policy, partition.delivery_limit(each)) for each in shared}
 
+    def seeks(partition: PartitionBooks) -> object:
+        return {name: (each.seek.revision, each.seek.target) for name, each in partition.accounts.items() if each.seek}
+
     agrees = {
         "options": books.config == state.config and policies(books) == policies(state),
         "offsets": books.next_offset == state.next_offset and books.floor >= state.floor,
         "trims": books.trimmed >= state.trimmed,
         "subscriptions or filters": subscriptions(books) == subscriptions(state),
+        "seeks": seeks(books) == seeks(state),
         "dedup ids": books.dedup.originals == state.dedup.originals,
     }
     return [what for what, is_equal in agrees.items() if not is_equal]
@@ -109,6 +113,8 @@ def _of_account(ours: Account, theirs: Account, now: int) -> Iterator[_Differenc
 
     held = _unequal(ours.held, theirs.held, Hold(-1, 0), is_same_hold)
     yield RULES, if_waiting(held), "differ from the deliveries that the log explains"
+    if ours.is_seeking:
+        return  # A seek forgets failures at its own pace, and nothing is delivered until it has.
     failures = _unequal(ours.failures, theirs.failures, 0, int.__eq__)
     yield RULES, if_waiting(failures), "have a wrong number of failures"
     retries = _unequal(ours.retries, theirs.retries, 0, lambda a, b: max(a, now) == max(b, now))

@@ -12,6 +12,7 @@ from typing import Final, Literal, NamedTuple
 
 from raftq.base.endings import COUNTED_AS_ACKED, FORMER_DEAD_LETTERS, SETTLED_BEFORE
 from raftq.base.ids import GENERATION_OFFSETS
+from raftq.broker.queue.journal import AGAIN
 from raftq.past.accounting.balance import Balance, totals
 from raftq.past.accounting.books import ACKNOWLEDGED, UNEXPLAINED
 
@@ -39,7 +40,7 @@ class Stretch(NamedTuple):
     """After an interrupted stretch, the subscription's messages went on out of sight."""
 
     def is_continued_by(self, later: "Stretch") -> bool:
-        is_same = self.start == later.start and self.close != "deleted"
+        is_same = later.start <= self.start and self.close != "deleted"  # A seek can lower the start.
         return is_same and later.ended_before is not None
 
     def joined(self, later: "Stretch") -> "Stretch":
@@ -55,6 +56,7 @@ class Stretch(NamedTuple):
 
     def balance(self) -> Balance:
         ended = Counter(self.ended)
+        del ended[AGAIN]  # It is negative, so a message that came again counts twice, as does its end.
         stored = (self.ended_before or 0) + ended.total() + self.waiting + self.dead
         unchecked = (self.ended_before or 0) + ended.pop(_UNCHECKED, 0)
         if ended[SETTLED_BEFORE] < 0:  # It got its backlog in steps, and their beginning is hidden.

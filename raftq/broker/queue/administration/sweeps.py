@@ -28,7 +28,7 @@ from typing import Final
 from raftq.base import levels
 from raftq.base.endings import PURGED, PURGED_DEAD, QUEUE_DELETED, SETTLED_BEFORE
 from raftq.base.limits import MAX_SWEEPS, SECOND
-from raftq.broker.queue.administration import operations, trimming
+from raftq.broker.queue.administration import operations, seeking, trimming
 from raftq.broker.queue.commands.sweep import (
     CLOSE,
     COUNT_DEAD,
@@ -100,6 +100,7 @@ class _SweepRunner:
             sweeps.RETURN: self._return,
             sweeps.RAISE_FLOOR: self._discard_below_floor,  # Applies a log's retention.
             sweeps.JOIN: self._join,
+            sweeps.SEEK: self._seek,
             sweeps.EVICT: self._evict,  # Drops old messages of a full queue (`overflow`).
         }
         actions[progress.action]()
@@ -265,6 +266,11 @@ class _SweepRunner:
             first = priorities.skip_folded(start, stop) if priorities else start
             return min(stop, first + self._most)
         return _end_of_first(counted, self._most, default=stop)
+
+    def _seek(self) -> None:
+        seeking.step(self._state, self._partition, self._subscription, self._progress, self._most)
+        if self._progress.cursor >= self._progress.stop:
+            self._effects += self._subscription.available
 
     def _evict(self) -> None:
         partition, progress = self._partition, self._progress

@@ -84,6 +84,11 @@ Session commands start with:
     SUBSCRIBE_WITH_POLICY  kind, version, six zeros | policy | a command that subscribes, without a session
     WAKE           kind, version, count u16 | queue u32 | partition u32 | delivery count u64
                    | subscription (a name) | count ranges
+    SEEK           kind, version, two zeros | queue u32 | partition u32 | revision u64 | expected start u64
+                   | target u64 | subscription (a name)
+    ORDER_SEEK     kind, version, count u16 | queue u32 | partition u32 | revision u64 | expected start u64
+                   | request u64 | repeated u64 | skipped u64 | dead u64 | subscription (a name)
+                   | count x (partition u32 | target u64)
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
                    | to partition u32 | sequence u64 | subscription (a name) | count ranges
 
@@ -155,6 +160,8 @@ SET_FILTER: Final = 74
 WAKE: Final = 75
 AGE_OUT: Final = 76
 DISCARD_UNASKED: Final = 77
+SEEK: Final = 78
+ORDER_SEEK: Final = 79
 SET_POLICY: Final = 86
 SUBSCRIBE_WITH_POLICY: Final = 87
 
@@ -188,6 +195,8 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     WAKE: levels.WAKES,
     AGE_OUT: levels.SPARED_BACKLOGS,
     DISCARD_UNASKED: levels.SPARED_BACKLOGS,
+    SEEK: levels.SEEKS,
+    ORDER_SEEK: levels.SEEKS,
     SET_POLICY: levels.SUBSCRIPTION_POLICIES,
     SUBSCRIBE_WITH_POLICY: levels.SUBSCRIPTION_POLICIES,
 }
@@ -241,6 +250,9 @@ REMOVE_MESSAGES_STRUCT: Final = Struct("<BBBxIIIIIQQ")
 FORGET_KEYS_STRUCT: Final = Struct("<BB2xIIII")
 KEY_VERSION_STRUCT: Final = Struct("<QQ")
 SET_ERASURE_STRUCT: Final = Struct("<BB6xQ")
+SEEK_STRUCT: Final = Struct("<BB2xIIQQQ")
+ORDER_SEEK_STRUCT: Final = Struct("<BBHIIQQQQQQ")
+SEEK_TARGET_STRUCT: Final = Struct("<IQ")
 WAKE_STRUCT: Final = Struct("<BBHIIQ")
 SET_FILTER_STRUCT: Final = Struct("<BBBBIIQQIQ")
 SET_POLICY_STRUCT: Final = Struct("<BB2xIIQ")

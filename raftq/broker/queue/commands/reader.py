@@ -59,6 +59,7 @@ from raftq.broker.queue.commands.retention import (
     read_expire,
     read_release_history,
 )
+from raftq.broker.queue.commands.seek import OrderSeek, Seek, read_order_seek, read_seek
 from raftq.broker.queue.commands.set_filter import SetFilter, read_filter_text, read_set_filter
 from raftq.broker.queue.commands.set_policy import SetPolicy, read_set_policy, split_with_policy
 from raftq.broker.queue.commands.sweep import Sweep, read_sweep
@@ -87,6 +88,8 @@ Command = (
     | core.PurgeDead
     | core.Redrive
     | Cancel
+    | OrderSeek
+    | Seek
     | SetCursor
     | SetFilter
     | SetPolicy
@@ -522,6 +525,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.SET_POLICY: read_set_policy,
     layout.SUBSCRIBE_WITH_POLICY: _read_subscribe_with_policy,
     layout.WAKE: read_wake,
+    layout.SEEK: read_seek,
+    layout.ORDER_SEEK: read_order_seek,
     layout.SET_LEAD: read_set_lead,
     layout.ACTIVATE_LEVEL: read_activate_level,
 }

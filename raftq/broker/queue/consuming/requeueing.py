@@ -32,6 +32,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.base import levels
 from raftq.base.endings import DELIVERY_LIMIT, KEY_DELETED, REJECTED, RETENTION, TTL_EXPIRED
 from raftq.broker.queue.config import BY_KEY, DISCARD, QueueConfig
+from raftq.broker.queue.consuming import overtaken
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery, end_delivery
 from raftq.broker.queue.effects import DeadLettered, Effect
 from raftq.broker.queue.journal import GIVEN_BACK
@@ -120,6 +121,8 @@ def requeue(
     state: QueueGroupState, meta: Meta, held: FoundDelivery, taken: list[MessageSpan], ending: AttemptEnd
 ) -> list[Effect]:
     """Requeue, delay or dead-letter spans cut from a delivery. The caller has called `state.touch`."""
+    if held.subscription.is_overtaken(held.delivery):
+        return _requeue_overtaken(state, meta, held, taken, ending)
     partition = held.partition
     subscription = held.subscription
     flight = held.flight
@@ -183,6 +186,26 @@ def requeue(
         subscription.ready_queue.end(span.start, span.stop)  # This unblocks its key.
     partition.trim()
     return [*(subscription.available if wakes_receivers else ()), *dict.fromkeys(dead_lettered)]
+
+
+def _requeue_overtaken(
+    state: QueueGroupState, meta: Meta, held: FoundDelivery, taken: list[MessageSpan], ending: AttemptEnd
+) -> list[Effect]:
+    """Requeue spans of a delivery from before a seek. No failure counts, and no delay applies (`overtaken`)."""
+    partition = held.partition
+    subscription = held.subscription
+    dead_lettered: list[DeadLettered] = []
+    for span in taken:
+        subscription.in_flight_messages -= span.stop - span.start
+        if partition.journal is not None:
+            _record_end(held, span, ending, due=meta.log_time)
+        for renewed in overtaken.skip_or_renew(partition, subscription, span):
+            for piece in _still_deliverable(partition, subscription, renewed, meta.log_time, dead_lettered):
+                subscription.ready_queue.requeue(piece)
+    if not (held.flight.held or held.flight.stored) and held.delivery in subscription.in_flight:
+        end_delivery(state, held)
+    partition.trim()
+    return [*subscription.available, *dict.fromkeys(dead_lettered)]
 
 
 def _split_at_limit(partition: Partition, spans: list[MessageSpan], limit: int) -> Iterator[MessageSpan]:

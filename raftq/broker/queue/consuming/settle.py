@@ -17,6 +17,7 @@ from bisect import insort
 from raftq.base.endings import REJECTED
 from raftq.broker.queue.commands.core import DELIVERY_OF, Ack, DeliveryKey, Extend, Nack, Start
 from raftq.broker.queue.commands.item_columns import BULK_ITEMS
+from raftq.broker.queue.consuming import overtaken
 from raftq.broker.queue.consuming.bulk_acks import ack_in_bulk
 from raftq.broker.queue.consuming.delivery_lookup import (
     FoundDelivery,
@@ -42,6 +43,7 @@ def ack(state: QueueGroupState, _: Meta, command: Ack) -> Result[Settled]:
     """Settle messages for good in their subscription."""
     stale: list[Stale] = []
     changed: dict[Subscription, Partition] = {}
+    freed: list[Effect] = []
     items = command.items
     for item in items if len(items) < BULK_ITEMS else ack_in_bulk(state, items, changed):
         held = find_for_update(state, item)
@@ -54,8 +56,12 @@ def ack(state: QueueGroupState, _: Meta, command: Ack) -> Result[Settled]:
         changed[subscription] = partition
         # `flight.held` has the delivery's unacknowledged ranges, apart from `stored` compressed messages.
         taken = cut(flight.held, item.start, item.stop)
+        settled = taken
+        if subscription.seek is not None and subscription.is_overtaken(item.delivery):
+            settled = overtaken.ack(held, taken)
+            freed += subscription.available
         messages = 0
-        for start, stop, delivery_count, _failures, _history in taken:
+        for start, stop, delivery_count, _failures, _history in settled:
             if partition.journal is not None:  # Only a replay for inspection keeps one.
                 attempt = (item.delivery, flight.session, delivery_count)
                 partition.record("acked", subscription, start, stop, "", attempt)
@@ -68,7 +74,6 @@ def ack(state: QueueGroupState, _: Meta, command: Ack) -> Result[Settled]:
             stale += stale_parts(item, taken)
         if not (flight.held or flight.stored):
             end_delivery(state, held)
-    freed: list[Effect] = []
     for subscription, partition in changed.items():
         partition.trim()  # Drops the data of messages that are no longer needed.
         freed += partition.freed_in(subscription)  # Wakes the receives that were blocked.

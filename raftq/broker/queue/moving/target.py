@@ -188,6 +188,8 @@ def lacks_level(state: QueueGroupState, partition: Partition) -> UnsupportedVers
     has_had_policy = any(each.policy.revision for each in partition.subscriptions.values())
     if has_had_policy and not state.has(levels.SUBSCRIPTION_POLICIES):
         return UnsupportedVersion(f"{levels.SUBSCRIPTION_POLICIES.requirement}; upgrade the target cluster")
+    if partition.has_sought and not state.has(levels.SEEKS):
+        return UnsupportedVersion(f"{levels.SEEKS.requirement}; upgrade the target cluster")
     if partition.needs_level_9 and not state.has(levels.SPARED_REDRIVES):
         return UnsupportedVersion(
             f"the queue needs feature level {levels.SPARED_REDRIVES.level}; upgrade the target cluster"

@@ -119,7 +119,13 @@ class MessageGroups(PerKeyQueue):
         """Never compress newly scanned messages, since `SEARCH_WINDOW` bounds their number."""
         return False
 
+    def rewind(self, start: int, stop: int, outstanding: Iterable[tuple[int, int]]) -> None:
+        super().rewind(start, stop, outstanding)
+        self._available = RoundRobinKeys()
+
     def end(self, start: int, stop: int) -> None:
+        if self._unscanned_outstanding:
+            self._unscanned_outstanding.take(start, stop)
         for low, high, key in self._runs(start, stop):
             for offset in range(low, high):
                 self._outstanding.indexed.discard(key, offset)

@@ -18,10 +18,12 @@ Rules:
 5. The most recently scanned messages may be *staged*: they count as being in their FIFOs, also in snapshots, but
    are kept as one range after all FIFOs. Those with unblocked keys are delivered straight from it, which saves
    work for each message. A restored replica has nothing staged, so no decision may depend on it.
+6. A seek turns all messages into unscanned ones again (`rewind`), which forgets their histories. Only then can the
+   unscanned range have outstanding messages, and the scan leaves those out.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from heapq import heapify, heappop, heapreplace
 from itertools import chain, starmap
 from operator import and_
@@ -36,7 +38,7 @@ from raftq.broker.queue.ordering.successors import KeySuccessors
 from raftq.broker.queue.ordering.traits import MessageTraits
 from raftq.broker.queue.structures.chunks import Steps, batches
 from raftq.broker.queue.structures.offset_index import OffsetSet
-from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.broker.queue.structures.spans import BOUNDS, MessageSpan, SpanFields
 
 WINDOW = 65_536
@@ -86,6 +88,7 @@ class PerKeyQueue:
         "_taking_starts",
         "_taking_stops",
         "_traits",
+        "_unscanned_outstanding",
         "first",
         "last",
         "messages",
@@ -132,6 +135,8 @@ class PerKeyQueue:
         self.first = 0
         self.last = 0
         """[first, last) has not been scanned."""
+        self._unscanned_outstanding: RangeSet | None = None  # Not in snapshots.
+        """The outstanding messages in that range (rule 6); None if there are none."""
         self.messages = 0
         """The number of ready messages, whether or not they are scanned or blocked."""
 
@@ -143,7 +148,8 @@ class PerKeyQueue:
     @property
     def unscanned(self) -> int:
         """The number of messages that a scan would still find, due or not."""
-        return self.last - self.first - self._finished.count_between(self.first, self.last)
+        outstanding = self._unscanned_outstanding.count() if self._unscanned_outstanding else 0
+        return self.last - self.first - self._finished.count_between(self.first, self.last) - outstanding
 
     @property
     def stored_bytes(self) -> int:
@@ -216,6 +222,7 @@ class PerKeyQueue:
         stop = min(self.last, start + _LOOK_AHEAD)
         self.first = stop
         has_gaps = self._finished.overlaps(start, stop) or self._scheduled.overlaps(start, stop)
+        has_gaps |= bool(self._unscanned_outstanding and self._unscanned_outstanding.overlaps(start, stop))
         if has_gaps or self._traits.levels is not None:
             runs = self._unfinished_runs(start, stop)
             self._append(runs)
@@ -229,7 +236,26 @@ class PerKeyQueue:
         return True
 
     def _unfinished_runs(self, start: int, stop: int) -> KeyRuns:
-        return key_runs(self._key_of, list(self._finished.missing(start, stop)))
+        """The runs that a scan finds in a range, which `first` has just passed."""
+        runs = key_runs(self._key_of, list(self._waiting_in(start, stop)))
+        if self._unscanned_outstanding:
+            self._unscanned_outstanding.forget_below(stop)
+        return runs
+
+    def _waiting_in(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
+        """The parts of an unscanned range that are neither finished nor outstanding."""
+        unfinished = self._finished.missing(start, stop)
+        outstanding = self._unscanned_outstanding
+        return chain.from_iterable(starmap(outstanding.missing, unfinished)) if outstanding else unfinished
+
+    def rewind(self, start: int, stop: int, outstanding: Iterable[tuple[int, int]]) -> None:
+        """Make [start, stop) unscanned, which must have all unfinished messages. Blocked keys stay blocked."""
+        self._fifos = KeyFifos(self._key_of, self._scheduled)
+        self._heads = [OffsetSet() for _ in self._heads]
+        self._staged_start = self._staged_stop = 0
+        self.first = start
+        self.last = stop
+        self._unscanned_outstanding = union(outstanding)
 
     def _append(self, runs: KeyRuns) -> None:
         """Add scanned messages to their FIFOs."""
@@ -510,6 +536,8 @@ class PerKeyQueue:
         self.end(span.start, span.stop)
 
     def end(self, start: int, stop: int) -> None:
+        if self._unscanned_outstanding:
+            self._unscanned_outstanding.take(start, stop)
         keys = self._key_of.values(start, stop)
         self._outstanding.remove(keys, start)
         if self._fifos.due:
@@ -519,7 +547,7 @@ class PerKeyQueue:
     def withdraw(self, start: int, stop: int) -> list[MessageSpan]:
         self._unstage_if_reached(stop)
         found = self._cut_scanned(start, stop) if start < self.first else []
-        for low, high in self._finished.missing(max(start, self.first), min(stop, self.last)):
+        for low, high in self._waiting_in(max(start, self.first), min(stop, self.last)):
             found.append(MessageSpan(low, high, 0, 0, ()))
         if start < stop and self._scheduled.overlaps(start, stop):
             found = [
@@ -586,8 +614,7 @@ class PerKeyQueue:
         scanned = self._oldest_scanned()
         if scanned is not None:
             return scanned
-        unscanned = self._finished.first_missing(self.first)
-        return unscanned if unscanned < self.last else None
+        return next((start for start, _ in self._waiting_in(self.first, self.last)), None)
 
     def _oldest_scanned(self) -> int | None:
         for start, _ in self._fifos.due:
@@ -637,7 +664,7 @@ class PerKeyQueue:
 
     def spans(self) -> Iterable[MessageSpan]:
         """All its messages, due or not, in any order."""
-        ranges = [(self._staged_start, self._staged_stop), *self._finished.missing(self.first, self.last)]
+        ranges = [(self._staged_start, self._staged_stop), *self._waiting_in(self.first, self.last)]
         new = [MessageSpan(start, stop, 0, 0, ()) for start, stop in ranges if start < stop]
         return chain(self._fifos.spans(), new)
 
@@ -676,4 +703,8 @@ class PerKeyQueue:
     def _restore_outstanding(self, spans: Iterable[MessageSpan]) -> Steps:
         for offsets in batches(chain.from_iterable(starmap(range, map(BOUNDS, spans)))):
             self._note_outstanding(list(map(self._key_of.get, offsets)), offsets)
+            for offset in offsets if max(offsets) >= self.first else ():
+                if self.first <= offset < self.last:
+                    self._unscanned_outstanding = self._unscanned_outstanding or RangeSet()
+                    self._unscanned_outstanding.add(offset, offset + 1)
             yield

@@ -64,6 +64,7 @@ from raftq.broker.queue.commands.leases import TakeLeases
 from raftq.broker.queue.commands.move import Move
 from raftq.broker.queue.commands.reader import check, decode
 from raftq.broker.queue.commands.removal import ForgetKeys
+from raftq.broker.queue.commands.seek import Seek
 from raftq.broker.queue.commands.set_filter import SetFilter
 from raftq.broker.queue.commands.sweep import Sweep
 from raftq.broker.queue.config import REJECT
@@ -90,7 +91,7 @@ from raftq.errors import RETRY_SOON_SECONDS, Busy, Conflict, InvalidArgument, Qu
 from raftq.log.machine import Admitted, DuplicateOf, Later, Verdict
 
 _Key = tuple[int, int]
-_FENCES = (Configure, Drop, Redrive, Subscribe, OpenProducer, SetFilter, SetMissingTarget, Sweep)
+_FENCES = (Configure, Drop, Redrive, Subscribe, OpenProducer, Seek, SetFilter, SetMissingTarget, Sweep)
 _NO_INDEX = Index(0)
 
 
@@ -672,10 +673,13 @@ def _may_displace_new_subscription(count: int, partition: Partition, tail: _Part
 
     Ticks add that backlog whatever the limits, so its capacity must stay free.
     """
-    starts = [each.start for each in partition.subscriptions.values() if each.is_joining]
+    joining = [each for each in partition.subscriptions.values() if each.is_joining]
+    starts = [max(each.start, each.seek.target) if each.seek else each.start for each in joining]
     if not starts:
         return False
     start = max(min(starts), partition.bounds.earliest)
+    if start >= partition.next_offset:
+        return False
     if tail is not None:
         count += tail.messages - tail.unwanted
         size += tail.message_bytes

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.filters.periods import periods_of_rows
 from raftq.base.queue_options import SubscriptionPolicy
+from raftq.broker.queue.state.seeks import SeekOrder, SeekPosition
 from raftq.broker.queue.state.sessions import GuestIdentity, RequeueProgress
 from raftq.broker.queue.state.sweeps import SweepProgress
 from raftq.broker.queue.state.throttle import Throttle
@@ -178,6 +179,13 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     "policy": SnapshotField(
         lambda owner: owner.policy.revision and list(owner.policy),
         lambda owner, row: setattr(owner, "policy", SubscriptionPolicy(*row)),
+    ),
+    "seek": SnapshotField(
+        lambda owner: owner.seek and list(owner.seek), lambda owner, row: setattr(owner, "seek", SeekPosition(*row))
+    ),
+    "seek_order": SnapshotField(
+        lambda owner: owner.seek_order and owner.seek_order.encoded(),
+        lambda owner, row: setattr(owner, "seek_order", SeekOrder.restored(row)),
     ),
     "spared": _ranges("spared"),
     "sweep_at": attribute("sweep_at"),

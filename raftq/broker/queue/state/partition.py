@@ -284,6 +284,11 @@ class Partition:
         return self.bounds.has_lasting_floor or any(each.spared for each in self.subscriptions.values())
 
     @property
+    def has_sought(self) -> bool:
+        """Whether one of its subscriptions has had a seek. Its state then needs `levels.SEEKS`."""
+        return any(each.seek or each.seek_order for each in self.subscriptions.values())
+
+    @property
     def unasked_default(self) -> Subscription | None:
         """The subscription "default", if this partition has no record that a receive has asked for it."""
         default = self.subscriptions.get(DEFAULT_SUBSCRIPTION)

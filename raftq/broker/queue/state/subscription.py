@@ -10,7 +10,7 @@ The lowest offset that the subscription needs is the lowest that is unfinished o
 
 from collections import OrderedDict
 from collections.abc import Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from raftq.base.endings import FILTERED
@@ -21,15 +21,16 @@ from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.delivery_limits import DeliveryLimits
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.ordering.fair import FairQueue
-from raftq.broker.queue.ordering.ready_queue import FifoQueue, ReadyQueue
+from raftq.broker.queue.ordering.ready_queue import OFFSETS_END, FifoQueue, ReadyQueue
 from raftq.broker.queue.state import empties
 from raftq.broker.queue.state.dead_letters import DeadLetters
 from raftq.broker.queue.state.deliveries import Deliveries
 from raftq.broker.queue.state.retries import Retries
-from raftq.broker.queue.state.sweeps import JOIN, RUNNING, SweepProgress
+from raftq.broker.queue.state.seeks import SeekOrder, SeekPosition
+from raftq.broker.queue.state.sweeps import JOIN, RUNNING, SEEK, SweepProgress
 from raftq.broker.queue.state.throttle import Throttle
 from raftq.broker.queue.structures.ranges import RangeSet
-from raftq.broker.queue.structures.spans import START, MessageSpan
+from raftq.broker.queue.structures.spans import BOUNDS, START, MessageSpan
 
 SETTLED: Final = "settled"
 SETTLED_OR_FILTERED: Final = "settled_or_filtered"
@@ -70,6 +71,8 @@ class Subscription:
         "policy",
         "ready_queue",
         "released",
+        "seek",
+        "seek_order",
         "settled",
         "slot",
         "spared",
@@ -136,6 +139,9 @@ class Subscription:
         Retention does not end them, nor does an expiry or a removal from before the redrive. A later one takes
         them out of this set.
         """
+        self.seek: SeekPosition | None = None
+        self.seek_order: SeekOrder | None = None
+        """The records of its latest seek, if it has had one."""
         self.sweeps: list[SweepProgress] = []
         """Purges, redrives and the like that are running or have ended recently, oldest first."""
         self.sweep_at = 0
@@ -259,8 +265,12 @@ class Subscription:
 
     @property
     def is_joining(self) -> bool:
-        """Whether it is still getting its backlog. Meanwhile it misses what the others settle."""
-        return bool(self.sweeps) and self.is_running(JOIN)
+        """Whether it is getting a backlog, as a new one or in a seek. Meanwhile it misses what the others settle."""
+        return bool(self.sweeps) and (self.is_running(JOIN) or self.is_running(SEEK))
+
+    def is_overtaken(self, delivery: int) -> bool:
+        """Whether this delivery began before its latest seek."""
+        return self.seek is not None and delivery < self.seek.first_delivery
 
     def start_sweep(self, progress: SweepProgress) -> None:
         """Add one of the state machine's own sweeps, unless it is running. Then call `QueueGroupState.watch_sweeps`."""
@@ -442,3 +452,7 @@ class Subscription:
         yield from self.in_flight.spans()
         for _, span in self.delayed:
             yield span
+
+    def outstanding_ranges(self) -> Iterator[tuple[int, int]]:
+        """The bounds of the `outstanding` spans, in any order."""
+        return chain(map(BOUNDS, self.in_flight.spans()), self.delayed.ranges(0, OFFSETS_END))

@@ -14,6 +14,9 @@ REMOVE, DEAD_LETTER, RETURN, RAISE_FLOOR, JOIN, EVICT = range(COUNT_DEAD + 1, CO
 dead-lettering the messages of a deleted queue, `receive_limit.return_dead_letters`, discarding the messages
 that retention has expired, adding the backlog to a new subscription, and evicting down to a lowered limit."""
 
+SEEK = EVICT + 1
+"""The action that moves a subscription (`administration.seeking`)."""
+
 UNDECIDED, MEASURING, RUNNING, DONE = range(4)
 """An undecided sweep may turn out to be a retry of another. A measuring one checks the queue's limits."""
 

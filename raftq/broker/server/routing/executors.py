@@ -15,6 +15,7 @@ from raftq.broker.queue.commands import Purge, PurgeDead, Redrive, Subscribe, Un
 from raftq.broker.queue.commands.holds import SetHold
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor
 from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.seek import OrderSeek, Seek
 from raftq.broker.queue.commands.set_filter import SetFilter
 from raftq.broker.queue.commands.set_policy import SetPolicy
 from raftq.broker.queue.commands.sweep import Sweep
@@ -22,7 +23,19 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, UnsupportedVersion
 
 _OF_PARTITION: Final = (
-    Cancel | Purge | PurgeDead | Redrive | SetCursor | SetFilter | SetPolicy | SetHold | Subscribe | Sweep | Unsubscribe
+    Cancel
+    | OrderSeek
+    | Seek
+    | Purge
+    | PurgeDead
+    | Redrive
+    | SetCursor
+    | SetFilter
+    | SetPolicy
+    | SetHold
+    | Subscribe
+    | Sweep
+    | Unsubscribe
 )
 _LEADERS: Final = frozenset({"metadata leader", "group leader", "partition leader"})
 _OF_ANY_LOG: Final = {each.name for each in (ops.LOG_EXTENT, ops.LOG_ENTRIES, ops.LOG_SNAPSHOT)}

@@ -1,0 +1,133 @@
+"""Enters seeks into the books, and checks the messages that a subscription gets again.
+
+Rules:
+
+1. While a seek runs, the subscription delivers nothing. It may skip the messages below the target, and get those from
+   the target on again. When the seek ends, it must have done both.
+2. A delivery from before the seek is *overtaken*. Its messages from the target on wait again when it ends, even with
+   an ack. The others are skipped unless they are acknowledged. No failure counts.
+3. A message that comes again counts once more as stored, so its earlier end stays in the balance. A dead letter and
+   a message that the subscription never had only move to `waiting`.
+"""
+
+from raftq.base.endings import SETTLED_BEFORE, SOUGHT_PAST
+from raftq.broker.queue.journal import AGAIN, MessageChange
+from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.errors import RaftqError
+from raftq.past.accounting.books import Account, Broker, PartitionBooks, Seeking
+from raftq.past.accounting.step import BALANCE, Duty, Step, Violation
+
+
+def enter(step: Step, books: PartitionBooks, broker: Broker) -> None:
+    command = step.command
+    account = books.accounts.get(command.subscription)
+    if account is None or isinstance(step.reply, RaftqError):
+        return
+    if account.seek is not None and account.seek.revision >= command.revision:
+        return
+    target = min(command.target, books.next_offset)
+    lower_start(step, books, account, broker, lowest=target)
+    overtaken = {hold.delivery for _, _, hold in account.held}
+    account.seek = Seeking(command.revision, target, overtaken)
+    account.seek.begin(account.waiting, 0, books.next_offset)
+
+
+def lower_start(step: Step, books: PartitionBooks, account: Account, broker: Broker, *, lowest: int) -> None:
+    """Follow a subscription that may now begin as early as `lowest`. Only the state knows what is still stored."""
+    start = broker.start_of(books.key, account.name)
+    if start is None or start == account.start:
+        return
+    if not lowest <= start < account.start:
+        text = f"entry {step.index}: it was to start at {lowest} at the earliest, but starts here"
+        step.violations.append(Violation(BALANCE, *books.key, account.name, start, text))
+    account.ended[SETTLED_BEFORE] += account.start - start
+    account.start = start
+
+
+def reopen(step: Step, books: PartitionBooks, account: Account, change: MessageChange, broker: Broker) -> None:
+    """Enter finished messages that wait again. `step.permitted` has those that need no running seek."""
+    bounds = (change.start, change.stop)
+    seek = account.seek
+    allowed = union(step.permitted.get((account, AGAIN), RangeSet()).covered(*bounds))
+    if seek is not None and seek.is_running:
+        allowed.include(max(change.start, seek.target), change.stop)
+    for part in allowed.missing(*bounds):
+        step.report(BALANCE, books, account, *part, "were given to it again, but no command asks for that")
+    for part in account.waiting.covered(*bounds):
+        step.report(BALANCE, books, account, *part, "were given to it again, but had not ended")
+    for start, stop in list(account.waiting.missing(*bounds)):
+        # The books have forgotten a message that only a log has kept.
+        broker.add_facts(books, union(books.not_live(start, stop)))
+        account.redriven.take(start, stop)
+        ended = stop - start
+        for low, high, _ in account.dead.take(start, stop):
+            ended -= high - low
+            account.redriven.include(low, min(high, books.floor))
+        account.ended[SETTLED_BEFORE if change.reason == SETTLED_BEFORE else AGAIN] -= ended
+        books.enqueue(account, start, stop)
+
+
+def skippable(step: Step, account: Account) -> list[tuple[int, int]]:
+    """The messages that may be discarded as sought past."""
+    seek = account.seek
+    if seek is not None and seek.is_running:
+        return [(0, seek.target)]
+    return list(step.permitted.get((account, SOUGHT_PAST), ()))
+
+
+def expect_again(step: Step, books: PartitionBooks, account: Account, change: MessageChange) -> None:
+    """Note what an ack must not settle (rule 2). Call it before the ack is entered."""
+    seek = account.seek
+    if seek is None or change.delivery not in seek.overtaken or change.stop <= seek.target:
+        return
+    start = max(change.start, seek.target)
+    step.permitted.setdefault((account, AGAIN), RangeSet()).include(start, change.stop)
+    owed = union([(max(start, books.trimmed), change.stop)])
+    for low, high, expiry in books.facts.expiries.within(start, change.stop):
+        if expiry <= step.now:
+            owed.take(low, high)
+    for part in books.facts.removed.covered(start, change.stop):
+        owed.take(*part)
+    step.coming_again.append((books, account, owed))
+
+
+def check_coming_again(step: Step) -> None:
+    for books, account, owed in step.coming_again:
+        for part in (part for each in owed for part in account.waiting.missing(*each)):
+            step.report(
+                BALANCE, books, account, *part, "were to come again, but an ack from before the seek ended them"
+            )
+
+
+def end_overtaken(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:
+    """Enter messages that return from an overtaken delivery (rule 2)."""
+    assert account.seek is not None, "a seek has overtaken the delivery"
+    for key, offset in books.keyed(start, stop):
+        account.by_key.enqueue(key, offset)
+    account.failures.take(start, stop)
+    skipped = (start, min(stop, account.seek.target))
+    if start < account.seek.target:
+        step.permitted.setdefault((account, SOUGHT_PAST), RangeSet()).include(*skipped)
+        step.duties.append(Duty(BALANCE, books, account, [skipped], "were sought past, but wait again"))
+
+
+def follow(step: Step, books: PartitionBooks, account: Account, broker: Broker) -> bool:
+    """Check a seek that has just ended (rule 1). Returns whether one goes on."""
+    seek = account.seek
+    if seek is None or not seek.is_running:
+        return False
+    if broker.is_joining(books.key, account.name):
+        return True
+    seek.is_running = False
+    held = union(run[:2] for run in account.held)
+    for waiting in (part for each in seek.to_skip for part in account.waiting.covered(*each)):
+        for part in held.missing(*waiting):
+            step.report(BALANCE, books, account, *part, "were sought past, but still wait")
+    unwanted = union(broker.unwanted(books.key, account.name))
+    for retained in (part for each in seek.to_repeat for part in broker.retained(books.key, *each)):
+        for part in () if account.filter else unwanted.missing(*retained):
+            step.report(BALANCE, books, account, *part, "are retained, but the seek did not repeat them")
+    for part in held.missing(seek.target, books.next_offset):
+        account.failures.take(*part)
+        account.retries.take(*part)
+    return False
