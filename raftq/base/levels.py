@@ -219,3 +219,5 @@ SUBSCRIPTION_POLICIES: Final = Rule(10, "a subscription's own options", is_plura
 """A subscription can have its own pause, visibility timeout, retries and delivery limits."""
 SEEKS: Final = Rule(10, "seeking")
 """A subscription of a log can move back or forth."""
+FILTERED_STARTS: Final = Rule(10, "starting a filtered subscription before 'latest'")
+"""A leader matches stored messages against a subscription's filter."""

@@ -3,6 +3,7 @@
 It only translates, and judges nothing.
 """
 
+import json
 from array import array
 from collections.abc import Collection, Iterable, Iterator
 
@@ -24,6 +25,7 @@ from raftq.past.accounting.books import (
     PartitionBooks,
     PartitionKey,
     Seeking,
+    StoredFilter,
     uses_keys,
 )
 from raftq.past.accounting.duplicates import Original
@@ -146,6 +148,9 @@ class MachineBroker:
         subscription = self._subscription(key, name)
         return None if subscription is None else subscription.start
 
+    def arrival(self, key: PartitionKey) -> int:
+        return self._partition(key).arrival
+
     def is_joining(self, key: PartitionKey, name: str) -> bool:
         subscription = self._subscription(key, name)
         return subscription is not None and subscription.is_joining
@@ -215,6 +220,8 @@ def _account(subscription: Subscription, end: int) -> Account:
     account.seek = _seeking(subscription, account)
     if subscription.is_running(sweeps.JOIN):
         account.unjoined = union(subscription.discarded_ranges.get(SETTLED_BEFORE, ()))
+    if subscription.matching is not None:
+        account.stored_filter = StoredFilter(0, json.loads(subscription.matching.filter))
     account.ended_before = end - account.start - account.waiting.count() - account.dead.count
     return account
 

@@ -5,17 +5,28 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
+from raftq.base.batch import PUBLISH, read_stamp
 from raftq.broker.queue.machine import QueueMachine
 from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.log.machine import Applied
+from raftq.log.raft.entry import COMMANDS, commands
 from raftq.past.accounting.stretches import History
 from raftq.sim import run as simulator
 from raftq.sim.deployment.monitor import ReplicaMonitor
 from raftq.spark.audits.lifecycle import EventSummary
+from raftq.spark.audits.stored_matches import check_batches
 from raftq.spark.logs.events import steps_of
 
 BEGINNING = (0, 0, None)
 """A start is an index, its log time and the snapshot there."""
+
+
+def _batches(entries, apply):
+    if apply is steps_of:
+        published = [command for entry in entries if entry.kind == COMMANDS for command in commands(entry)]
+    else:
+        published = [(header, body) for entry in entries for _, header, body in entry]
+    return [(read_stamp(header), body) for header, body in published if body and header[0] == PUBLISH]
 
 
 def audited(entries, every, *, start=BEGINNING, group=1, apply=steps_of, hidden=0):
@@ -37,6 +48,8 @@ def audited(entries, every, *, start=BEGINNING, group=1, apply=steps_of, hidden=
             joined.append(summary, lambda past, check=check: check(past)[0])
         start = (replay.index, replay.log_time, list(replay.machine.snapshot()))
     stretches = joined.conclude()
+    if joined.accounts.verdicts:
+        joined.tally.merge(check_batches(group, joined.accounts.verdicts, _batches(entries, apply))[0])
     return [f"({each.audit}) {each}" for each in joined.tally.findings], stretches
 
 

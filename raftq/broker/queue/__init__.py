@@ -81,6 +81,8 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     79 ORDER_SEEK          [10] record a seek of the whole queue in partition 0, or close that record
     86 SET_POLICY          [10] replace the options that a subscription has of its own
     87 SUBSCRIBE_WITH_POLICY  [10] SUBSCRIBE with such options
+    88 SUBSCRIBE_STORED    [10] SUBSCRIBE_FILTERED at any offset (`administration.matching`)
+    89 MATCH_STORED        [10] record which stored messages match a subscription's filter
 
 Rules
 -----

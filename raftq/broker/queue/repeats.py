@@ -18,6 +18,7 @@ def is_repeat(machine: QueueMachine, header: bytes) -> bool:
     if not header or header[0] not in {
         layout.SUBSCRIBE,
         layout.SUBSCRIBE_FILTERED,
+        layout.SUBSCRIBE_STORED,
         layout.SUBSCRIBE_WITH_POLICY,
         layout.UNSUBSCRIBE,
     }:

@@ -123,6 +123,7 @@ from raftq.broker.server.subscriptions import filter_changes, policy_changes
 from raftq.broker.server.subscriptions.coordinator import SubscriptionCoordinator
 from raftq.broker.server.subscriptions.copies import SubscriptionCopies
 from raftq.broker.server.subscriptions.revision_upkeep import RevisionUpkeep
+from raftq.broker.server.subscriptions.stored_matches import StoredMatches
 from raftq.broker.server.subscriptions.unasked import UnaskedDefaults
 from raftq.log.host import Group, Host, Identity
 from raftq.log.host import identity as identities
@@ -265,7 +266,8 @@ class Node:
         KeyUpkeep(context, calls, removals)
         disconnects = add(DisconnectHandler(context, calls, relay))
         upkeep = self.receive_handler.upkeep
-        add(SubscriptionCopies(upkeep.is_idle))
+        matches = StoredMatches(context, calls)
+        add(SubscriptionCopies(upkeep.is_idle, matches))
         add(group_operations.GroupProposals())
         add(SubscriptionCoordinator(upkeep.renew))
         RevisionUpkeep(context, calls)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from raftq.base import levels
-from raftq.base.endings import LOST, SETTLED_BEFORE
+from raftq.base.endings import FILTERED, FOREIGN, LOST, SETTLED_BEFORE
 from raftq.broker.queue.commands import layout, sweep
 from raftq.broker.queue.commands.core import EARLIEST, LATEST
 from raftq.broker.queue.commands.leases import LeaseChange
@@ -16,7 +16,7 @@ from raftq.broker.queue.journal import MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Busy, RaftqError
 from raftq.past.accounting import seeks
-from raftq.past.accounting.books import EXPIRED_ALREADY, Account, Broker, Order, PartitionBooks
+from raftq.past.accounting.books import EXPIRED_ALREADY, Account, Broker, Order, PartitionBooks, StoredFilter
 from raftq.past.accounting.range_map import RangeMap
 from raftq.past.accounting.sizes import uses_sizes
 from raftq.past.accounting.step import BALANCE, RULES, Step, Violation
@@ -83,6 +83,8 @@ def _subscribe(step: Step, books: PartitionBooks, broker: Broker) -> None:
     account = Account(name, start, can_expire=command.expires_us > 0)
     account.set_filter(command.filter)
     account.policy = command.policy
+    if command.filter:
+        account.stored_filter = StoredFilter(step.index, account.filter)
     account.unjoined = union([(start, books.next_offset)])
     account.ended[SETTLED_BEFORE] = books.next_offset - start
     books.accounts[name] = account
@@ -144,6 +146,7 @@ ON_ONE_PARTITION: Final[dict[int, Callable[[Step, PartitionBooks, Broker], None]
     layout.DROP: _drop,
     layout.SUBSCRIBE: _subscribe,
     layout.SUBSCRIBE_FILTERED: _subscribe,
+    layout.SUBSCRIBE_STORED: _subscribe,
     layout.UNSUBSCRIBE: _unsubscribe,
     layout.EXPIRE_SUBSCRIPTION: _unsubscribe,
     layout.SET_FILTER: _set_filter,
@@ -230,6 +233,18 @@ def begin_waiting(step: Step, books: PartitionBooks, account: Account, change: M
         broker.add_facts(books, union(books.not_live(start, stop)))
         books.enqueue(account, start, stop)
         account.ended[SETTLED_BEFORE] -= stop - start
+
+
+def pass_over(account: Account, change: MessageChange) -> bool:
+    """Enter stored messages that a new filtered subscription does not want; False for any other change."""
+    if account.unjoined is None or account.stored_filter is None or change.reason not in {FILTERED, FOREIGN}:
+        return False
+    if any(account.unjoined.missing(change.start, change.stop)):
+        return False
+    account.unjoined.remove(change.start, change.stop)
+    account.ended[SETTLED_BEFORE] -= change.stop - change.start
+    account.ended[change.reason] += change.stop - change.start
+    return True
 
 
 def conclude(step: Step, books: PartitionBooks) -> None:

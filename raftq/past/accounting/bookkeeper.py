@@ -30,6 +30,7 @@ from raftq.past.accounting import administration, deliveries, publishing, reason
 from raftq.past.accounting.books import EXPIRED_ALREADY, UNEXPLAINED, Account, Broker, PartitionBooks, PartitionKey
 from raftq.past.accounting.reconcile import disagreements
 from raftq.past.accounting.step import BALANCE, RULES, CaughtUp, Step, Violation
+from raftq.past.accounting.stored_matches import WANTED, Verdicts
 from raftq.past.accounting.stretches import History, Stretch
 from raftq.past.accounting.times import StoredBatch
 
@@ -56,6 +57,8 @@ class Bookkeeper:
         """The caller takes them after each command."""
         self.checked = Counter[str]()
         """By audit, the stored and the delivered messages of all subscriptions."""
+        self.verdicts: dict[tuple[Account, int], Verdicts] = {}
+        """What filtered subscriptions have got of the stored messages. The caller takes them, and checks them."""
         self._lead = broker.lead
         self._ticks = 0
         self._ticked = 0
@@ -179,15 +182,29 @@ class Bookkeeper:
             self.checked[RULES] += change.stop - change.start
         elif change.kind == "redriven" and change.reason:
             seeks.reopen(step, books, account, change, broker)
+        elif change.kind == "discarded" and administration.pass_over(account, change):
+            self._note_verdict(books, account, change.reason, change, broker)
         elif change.kind in _CHECKS:
             _CHECKS[change.kind](step, books, account, change)
         elif change.kind == WAITING:
+            if account.unjoined is not None and account.unjoined.overlaps(change.start, change.stop):
+                self._note_verdict(books, account, WANTED, change, broker)
             administration.begin_waiting(step, books, account, change, broker)
         elif change.kind == "unsubscribed":
             self._unsubscribe(step, books, account)
         if change.kind in {"redriven", WAITING}:
             # While a message does not wait, the state may replace its size by an estimate, which then counts.
             books.sizes.add(broker.sizes(books.key, change.start, change.stop))
+
+    def _note_verdict(
+        self, books: PartitionBooks, account: Account, verdict: str, change: MessageChange, broker: Broker
+    ) -> None:
+        if account.stored_filter is None:
+            return
+        index, values = account.stored_filter
+        if (account, index) not in self.verdicts:
+            self.verdicts[account, index] = Verdicts(*books.key, broker.arrival(books.key), account.name, values)
+        self.verdicts[account, index].add(verdict, change.start, change.stop)
 
     def _unsubscribe(self, step: Step, books: PartitionBooks, account: Account) -> None:
         is_asked = step.kind == layout.UNSUBSCRIBE or not account.can_expire

@@ -76,6 +76,13 @@ class Seeking:
         self.to_repeat = union(waiting.missing(max(start, self.target), stop))
 
 
+class StoredFilter(NamedTuple):
+    """The filter with which a subscription is getting stored messages, and the entry since which that is known."""
+
+    index: int
+    filter: ValuesByHeader
+
+
 @dataclass(slots=True, eq=False)
 class Account:
     """One subscription's messages in one partition."""
@@ -111,6 +118,8 @@ class Account:
     unjoined: RangeSet | None = None
     """While a new subscription gets its backlog, the part that it has not got."""
     seek: Seeking | None = None
+    stored_filter: StoredFilter | None = None
+    """Set by the last start or seek, if that had stored messages matched. A change of filter leaves it."""
     ended: Counter[str] = field(default_factory=Counter)
     """How many messages have ended in each way since the books were opened."""
     ended_before: int | None = None
@@ -369,6 +378,10 @@ class Broker(Protocol):
 
     def start_of(self, key: PartitionKey, name: str) -> int | None:
         """Where a subscription begins; None if it does not exist."""
+        ...
+
+    def arrival(self, key: PartitionKey) -> int:
+        """The number by which the partition's batches are stored in this group."""
         ...
 
     def is_joining(self, key: PartitionKey, name: str) -> bool: ...

@@ -20,6 +20,7 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.past.accounting.bookkeeper import Bookkeeper
 from raftq.past.accounting.step import BALANCE, RULES, Violation
+from raftq.past.accounting.stored_matches import Verdicts
 from raftq.past.accounting.stretches import History, Stretch
 from raftq.past.broker import MachineBroker
 from raftq.spark.audits.tally import EntryId, FindingTally
@@ -42,6 +43,8 @@ class AccountSummary:
     """The stretches that were current after them."""
     disagreements: FindingTally = field(default_factory=FindingTally)
     """Where the state differed from the books then."""
+    verdicts: list[Verdicts] = field(default_factory=list)
+    """They are checked once all intervals are joined (`stored_matches`)."""
     bookkeeper: Bookkeeper | None = None
     """It is kept while the replay runs, and afterwards if there are disagreements. It is never saved."""
 
@@ -55,7 +58,7 @@ class AccountSummary:
             reply = step.applied.reply
             bookkeeper.follow(broker, step.meta, step.header, step.body, reply, machine.journal)
             if bookkeeper.violations:
-                self.tally.extend(_finding(group, each) for each in bookkeeper.violations)
+                self.tally.extend(finding_of(group, each) for each in bookkeeper.violations)
                 bookkeeper.violations.clear()
             yield step
 
@@ -70,9 +73,11 @@ class AccountSummary:
             self.closing, found = bookkeeper.close(MachineBroker(replay.machine), replay.log_time)
             for each in found:
                 text = f"after entry {replay.index}: {each.text}"
-                self.disagreements.add(_finding(group, each._replace(text=text)))
+                self.disagreements.add(finding_of(group, each._replace(text=text)))
         self.history = bookkeeper.history
         self.tally.checked.update(bookkeeper.checked)
+        self.verdicts = list(bookkeeper.verdicts.values())
+        bookkeeper.verdicts = {}
         bookkeeper.history = History()
         bookkeeper.checked.clear()
         if not self.disagreements.violations:
@@ -90,6 +95,7 @@ class AccountSummary:
                 later = again(AccountSummary())
         tally.merge(later.tally)
         self.history.extend(later.history)
+        self.verdicts += later.verdicts
         self.closing = later.closing
         self.disagreements = later.disagreements
         self.bookkeeper = later.bookkeeper
@@ -103,20 +109,22 @@ class AccountSummary:
 
     def plain(self) -> list[Any]:
         """The summary as values that CBOR can encode."""
-        return [self.tally.plain(), list(self.history), self.closing, self.disagreements.plain()]
+        verdicts = [each.plain() for each in self.verdicts]
+        return [self.tally.plain(), list(self.history), self.closing, self.disagreements.plain(), verdicts]
 
     @classmethod
     def from_plain(cls, values: list[Any]) -> "AccountSummary":
-        tally, history, closing, disagreements = values
+        tally, history, closing, disagreements, verdicts = values
         return cls(
             tally=FindingTally.from_plain(tally),
             history=History(map(Stretch._make, history)),
             closing=[Stretch._make(stretch) for stretch in closing],
             disagreements=FindingTally.from_plain(disagreements),
+            verdicts=list(map(Verdicts.from_plain, verdicts)),
         )
 
 
-def _finding(group: int, violation: Violation) -> Finding:
+def finding_of(group: int, violation: Violation) -> Finding:
     detail = violation.text
     if violation.subscription:
         detail += f" (subscription {violation.subscription})"

@@ -40,7 +40,7 @@ from raftq.log.raft.entry import Entry, is_whole, verify
 from raftq.past.accounting.stretches import History
 from raftq.past.moves import EVERYTHING
 from raftq.past.record import Start
-from raftq.spark.audits import integrity, moves, offsets, sequences
+from raftq.spark.audits import integrity, moves, offsets, sequences, stored_matches
 from raftq.spark.audits.acknowledged import LogEnd, LogExtent, acknowledged
 from raftq.spark.audits.activity import HourlyActivity
 from raftq.spark.audits.buckets import send_batches
@@ -332,7 +332,9 @@ class _SummaryJoin:
         last_replayed = 0  # The number of entries that the previous interval replayed.
         base = 0  # The intervals since the last gap begin after this index.
         covered = 0
+        readers = []
         for interval, summary in parts:
+            readers.append(interval.entries)
             violations_before = tally.violations.total()
             follows = summary.after == last_index
             if not follows:
@@ -368,6 +370,7 @@ class _SummaryJoin:
             tally.merge(producers.check(stored.numbers, self._tasks))
         self.activity.add_totals(events.activity)
         self.stretches.extend(events.conclude())
+        tally.merge(stored_matches.check_log(group, events.accounts.verdicts, readers, self._tasks))
         # The producers' sequence numbers have been checked, and would only fill the driver's memory.
         self.logs.append(replace(stored, numbers={}))
 

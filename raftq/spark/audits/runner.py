@@ -40,10 +40,12 @@ from raftq.spark.audits.replays import replay_again, replay_spans
 from raftq.spark.audits.replica_intervals import ComparedInterval, check_copies, read_chunks
 from raftq.spark.audits.scanned_logs import ScannedLogs
 from raftq.spark.audits.stored import StoredSummary
+from raftq.spark.audits.stored_matches import check_log
 from raftq.spark.audits.tally import FindingTally, skipped, violation
 from raftq.spark.ledger import Ledgers
 from raftq.spark.logs.absent import find_removed
 from raftq.spark.logs.copies import CopyChoice, GroupCopies, choose, find_copies
+from raftq.spark.logs.events import intact_entries
 from raftq.spark.logs.offset_buckets import send_ledgers
 from raftq.spark.logs.plan import PlannedReplica, by_group, portions
 from raftq.spark.logs.spans import ReplaySpan
@@ -163,6 +165,8 @@ class AuditRunner:
                     self._replayed[group].append(result.moved)
             self.stretches.extend(joined.conclude())
             self._tally.merge(joined.tally)
+            readers = (partial(intact_entries, [chunk]) for span in spans[:1] for chunk in span.chunks)
+            self._tally.merge(check_log(group, joined.accounts.verdicts, readers, self._tasks))
             self.activity.add_totals(joined.activity)
 
     def _join_stored(self, group: int, parts: Iterable[tuple[ReplicaInterval, ComparedInterval]]) -> None:

@@ -1,4 +1,4 @@
-"""Decides whether a subscription may have a header filter, for SUBSCRIBE_FILTERED and SET_FILTER.
+"""Decides whether a subscription may have a header filter, when it is created and for SET_FILTER.
 
 Sessions store these errors as replies. Their texts are therefore snapshot data, and must not change.
 """
@@ -15,7 +15,7 @@ def refusal(partition: Partition, command: Subscribe) -> InvalidArgument | None:
     name = command.subscription
     if name == DEFAULT_SUBSCRIPTION:
         return InvalidArgument(f"subscription {name!r} cannot have a filter; choose another name")
-    if command.start != LATEST:
+    if command.start != LATEST and command.matches is None:
         return InvalidArgument("a subscription with a filter starts at 'latest'; omit the start")
     if command.expires_us:
         return InvalidArgument("a subscription with a filter cannot expire; omit expires_after")

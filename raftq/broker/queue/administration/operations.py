@@ -25,13 +25,14 @@ from raftq.base.filters.revisions import rule_of_filters
 from raftq.base.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, ProducerId
 from raftq.base.limits import MAX_ACK_RANGES, MAX_CURSORS, MAX_PRODUCERS, MAX_SUBSCRIBE_RANGES
 from raftq.base.queue_options import DELIVERY_OPTIONS
-from raftq.broker.queue.administration import filter_rules
+from raftq.broker.queue.administration import filter_rules, matching
 from raftq.broker.queue.administration.reconfigure import apply_to_backlog
 from raftq.broker.queue.commands.core import (
     EARLIEST,
     LATEST,
     Configure,
     Drop,
+    MatchCount,
     OpenProducer,
     Purge,
     PurgeDead,
@@ -300,9 +301,10 @@ def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[
                 f"{next_offset}, a subscription cannot start at {start}"
             )
         )
-    if state.has(levels.BACKLOGS_IN_STEPS) and _is_too_scattered(state, partition, start):
+    needs_matching = command.matches is not None and start < next_offset
+    if needs_matching or (state.has(levels.BACKLOGS_IN_STEPS) and _is_too_scattered(state, partition, start)):
         if _can_join_in_steps(state, partition):
-            if full := _too_full_to_join(state, partition, start):
+            if full := _too_full_to_join(state, partition, start, command.matches):
                 return Applied(full)
             _join_in_steps(state, meta, partition, command, start)
             return Applied(still_joining(command.queue, name))
@@ -322,9 +324,13 @@ def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[
     return Applied(Subscribed(start), partition.subscriptions[name].available)
 
 
-def _too_full_to_join(state: QueueGroupState, partition: Partition, start: int) -> QueueFull | None:
+def _too_full_to_join(
+    state: QueueGroupState, partition: Partition, start: int, matches: MatchCount | None
+) -> QueueFull | None:
     if not partition.config.is_bounded:
         return None
+    if matches is not None:
+        return too_full(partition, *matching.capacity(partition, start, matches))
     if state.has(levels.SCATTERED_JOINS):
         return too_full(partition, *capacity_to_accept(partition, start))
     return too_full(partition, *partition.may_count_again(start))
@@ -355,6 +361,8 @@ def _join_in_steps(state: QueueGroupState, meta: Meta, partition: Partition, com
     if isinstance(subscription.ready_queue, PerKeyQueue):
         # Its scan finds the unfinished messages in this range, and begins only after the sweep.
         subscription.ready_queue.postpone(start, end)
+    if command.matches is not None:
+        matching.begin(partition, subscription, start, command.matches)
     subscription.start_sweep(sweeps.SweepProgress(sweeps.JOIN, meta.log_time, end, cursor=start))
     state.watch_sweeps(partition)
 

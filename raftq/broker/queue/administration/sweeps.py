@@ -28,7 +28,7 @@ from typing import Final
 from raftq.base import levels
 from raftq.base.endings import PURGED, PURGED_DEAD, QUEUE_DELETED, SETTLED_BEFORE
 from raftq.base.limits import MAX_SWEEPS, SECOND
-from raftq.broker.queue.administration import operations, seeking, trimming
+from raftq.broker.queue.administration import matching, operations, seeking, trimming
 from raftq.broker.queue.commands.sweep import (
     CLOSE,
     COUNT_DEAD,
@@ -232,6 +232,7 @@ class _SweepRunner:
         """
         partition, subscription, progress = self._partition, self._subscription, self._progress
         start, stop = max(progress.cursor, partition.bounds.earliest), progress.stop
+        stop = matching.step_end(subscription, start, stop, self._most)
         others = partition.subscriptions.values()
         most = self._most // len(others) or 1
         for each in others:
@@ -246,7 +247,8 @@ class _SweepRunner:
             stop = self._end_of_ordered_step(start, stop)
         progress.cursor = stop
         kept = partition.gone(start, stop).missing(start, stop)
-        for low, high in [alive for part in kept for alive in partition.bounds.receivable(*part)]:
+        receivable = [alive for part in kept for alive in partition.bounds.receivable(*part)]
+        for low, high in matching.sift(partition, subscription, receivable, stop):
             subscription.forget_discarded(low, high, SETTLED_BEFORE)
             partition.backlog.reopen(subscription, low, high)
             partition.revive(subscription, MessageSpan(low, high, 0, 0, ()))
@@ -256,7 +258,9 @@ class _SweepRunner:
     def _end_of_ordered_step(self, start: int, stop: int) -> int:
         """Shorten a step of `_join` in a queue whose work grows with messages, not with ranges."""
         partition = self._partition
-        if self._state.has(levels.SCATTERED_JOINS):
+        if self._subscription.matching is not None:
+            counted = self._subscription.matching.wanted.covered(start, stop)
+        elif self._state.has(levels.SCATTERED_JOINS):
             # Otherwise millions of settled messages between a few scheduled ones would all take steps.
             counted = partition.gone(start, stop).missing(start, stop)
         elif partition.bounds.removed:
@@ -325,6 +329,9 @@ def _tidy(state: QueueGroupState, partition: Partition, subscription: Subscripti
     current = _current(partition, subscription, now)
     if current is None or not any(_runs_by_ticks(partition, each) for each in subscription.sweeps):
         subscription.sweep_at = 0
+        return
+    if current.action == sweeps.JOIN and matching.awaits_leader(subscription, current.cursor):
+        subscription.sweep_at = 0  # The next MATCH_STORED sets it.
         return
     # The next step comes after every other timer that is due now.
     due = now + 1 if _runs_by_ticks(partition, current) else current.polled + TURN_MICROS

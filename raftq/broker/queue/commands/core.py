@@ -169,6 +169,17 @@ class Start(NamedTuple):
     items: Sequence[DeliveryItem]
 
 
+class MatchCount(NamedTuple):
+    """How many messages below the offset `counted_to` a filter matches at most, from a subscription's start on."""
+
+    counted_to: int
+    messages: int
+    message_bytes: int
+
+
+UNCOUNTED: Final = MatchCount(0, 0, 0)
+
+
 class Subscribe(NamedTuple):
     """Create a subscription, unless it exists."""
 
@@ -180,6 +191,8 @@ class Subscribe(NamedTuple):
     expires_us: int = 0
     filter: str = ""
     policy: SubscriptionPolicy = NO_POLICY
+    matches: MatchCount | None = None
+    """Only a SUBSCRIBE_STORED has this."""
 
     @property
     def spec(self) -> SubscriptionSpec:
@@ -351,6 +364,7 @@ def encode_subscribe(
     start: str | int = EARLIEST,
     expires_us: int = 0,
     filter: str = "",  # noqa: A002
+    matches: MatchCount = UNCOUNTED,
 ) -> bytes:
     """Encode a SUBSCRIBE. `start` is "earliest", "latest" or an offset. `filter` is canonical text."""
     origins = {EARLIEST: 0, LATEST: 1}
@@ -358,6 +372,9 @@ def encode_subscribe(
         raise InvalidArgument(f"a subscription starts at earliest, latest or an offset: {start!r}")
     origin, offset = (origins[start], 0) if isinstance(start, str) else (2, start)
     body = packed(layout.SUBSCRIBE_STRUCT, queue, partition, origin, offset, expires_us)
+    if filter and start != LATEST:
+        count = packed(layout.MATCH_COUNT_STRUCT, *matches)
+        return encode_named(layout.SUBSCRIBE_STORED, by, body, subscription) + count + filter.encode()
     kind = layout.SUBSCRIBE_FILTERED if filter else layout.SUBSCRIBE
     return encode_named(kind, by, body, subscription) + filter.encode()
 

@@ -18,6 +18,7 @@ Session commands start with:
     SUBSCRIBE    | queue u32 | partition u32 | from u8 (0 earliest, 1 latest, 2 offset) | offset u64
                  | expires after i64 | names
     SUBSCRIBE_FILTERED  as SUBSCRIBE | the filter's canonical text
+    SUBSCRIBE_STORED  as SUBSCRIBE | counted to u64 | messages u64 | bytes u64 | the filter's canonical text
     UNSUBSCRIBE, EXPIRE_SUBSCRIPTION, PURGE, PURGE_DEAD  | queue u32 | partition u32 | names
     REDRIVE      | queue u32 | partition u32 | flags u8 (1 dry run) | limit u32 | names | ranges
       the first name is the subscription, the second, if any, the reason; a range: start u64 | stop u64
@@ -82,6 +83,8 @@ Session commands start with:
     SET_POLICY     kind, version, two zeros | queue u32 | partition u32 | expected start u64 | expected policy
                    | policy | subscription (a name); a policy is revision u64 | length u16 | canonical text
     SUBSCRIBE_WITH_POLICY  kind, version, six zeros | policy | a command that subscribes, without a session
+    MATCH_STORED   kind, version, wanted u16, foreign u16, two zeros | queue u32 | partition u32 | start u64
+                   | stop u64 | subscription (a name) | wanted ranges | foreign ranges | the filter's canonical text
     WAKE           kind, version, count u16 | queue u32 | partition u32 | delivery count u64
                    | subscription (a name) | count ranges
     SEEK           kind, version, two zeros | queue u32 | partition u32 | revision u64 | expected start u64
@@ -164,6 +167,8 @@ SEEK: Final = 78
 ORDER_SEEK: Final = 79
 SET_POLICY: Final = 86
 SUBSCRIBE_WITH_POLICY: Final = 87
+SUBSCRIBE_STORED: Final = 88
+MATCH_STORED: Final = 89
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -199,6 +204,8 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     ORDER_SEEK: levels.SEEKS,
     SET_POLICY: levels.SUBSCRIPTION_POLICIES,
     SUBSCRIBE_WITH_POLICY: levels.SUBSCRIPTION_POLICIES,
+    SUBSCRIBE_STORED: levels.FILTERED_STARTS,
+    MATCH_STORED: levels.FILTERED_STARTS,
 }
 """The feature, and so the feature level, that a kind of command needs, if not `levels.BASE`."""
 
@@ -257,3 +264,5 @@ WAKE_STRUCT: Final = Struct("<BBHIIQ")
 SET_FILTER_STRUCT: Final = Struct("<BBBBIIQQIQ")
 SET_POLICY_STRUCT: Final = Struct("<BB2xIIQ")
 POLICY_STRUCT: Final = Struct("<QH")
+MATCH_COUNT_STRUCT: Final = Struct("<QQQ")
+MATCH_STORED_STRUCT: Final = Struct("<BBHH2xIIQQ")

@@ -44,6 +44,7 @@ from raftq.broker.queue.commands.holds import SetHold, read_set_hold
 from raftq.broker.queue.commands.item_columns import ITEMS_MIN, items_from, read_columns
 from raftq.broker.queue.commands.lead import SetLead, read_set_lead
 from raftq.broker.queue.commands.losses import DiscardLost, read_discard_lost
+from raftq.broker.queue.commands.matches import MatchStored, read_match_stored
 from raftq.broker.queue.commands.move import Move, OpenGuest, read_move, read_open_guest
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor, mask_bytes
 from raftq.broker.queue.commands.origin import NO_SESSION, CommandSender
@@ -92,6 +93,7 @@ Command = (
     | Seek
     | SetCursor
     | SetFilter
+    | MatchStored
     | SetPolicy
     | SetHold
     | Sweep
@@ -268,7 +270,11 @@ def _where(header: bytes, fields: Struct, names: int) -> tuple[CommandSender, tu
 def _read_subscribe(header: bytes) -> core.Subscribe:
     by, (queue, partition, origin, offset, expires), (name,), end = _where(header, layout.SUBSCRIBE_STRUCT, 1)
     text = ""
-    if header[0] == layout.SUBSCRIBE_FILTERED:
+    matches = None
+    if header[0] == layout.SUBSCRIBE_STORED:
+        matches = core.MatchCount(*unpacked(layout.MATCH_COUNT_STRUCT, header, end))
+        end += layout.MATCH_COUNT_STRUCT.size
+    if header[0] != layout.SUBSCRIBE:
         text = read_filter_text(str(header[end:], "latin-1"))
     else:
         check_end(header, end)
@@ -278,7 +284,7 @@ def _read_subscribe(header: bytes) -> core.Subscribe:
         raise InvalidArgument("a subscription starts at earliest, latest or an offset")
     start = (core.EARLIEST, core.LATEST, offset)[origin]
     name = check_subscription_name(name)
-    return core.Subscribe(by, QueueId(queue), Partition(partition), name, start, expires, text)
+    return core.Subscribe(by, QueueId(queue), Partition(partition), name, start, expires, text, matches=matches)
 
 
 def _read_subscribe_with_policy(header: bytes) -> core.Subscribe:
@@ -480,6 +486,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.DROP: _read_drop,
     layout.SUBSCRIBE: _read_subscribe,
     layout.SUBSCRIBE_FILTERED: _read_subscribe,
+    layout.SUBSCRIBE_STORED: _read_subscribe,
+    layout.MATCH_STORED: read_match_stored,
     layout.UNSUBSCRIBE: _on_one(core.Unsubscribe),
     layout.EXPIRE_SUBSCRIPTION: _on_one(partial(core.Unsubscribe, has_expired=True)),
     layout.RENEW_SUBSCRIPTION: _read_renew,

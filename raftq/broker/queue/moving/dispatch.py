@@ -29,6 +29,7 @@ from raftq.broker.queue.commands.core import (
 from raftq.broker.queue.commands.forward import Forward, SetMissingTarget
 from raftq.broker.queue.commands.holds import SetHold
 from raftq.broker.queue.commands.leases import SettleLeases
+from raftq.broker.queue.commands.matches import MatchStored
 from raftq.broker.queue.commands.move import Move, OpenGuest
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor
 from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
@@ -48,7 +49,7 @@ from raftq.log.machine import Applied, Meta
 _ON_ONE_PARTITION: Final = (
     Cancel, Claim, Configure, Drop, ForgetKeys, Forward, OpenGuest, OpenProducer, Purge, PurgeDead,
     Redrive, RemoveMessages, SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
-    SetFilter, SetPolicy, Wake, OrderSeek, Seek,
+    MatchStored, SetFilter, SetPolicy, Wake, OrderSeek, Seek,
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
 """The commands that name any number of partitions, so one in transit must not fail the whole command."""

@@ -6,7 +6,7 @@ The item has the partition and its guests (proxy sessions) as snapshots store th
 which feature level a group needs to load it, so that an older release refuses the state instead of dropping
 part of it:
 
-    7   level 10  a subscription has options of its own, or has had a seek
+    7   level 10  a subscription has options of its own, has had a seek, or is matching stored messages
     6   level 9   the partition `needs_level_9`
     5   level 8   it has a subscription whose filter has changed
     4   level 7   it has had a subscription with a filter
@@ -45,7 +45,7 @@ _CHECKSUM_BYTES: Final = 8
 
 
 def _version_for(partition: Partition) -> int:
-    if partition.has_policy or partition.has_sought:
+    if partition.needs_level_10:
         return 7
     if partition.needs_level_9:
         return 6

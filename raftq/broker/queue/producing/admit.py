@@ -683,6 +683,12 @@ def _may_displace_new_subscription(count: int, partition: Partition, tail: _Part
     if tail is not None:
         count += tail.messages - tail.unwanted
         size += tail.message_bytes
+    matchings = [each.matching for each in partition.subscriptions.values() if each.is_joining and each.matching]
+    if len(matchings) == len(starts):  # All have filters, which may want only a few of the messages.
+        messages = sum(each.room_messages for each in matchings)
+        message_bytes = sum(each.room_bytes for each in matchings)
+        if not messages or partition.has_room(messages + count, message_bytes + size):
+            return False
     # The rough bound costs less, and is enough unless the queue is nearly full.
     for bound in Partition.may_count_again, capacity_to_join:
         messages, message_bytes = bound(partition, start)

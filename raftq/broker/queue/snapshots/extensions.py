@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.filters.periods import periods_of_rows
 from raftq.base.queue_options import SubscriptionPolicy
+from raftq.broker.queue.state.matching import restore_matching
 from raftq.broker.queue.state.seeks import SeekOrder, SeekPosition
 from raftq.broker.queue.state.sessions import GuestIdentity, RequeueProgress
 from raftq.broker.queue.state.sweeps import SweepProgress
@@ -175,6 +176,7 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
         lambda owner: list(owner.former_filters), lambda owner, hashes: setattr(owner, "former_filters", tuple(hashes))
     ),
     "filtered_from": attribute("filtered_from"),
+    "matching": SnapshotField(lambda owner: owner.matching and owner.matching.encoded(), restore_matching),
     "folded": _ranges("folded"),
     "policy": SnapshotField(
         lambda owner: owner.policy.revision and list(owner.policy),

@@ -289,6 +289,11 @@ class Partition:
         return any(each.seek or each.seek_order for each in self.subscriptions.values())
 
     @property
+    def needs_level_10(self) -> bool:
+        """Whether one of its subscriptions has state that only a group at feature level 10 can import."""
+        return self.has_policy or self.has_sought or any(each.matching for each in self.subscriptions.values())
+
+    @property
     def unasked_default(self) -> Subscription | None:
         """The subscription "default", if this partition has no record that a receive has asked for it."""
         default = self.subscriptions.get(DEFAULT_SUBSCRIPTION)

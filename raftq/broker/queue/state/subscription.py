@@ -25,6 +25,7 @@ from raftq.broker.queue.ordering.ready_queue import OFFSETS_END, FifoQueue, Read
 from raftq.broker.queue.state import empties
 from raftq.broker.queue.state.dead_letters import DeadLetters
 from raftq.broker.queue.state.deliveries import Deliveries
+from raftq.broker.queue.state.matching import Matching
 from raftq.broker.queue.state.retries import Retries
 from raftq.broker.queue.state.seeks import SeekOrder, SeekPosition
 from raftq.broker.queue.state.sweeps import JOIN, RUNNING, SEEK, SweepProgress
@@ -67,6 +68,7 @@ class Subscription:
         "in_flight",
         "in_flight_messages",
         "lease_requests",
+        "matching",
         "name",
         "policy",
         "ready_queue",
@@ -108,6 +110,8 @@ class Subscription:
         """Those former filters, oldest first, until their messages are truncated."""
         self.filtered_from = 0
         """Below this offset, filtered messages can no longer be told from settled ones."""
+        self.matching: Matching | None = None
+        """Set while it gets stored messages that have to be matched against its filter."""
         self.used = 0
         """The log time of the last delivery or renewal, or of its creation if it can expire; else 0.
 

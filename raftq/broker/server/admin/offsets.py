@@ -8,6 +8,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from raftq.base import levels
 from raftq.base.ids import Partition
 from raftq.base.placement.federation import subscription_note_prefix
 from raftq.base.queue_options import SubscriptionSpec
@@ -30,7 +31,7 @@ from raftq.broker.server.subscriptions.coordinator import change_subscription, c
 from raftq.broker.server.subscriptions.existing import renew_if_complete
 from raftq.broker.server.subscriptions.filtered import canonical_filter
 from raftq.broker.server.subscriptions.policy_changes import first_policy
-from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotFound
+from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotFound, UnsupportedVersion
 
 PAGE_REMOVED_RANGES = ops.REMOVED_OFFSETS.page_bytes // RANGE_BYTES
 
@@ -84,6 +85,11 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Subscriptio
         spec = spec._replace(policy=first_policy(call, queue, options))
     if filter_text := fields.get("filter"):
         check_filtered(fields)
+        if fields["start"] != "latest" and not levels.FILTERED_STARTS.at(call.context.host.identity.level):
+            raise UnsupportedVersion(
+                f"{levels.FILTERED_STARTS.requirement}; leave out start, or see in `raftq cluster status` "
+                "what the level waits for"
+            )
         spec = spec._replace(filter=canonical_filter(filter_text))
     try:
         check_reachable(call.cluster, queue, spec.name)

@@ -16,6 +16,7 @@ partition has a copy, keep them, and otherwise delete the pending ones. See deci
     policy_changes  changes the options that a subscription has of its own, likewise
     revision_upkeep finishes such changes if they were interrupted
     cancels         tells a cancel which subscriptions have filtered its messages
+    stored_matches  matches stored messages against a filter, for an earlier start or a seek
     copies          a group's part in a change
     plan            chooses the next step; pure
     pending         the cursor that marks a copy as pending

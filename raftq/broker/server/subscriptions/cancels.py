@@ -4,7 +4,7 @@ A message that one subscription has acknowledged cannot be cancelled, but one th
 machine forgets that difference for old messages, and cannot read their headers. So the leader reads them.
 
 The result cannot go stale before it is applied: each message is matched against the filter of its time, and a
-new filter starts after these messages.
+changed filter starts after these messages.
 """
 
 import asyncio

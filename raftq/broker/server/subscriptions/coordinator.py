@@ -295,7 +295,7 @@ class _SubscriptionChange:
         spec = _existing_spec(reports) or self.spec
         change = self._fields.copy()
         change["spec"] = spec.row()
-        if spec.filter:  # Stored messages cannot be matched.
+        if spec.filter and not self.spec.filter:  # The request's start is not meant for a filter.
             change["starts"] = ["latest"] * len(self._queue.groups)
         return change
 

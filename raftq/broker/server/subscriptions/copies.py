@@ -22,7 +22,7 @@ Rules:
    otherwise confirm a subscription that has lost its backlog.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftq.base import levels
 from raftq.base.endings import SUBSCRIPTION_EXPIRED, UNSUBSCRIBED
@@ -33,9 +33,11 @@ from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.operations import last_subscription, may_be_bare
 from raftq.broker.queue.commands import SESSIONLESS, encode_subscribe, encode_unsubscribe
+from raftq.broker.queue.commands.core import EARLIEST, LATEST, UNCOUNTED, MatchCount
 from raftq.broker.queue.commands.offsets import encode_set_cursor
 from raftq.broker.queue.commands.set_policy import with_policy
 from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state.join_capacity import capacity_to_join
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.locks import KeyedLocks
@@ -43,6 +45,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import check_available, check_count, hosted, open_partitions
 from raftq.broker.server.subscriptions.pending import confirmed, marker, orphaned_markers, token_of
 from raftq.broker.server.subscriptions.plan import SubscriptionCopy
+from raftq.broker.server.subscriptions.stored_matches import StoredMatches
 from raftq.errors import RETRY_SOON_SECONDS, Busy, RaftqError
 from raftq.log.host import Group
 
@@ -50,8 +53,9 @@ from raftq.log.host import Group
 class SubscriptionCopies:
     """Serves the coordinator's requests. `is_idle` tells whether a subscription may expire in a group."""
 
-    def __init__(self, is_idle: Callable[[Group, QueueId, str], bool]) -> None:
+    def __init__(self, is_idle: Callable[[Group, QueueId, str], bool], matches: StoredMatches) -> None:
         self._is_idle = is_idle
+        self._matches = matches
         self._locks = KeyedLocks[tuple[GroupId, QueueId]]()
 
     @serves(ops.SURVEY_SUBSCRIPTION)
@@ -80,6 +84,7 @@ class SubscriptionCopies:
         queue = fields["queue"]
         name = fields["subscription"]
         action = fields["action"]
+        counts = await self._count_matches(call, fields) if action == "create" else {}
         async with self._locks.hold((fields["group"], queue)):  # Rule 2.
             # The leadership may have ended during the wait for the lock.
             call.lead(fields["group"])
@@ -92,10 +97,26 @@ class SubscriptionCopies:
             leaves_copies_pending = action in {"mark", "create"}
             if leaves_copies_pending:
                 await _apply(call, _marker_commands(partitions, name, fields["token"]))
-            await _apply(call, _subscription_commands(fields, partitions))
+            await _apply(call, _subscription_commands(fields, partitions, counts))
             if not leaves_copies_pending:
                 await _apply(call, _marker_commands(partitions, name, token=None))
         return {}
+
+    async def _count_matches(self, call: ServerCall, step: ops.SubscriptionStep) -> dict[int, MatchCount]:
+        """Count a new filter's matches in each partition whose limits would refuse all its stored messages."""
+        spec = SubscriptionSpec.of_row(step["spec"])
+        counts: dict[int, MatchCount] = {}
+        for partition, start in zip(_partitions(call, step), step["starts"], strict=True):
+            if not (spec.filter and partition.config.is_bounded) or start == LATEST:
+                continue
+            first = partition.bounds.earliest
+            if start != EARLIEST:
+                first = min(max(int(start), first), partition.next_offset)
+            if not partition.has_room(*capacity_to_join(partition, first)):
+                counts[partition.number] = await self._matches.count(
+                    call.group, partition, spec.name, spec.filter, first
+                )
+        return counts
 
     @serves(ops.DROP_MARKERS)
     async def _drop_markers(self, call: ServerCall, fields: ops.InGroup) -> ops.Empty:
@@ -182,7 +203,9 @@ def _changing(queue: QueueId, name: str) -> Busy:
     return Busy(text, retry_after=RETRY_SOON_SECONDS)
 
 
-def _subscription_commands(step: ops.SubscriptionStep, partitions: Iterable[Partition]) -> list[bytes]:
+def _subscription_commands(
+    step: ops.SubscriptionStep, partitions: Iterable[Partition], counts: Mapping[int, MatchCount]
+) -> list[bytes]:
     spec = SubscriptionSpec.of_row(step["spec"])
     action = step["action"]
     if action == "create":
@@ -196,6 +219,7 @@ def _subscription_commands(step: ops.SubscriptionStep, partitions: Iterable[Part
                     start=start,
                     expires_us=spec.expires_us,
                     filter=spec.filter,
+                    matches=counts.get(partition.number, UNCOUNTED),
                 ),
                 spec.policy,
             )
