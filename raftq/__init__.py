@@ -35,6 +35,7 @@ if TYPE_CHECKING:
         DeadLetter,
         DeletedData,
         KeyBacklog,
+        Lag,
         MessageStatus,
         Outlook,
         PartitionDescription,
@@ -143,6 +144,7 @@ __all__ = [
     "JobNotFound",
     "KeyBacklog",
     "KeyHistory",
+    "Lag",
     "Lease",
     "Message",
     "MessageStatus",
@@ -217,7 +219,7 @@ _MODULES = {
     "client.producing.receipts": "PendingReceipt Receipt Receipts",
     "client.reading.by_key": "KeyHistory",
     "client.results": (
-        "Attempt DeadLetter DeletedData KeyBacklog MessageStatus Outlook PartitionDescription QueueDescription "
+        "Attempt DeadLetter DeletedData KeyBacklog Lag MessageStatus Outlook PartitionDescription QueueDescription "
         "QueueSummary Reason Redriven SubscriptionCounts SubscriptionUpdate"
     ),
     "client.tracing": "enable_tracing process_span",

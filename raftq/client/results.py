@@ -6,6 +6,8 @@ from typing import Any, Final, Literal, TypeVar
 
 from raftq.base.batch import HeaderValue
 from raftq.base.filters import FilterValue
+from raftq.base.text.durations import rounded_duration
+from raftq.base.text.plurals import counted
 from raftq.base.wire.operations import Freshness, StoredConfig
 from raftq.client.options import QueueOptions, SubscriptionOptions, public_options
 from raftq.client.ports import SECOND_US
@@ -86,6 +88,28 @@ class SubscriptionCounts:
         )
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class Lag:
+    """How old the oldest unfinished message of a subscription or cursor is, and how many follow.
+
+    Of two lags, the older is the greater. A lag without messages is false.
+
+    Attributes:
+        seconds: The time since that message was published; 0 without one.
+        messages: The unfinished messages, including it: ready, in flight, waiting for a retry, or unread.
+            Those that are scheduled for later count once they are due.
+    """
+
+    seconds: float = 0.0
+    messages: int = 0
+
+    def __bool__(self) -> bool:
+        return self.messages > 0
+
+    def __str__(self) -> str:
+        return f"{rounded_duration(self.seconds)}, {counted(self.messages, 'message')}" if self else "none"
+
+
 @dataclass(frozen=True, slots=True)
 class Outlook:
     """The status of a subscription.
@@ -109,11 +133,13 @@ class Reason:
         code: A stable identifier for programs.
         text: The explanation and what to do. Its wording may change.
         facts: The values behind the finding.
+        subscription: The subscription that it is about; None if it is about the whole queue.
     """
 
     code: str
     text: str
     facts: Mapping[str, Any]
+    subscription: str | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +223,8 @@ class QueueDescription:
     standby_lag: float | None = field(default=None, kw_only=True)
     filters: Mapping[str, dict[str, list[HeaderValue]]] = field(default_factory=dict, kw_only=True)
     unmatched: int = field(default=0, kw_only=True)
+    lags: Mapping[str, Lag] = field(default_factory=dict, kw_only=True, compare=False)
+    """The lag of every subscription."""
     policies: Mapping[str, SubscriptionOptions] = field(default_factory=dict, kw_only=True)
     overrides: StoredConfig = field(default_factory=StoredConfig, kw_only=True)
 
@@ -209,6 +237,11 @@ class QueueDescription:
     def subscription_options(self) -> QueueOptions:
         """`options` as they apply to `subscription`."""
         return public_options(self.config | self.overrides)
+
+    @property
+    def lag(self) -> Lag:
+        """How far `subscription` is behind."""
+        return self.lags.get(self.subscription, Lag())
 
     @property
     def filter(self) -> dict[str, list[HeaderValue]] | None:

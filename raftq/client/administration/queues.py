@@ -21,7 +21,7 @@ from raftq.base.text.parsing import Duration
 from raftq.base.wire import operations as ops
 from raftq.base.wire.control import LETTERS_MAX, check_cursor, check_queue_name, check_subscription
 from raftq.base.wire.operations import Status
-from raftq.client.administration import older_clusters
+from raftq.client.administration import diagnosis, older_clusters
 from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.deleting import check_nothing_retained, delete_subscription
@@ -32,6 +32,7 @@ from raftq.client.administration.policy_changes import call_with_policy, policie
 from raftq.client.administration.positions import locate, read_references
 from raftq.client.administration.stats import (
     QueueStats,
+    lags_of,
     standby_lag_of,
     with_dead_letter_depth,
 )
@@ -283,7 +284,7 @@ class Administration:
         return await list_completely(self._router, self._seconds, partial(list_known_queues, self._router))
 
     async def queue_stats(self, name: str | None = None) -> Listing[QueueStats]:
-        """Return the depth, age, rates and consumers of queues and their subscriptions, sorted by name.
+        """Return the depth, lag, rates and consumers of queues and their subscriptions, sorted by name.
 
         A partition without a leader is counted in `unavailable_partitions` and raises no error.
 
@@ -355,6 +356,7 @@ class Administration:
             is_standby="standby_lag_us" in reply,
             standby_lag=standby_lag_of(reply),
             filters={each: decode_filter(text) for each, text in reply.get("filters", {}).items()},
+            lags=lags_of(reply.get("lags", {})),
             unmatched=sum(row.get("unmatched", 0) for page in pages for row in page["partitions"]),
             policies={each: public_policy(policy) for each, policy in policies.items()},
             overrides=cast("ops.StoredConfig", overrides(reply["config"], policies.get(subscription, NO_POLICY))),
@@ -370,22 +372,25 @@ class Administration:
             )
         return found
 
-    async def why(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> list[Reason]:
+    async def why(self, name: str, *, subscription: str | None = None) -> list[Reason]:
         """Explain why messages are not reaching consumers, most important reason first.
 
+        One reason of each subscription names its oldest unfinished message, in `facts["oldest"]`.
         docs/operating/why-is-my-queue-not-moving.md lists the codes. Later versions may add more.
 
         Args:
             name: The name of the queue.
-            subscription: The name of the subscription.
+            subscription: The name of the subscription. By default, all from which the user may receive.
 
         Raises:
+            InvalidArgument: The subscription does not exist.
             QueueNotFound: The queue does not exist.
         """
         check_queue_name(name)
-        check_subscription(subscription)
-        reply = await self._call(ops.WHY(name=name, subscription=subscription))
-        return [Reason(each["code"], each["text"], each["facts"]) for each in reply["reasons"]]
+        if subscription is not None:
+            check_subscription(subscription)
+            return await diagnosis.ask(self._call, name, subscription)
+        return await diagnosis.ask_all(self._call, name)
 
     async def largest_keys(
         self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION, limit: int = 10

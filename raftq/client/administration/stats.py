@@ -8,6 +8,7 @@ from raftq.base.filters import decode_filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
+from raftq.client.results import Lag
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,8 +24,7 @@ class SubscriptionStats:
     settled: int
     discarded: int
     oldest_age: float
-    """Seconds since the oldest unacknowledged message that is due was published; 0 without one.
-    A flow that is in flight to a worker does not count."""
+    """The seconds of `lag`."""
     deliver_rate: float
     settle_rate: float
     consumers: int
@@ -40,6 +40,8 @@ class SubscriptionStats:
     """Whether so much is failing that `why` gives the reason "failing"."""
     filter: dict[str, list[HeaderValue]] | None = field(default=None, kw_only=True, hash=False)
     """The values that it accepts for each header; None if it gets every message."""
+    lag: Lag = field(default=Lag(), kw_only=True)
+    """How far it is behind. A flow that is in flight to a worker does not count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +80,16 @@ class QueueStats:
     """The retained messages that some reader's cursor has not passed."""
     unmatched: int = field(default=0, kw_only=True)
     """Messages that no subscription got, because they matched no filter."""
+    cursors: Mapping[str, Lag] = field(default_factory=dict, kw_only=True)
+    """The lag of readers' cursors, oldest first; at most 256."""
+
+    @property
+    def lag(self) -> Lag:
+        """The oldest lag of a subscription or a log's cursor. A log's "default" counts once it is consumed."""
+        lags = [each.lag for each in without_unused_backlog(self).subscriptions.values()]
+        if self.retained_messages is not None:
+            lags += self.cursors.values()
+        return max(lags, default=Lag())
 
     @property
     def depth(self) -> int:
@@ -93,7 +105,7 @@ def without_unused_backlog(queue: QueueStats) -> QueueStats:
     found = queue.subscriptions.get(DEFAULT_SUBSCRIPTION)
     if found is None or not found.is_unused or queue.dead_letter_sources:
         return queue
-    emptied = replace(found, depth=0, ready=0, delayed=0, oldest_age=0)
+    emptied = replace(found, depth=0, ready=0, delayed=0, oldest_age=0, lag=Lag())
     return replace(queue, subscriptions={**queue.subscriptions, DEFAULT_SUBSCRIPTION: emptied})
 
 
@@ -107,6 +119,10 @@ def with_dead_letter_depth(queue: QueueStats, known: Mapping[str, QueueStats]) -
 def standby_lag_of(row: ops.StandbyLag) -> float | None:
     micros = row.get("standby_lag_us")
     return None if micros is None else micros / 1e6
+
+
+def lags_of(rows: Mapping[str, ops.Lag]) -> dict[str, Lag]:
+    return {name: Lag(age_micros / SECOND_US, messages) for name, (age_micros, messages) in rows.items()}
 
 
 def queue_stats_of(row: ops.NamedSample) -> QueueStats:
@@ -129,19 +145,24 @@ def queue_stats_of(row: ops.NamedSample) -> QueueStats:
         retained_bytes=row["retained_bytes"] if is_log else None,
         cursor_lag=row["cursor_lag"] if is_log else None,
         unmatched=row["unmatched"],
+        cursors=lags_of(row.get("cursors", {})),
     )
 
 
 def _subscription_of(row: ops.SubscriptionSample) -> SubscriptionStats:
+    depth = row["ready"] + row["in_flight"] + row["delayed"]
+    age = row["oldest_age_us"] / SECOND_US
+    # A leader of 0.9.0 reports only the age.
+    behind = row.get("lag_messages") or (depth if age else 0)
     return SubscriptionStats(
-        row["ready"] + row["in_flight"] + row["delayed"],
+        depth,
         row["ready"],
         row["in_flight"],
         row["delayed"],
         row["dead"],
         row["settled"],
         row["discarded"],
-        row["oldest_age_us"] / SECOND_US,
+        age,
         row["deliver_rate"],
         row["settle_rate"],
         row["consumers"],
@@ -150,4 +171,5 @@ def _subscription_of(row: ops.SubscriptionSample) -> SubscriptionStats:
         retrying=row["retrying"],
         is_failing=row["is_failing"],
         filter=decode_filter(row["filter"]) if row["filter"] else None,
+        lag=Lag(age, behind),
     )

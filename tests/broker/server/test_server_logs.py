@@ -128,7 +128,7 @@ def test_a_log_that_is_only_read_reports_its_size_and_lag():
         [reason], [stats] = await client.why("events"), await client.queue_stats()
         assert (reason.code, reason.facts["cursors"]) == ("log", {"a": 3, "b": 0})
         assert "20 messages are retained" in reason.text
-        assert "cursor 'a' is 3 behind; cursor 'b' is at the end" in reason.text
+        assert "cursor 'a' is 3 behind (7 s); cursor 'b' is at the end" in reason.text
         assert (stats.retained_messages, stats.cursor_lag) == (20, 3)
         assert stats.retained_bytes == reason.facts["retained_bytes"] == stats.backlog_bytes
         await scraper.scrape()
@@ -142,7 +142,7 @@ def test_a_log_that_is_only_read_reports_its_size_and_lag():
         assert await codes(client, subscription="named") == ["no_consumer", "log"]
         assert len(await client.lease("events", max_messages=1, visibility_timeout=1)) == 1
         await asyncio.sleep(31)
-        assert await codes(client) == ["no_consumer", "log"]
+        assert await codes(client, subscription="default") == ["no_consumer", "log"]
         [stats] = await client.queue_stats()
         assert not any(each.is_unused for each in stats.subscriptions.values())
         await scraper.scrape()

@@ -14,7 +14,8 @@ from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire import operations as ops
 from raftq.base.wire.handshake import REMOVED
 from raftq.broker.server.admin import offsets as offset_operations
-from raftq.broker.server.stats.logs import cursor_lags, log_status
+from raftq.broker.server.stats.lag import unread
+from raftq.broker.server.stats.logs import log_status
 from raftq.client.reading import requests
 from raftq.client.reading.duplicates import ReaderDuplicates
 from raftq.client.transport.routing import Router
@@ -326,7 +327,8 @@ def test_a_cursor_does_not_lag_by_removed_messages(world):
         await world.remove(GONE)
         for start in 0, 8, 15:
             await client.reader("log", start=start, cursor=f"from-{start}").commit()
-        lags = cursor_lags(world.leading("log")[1], "log")
+        partition = world.leading("log")[1]
+        lags = {name: unread(partition, offset).messages for name, offset in partition.cursors.items()}
         assert lags == {"from-0": len(LEFT), "from-8": 5, "from-15": 0}
         log = await client.describe_queue("log")
         shown = cursor_rows(log, await client.cursors("log"), await lags_among_removed(client, log))

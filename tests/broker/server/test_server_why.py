@@ -297,7 +297,7 @@ def test_consumers_stop_receiving_and_anybody_can_say_why(world):
             await client.send_many("q", [b"%d" % number for number in range(100)])
             async with client.consumer("q", prefetch=10) as jobs:
                 async for message in jobs:
-                    if len(handled) == 25:
+                    if len(handled) == 26:
                         await hangs.wait()
                     await message.ack()
                     handled.append(message.body)
@@ -391,7 +391,8 @@ def test_more_consumers_are_not_advised_for_one_busy_key(world):
             await client.ack(await client.receive("jobs"))
             await asyncio.sleep(1)
         await client.receive("jobs")
-        [reason] = await client.why("jobs")
+        oldest, reason = await client.why("jobs")
+        assert oldest.facts["oldest"]["key"] == "k"
         assert "is growing" in reason.text
         assert "more consumers will not help" in reason.text
 

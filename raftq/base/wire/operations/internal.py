@@ -16,6 +16,7 @@ from raftq.base.wire.operations.logs import LogLeaseInfo
 from raftq.base.wire.operations.queues import (
     ErasureStatus,
     KeyCounts,
+    Lag,
     Letter,
     PartitionStatus,
     PolicyRow,
@@ -99,6 +100,39 @@ class FullPartition(TypedDict):
     messages: int
 
 
+class WaitingMessage(TypedDict):
+    """An unfinished message. `session` has it in flight since `held_us`, or had it last, and `consumer` is its name
+    if the leader knows that. Its delay or delivery ends in `remaining_us`.
+    """
+
+    offset: int
+    state: str
+    deliveries: int
+    failures: int
+    error: str
+    session: int
+    consumer: str
+    held_us: int
+    remaining_us: int
+
+
+class OldestMessage(TypedDict):
+    """A subscription's oldest message that is due. `limit` is as in `SubscriptionSample`.
+
+    `key_holder` is the message that keeps its key busy. `followers` later ones wait for that key, and `is_hot` says
+    that they are much of the backlog.
+    """
+
+    partition: int
+    age_us: int
+    key: str | None
+    message: WaitingMessage
+    limit: str
+    key_holder: NotRequired[WaitingMessage]
+    followers: int
+    is_hot: bool
+
+
 class GroupPart(TypedDict):
     partitions: list[PartitionStatus]
     outlooks: dict[str, SubscriptionStatus]
@@ -108,6 +142,9 @@ class GroupPart(TypedDict):
     consumers: NotRequired[list[ConsumerRow]]
     failures: NotRequired[GroupFailures]
     full: NotRequired[FullPartition]
+    lags: NotRequired[dict[str, Lag]]
+    cursors: NotRequired[dict[str, Lag]]
+    oldest: NotRequired[OldestMessage]
     near_miss: NotRequired[dict[str, str]]
     away: NotRequired[list[Partition]]
 

@@ -220,6 +220,9 @@ class Counts(TypedDict):
     discarded: int
 
 
+Lag = Annotated[tuple[int, int], "age_us, messages"]
+
+
 class SubscriptionSample(Counts):
     """A subscription's messages by state, its rates per second, and its consumers.
 
@@ -229,10 +232,11 @@ class SubscriptionSample(Counts):
     log, while it has no consumer and was never asked for. `retrying` estimates the unsettled messages that have
     failed, and `repeating` those that did three times. `died` is a lower bound of the dead letters of the last
     five minutes. `is_failing` says that these need attention. `beyond_retention` and `is_losing` are as in
-    `LogStatus`.
+    `LogStatus`. Its lag is `lag_messages`, the unfinished messages that are due, and `oldest_age_us`.
     """
 
     oldest_age_us: int
+    lag_messages: NotRequired[int]
     deliver_rate: float
     settle_rate: float
     consumers: int
@@ -256,6 +260,7 @@ class QueueSample(TypedDict):
     The three fields after `log_partitions` are sums over those.
     The last three are over its `indexed_partitions` likewise, but `most_keys` is a maximum.
     `old_unmatched` is the part of `unmatched` in partitions that have seen no more for 15 minutes.
+    `cursors` has the lags of the 256 readers' cursors that are furthest behind.
     """
 
     partitions: int
@@ -273,6 +278,7 @@ class QueueSample(TypedDict):
     keys: int
     most_keys: int
     keep_last_lag: int
+    cursors: NotRequired[dict[str, Lag]]
 
 
 class NamedSample(QueueSample, StandbyLag):
@@ -335,6 +341,7 @@ class SubscriptionStatus(TypedDict):
     unscanned: NotRequired[int]
     is_window_full: bool
     oldest_ready_at: int | None
+    lag: NotRequired[Lag]
     next_due: int | None
     next_expiry: int | None
     blocked: list[Annotated[list[int], "partition, offset, by, messages"]]
@@ -420,14 +427,15 @@ class Described(StandbyLag):
     partitions: list[PartitionStatus]
     outlooks: dict[str, SubscriptionStatus]
     filters: NotRequired[dict[str, str]]
+    lags: NotRequired[dict[str, Lag]]
     next: NotRequired[int | None]
     restoring_from: NotRequired[str]
 
 
 DESCRIBE_QUEUE = Operation("describe_queue", Describe, Described, "authenticated", "all group leaders")
 """Describes a queue and its partitions. Paged by partition. Only the first page has `outlooks`, the statuses of
-the subscriptions, and `subscription` selects one of them. That page also has the `filters` of all subscriptions
-that have one, as in `subscribe`."""
+the subscriptions, and `subscription` selects one of them. That page also has all their `lags`, and the
+`filters` of all subscriptions that have one, as in `subscribe`."""
 
 Finding = TypedDict("Finding", {"code": str, "text": str, "facts": dict[str, Any]})
 NamedConsumer = TypedDict("NamedConsumer", {"consumer": str, "messages": int})

@@ -8,6 +8,6 @@
     retention, trimming, removal      log truncation; a log's retention; retention by key and `delete_key`
     folding, idle_state, cleanup      drop records that are no longer needed
 
-The other modules only read: `queries`, `backlog`, `details`, `statuses`, `key_waits`, `leftovers`, `retained`,
+The other modules only read: `queries`, `backlog`, `details`, `statuses`, `key_waits`, `waits`, `leftovers`, `retained`,
 `skipped`, `unsettled` and `withholding`.
 """

@@ -123,8 +123,9 @@ class Standing(NamedTuple):
     """The most recent delivery attempts that did not end with an ack."""
 
 
-def describe_partition(found: Partition) -> PartitionStats:
-    subscriptions = found.subscriptions.values()
+def describe_partition(found: Partition, *, only: str | None = None) -> PartitionStats:
+    """Describe a partition with all its subscriptions, or `only` with the one of that name."""
+    subscriptions = [each for name, each in found.subscriptions.items() if only in {None, name}]
     holders = set[int]().union(*(each.in_flight.holders() for each in subscriptions))
     return PartitionStats(
         found.queue,
@@ -157,7 +158,7 @@ def _describe(subscription: Subscription) -> SubscriptionStats:
     )
 
 
-def _first_ready(partition: Partition, subscription: Subscription) -> int | None:
+def first_ready(partition: Partition, subscription: Subscription) -> int | None:
     """Return the lowest ready offset, or a lower bound after a long search.
 
     A queue ordered by key cannot tell which of its unscanned messages are due, so its oldest may be scheduled.
@@ -174,7 +175,7 @@ def _first_ready(partition: Partition, subscription: Subscription) -> int | None
 
 
 def _status(partition: Partition, subscription: Subscription) -> SubscriptionStatus:
-    first = _first_ready(partition, subscription)
+    first = first_ready(partition, subscription)
     delayed = subscription.delayed.first()
     dues = [] if delayed is None else [delayed[0]]
     scheduled = partition.timers.scheduled.first()

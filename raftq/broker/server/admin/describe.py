@@ -15,6 +15,7 @@ from raftq.broker.server.metadata_view import is_arriving
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.fan_out import by_group
 from raftq.broker.server.routing.server_call import ServerCall
+from raftq.broker.server.stats.lag import MeasuredLag, add_lags
 from raftq.broker.server.stats.node_stats import NodeStats
 from raftq.errors import QueueNotFound
 
@@ -54,9 +55,13 @@ class DescribeOperation:
             # The status of each subscription.
             "outlooks": joined_by_name(reply["outlooks"] for reply in replies),
         }
+        lags: dict[str, MeasuredLag] = {}
         for reply in replies:
+            add_lags(lags, reply.get("lags", {}))
             if "filters" in reply:
                 described.setdefault("filters", {}).update(reply["filters"])
+        if lags:
+            described["lags"] = {**lags}
         if lag := view.standby_fields(queue, call.context.environment.clock.wall()):
             described["standby_lag_us"] = lag["standby_lag_us"]
         if backup := view.restoring_from(queue):

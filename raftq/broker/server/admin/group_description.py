@@ -15,6 +15,7 @@ from raftq.broker.queue.config import DROP_OLDEST
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.server.admin.consumer_list import consumers_in_group
+from raftq.broker.server.admin.oldest_message import oldest_message
 from raftq.broker.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.broker.server.admin.subscription_status import subscription_statuses
 from raftq.broker.server.admin.topic_reasons import full_partitions, fullest
@@ -26,6 +27,7 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.failures import failures_of
 from raftq.broker.server.stats.hosted import check_available, frozen, hosted
+from raftq.broker.server.stats.lag import MeasuredLag, add_lags, cursor_lags, furthest_behind
 from raftq.broker.server.stats.logs import log_status
 from raftq.broker.server.stats.node_stats import NodeStats
 from raftq.broker.server.stats.wanted import wanted_rate
@@ -53,17 +55,17 @@ class GroupDescription:
             if (erasure := self._erasure_status(call.group)) is not None:
                 part["erasure"] = erasure
             return part
+        if "only" in fields:
+            return self._one_subscription(call, fields["queue"], fields["partitions"], fields["only"])
         after, only = fields.get("after"), fields.get("subscription")
         numbers = (each for each in fields["partitions"] if after is None or each > after)
         found: Iterable[PartitionStats] = (
             _stats_of(call.machine, fields["queue"], Partition(each)) for each in numbers
         )
-        if "only" in fields:
-            return self._one_subscription(call, list(found), fields["only"])
         statuses = {}
         if after is None or after < 0:
             found = list(found)
-            statuses = self._statuses(call.group, found)
+            statuses = self._statuses(call.group, fields["queue"], found)
         if after is not None:
             found = take_page(found, lambda each: len(each.subscriptions), PAGE_SUBSCRIPTIONS)
         part = {
@@ -73,18 +75,23 @@ class GroupDescription:
         filters = {name: each["filter"] for name, each in statuses.items() if "filter" in each}
         if filters:
             part["filters"] = filters
+        part["lags"] = {name: each["lag"] for name, each in statuses.items()}
         return part
 
-    def _one_subscription(self, call: ServerCall, partitions: list[PartitionStats], name: str) -> ops.GroupPart:
+    def _one_subscription(self, call: ServerCall, queue: QueueId, numbers: list[int], name: str) -> ops.GroupPart:
         """Report one subscription in detail. It needs no paging: one row for each partition always fits."""
-        names = {each.name for stats in partitions for each in stats.subscriptions}
-        narrowed = [_narrowed(stats, name) for stats in partitions]
+        states = hosted(call.machine, queue, numbers)
+        names = {each for partition in states for each in partition.subscriptions}
+        narrowed = [describe_partition(partition, only=name) for partition in states]
+        for number in sorted(set(numbers) - {partition.number for partition in states}):
+            moving = _stats_of(call.machine, queue, Partition(number))
+            names.update(each.name for each in moving.subscriptions)
+            narrowed.append(_narrowed(moving, name))
         rows = self._rows(call, narrowed)
         for row in rows:
             row["not_forwarded"] = {k: v for k, v in row["not_forwarded"].items() if k == name}
-        statuses = self._statuses(call.group, narrowed)
-        group, queue = call.group.group, partitions[0].queue
-        states = hosted(call.machine, queue, [stats.partition for stats in partitions])
+        statuses = self._statuses(call.group, queue, narrowed)
+        group = call.group.group
         if name in statuses and "filter" in statuses[name]:
             rate = sum(wanted_rate(self.stats.counts, partition, name) for partition in states)
             statuses[name]["rates"]["published"] = round(rate, 1)
@@ -108,6 +115,13 @@ class GroupDescription:
                 "errors": failures.errors.most_common(_ERRORS_MAX),
             },
         }
+        if oldest := oldest_message(call.group, states, name, queue_name=queue_name, owners=owners):
+            part["oldest"] = oldest
+        cursors: dict[str, MeasuredLag] = {}
+        for partition in states:
+            add_lags(cursors, cursor_lags(call.group, partition, queue_name))
+        if cursors:
+            part["cursors"] = {**furthest_behind(cursors)}
         if full := fullest(full_partitions(states)):
             part["full"] = full
         if name in statuses and (filter_text := statuses[name].get("filter")):
@@ -117,9 +131,13 @@ class GroupDescription:
                 part["near_miss"] = miss._asdict()
         return part
 
-    def _statuses(self, group: Group, partitions: Iterable[PartitionStats]) -> dict[str, ops.SubscriptionStatus]:
+    def _statuses(
+        self, group: Group, queue: QueueId, partitions: Iterable[PartitionStats]
+    ) -> dict[str, ops.SubscriptionStatus]:
         stats, waiting = self.stats, self.receives.waiting
-        return subscription_statuses(stats.counts, stats.lease_activity, waiting, group, partitions)
+        return subscription_statuses(
+            stats.counts, stats.lease_activity, waiting, group, partitions, self.name_of(queue) or ""
+        )
 
     def _rows(self, call: ServerCall, found: list[PartitionStats]) -> list[ops.PartitionStatus]:
         rows = {stats.partition: self._row(call, stats) for stats in found}

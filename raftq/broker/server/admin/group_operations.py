@@ -31,7 +31,7 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.locks import KeyedLocks
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import check_available, check_count, check_readable, hosted
-from raftq.broker.server.stats.logs import cursor_lags
+from raftq.broker.server.stats.lag import cursor_lags
 from raftq.broker.server.subscriptions.cancels import with_matches
 from raftq.errors import Busy, InvalidArgument, ProtocolError
 
@@ -172,8 +172,8 @@ async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCurs
         if not can_withhold_expired(partition):
             reply["cannot_withhold"] = True
         if has_room and partition.bounds.removed and partition.config.is_log:
-            for cursor, lag in cursor_lags(partition, name).items():
-                reply.setdefault("lags", []).append((partition.number, cursor, lag))
+            for cursor, lag in cursor_lags(call.group, partition, name).items():
+                reply.setdefault("lags", []).append((partition.number, cursor, lag.messages))
     if 0 in fields["partitions"]:
         reply["reading_all"] = reading_all(name, call.machine.cursors(fields["queue"], Partition(0)))
     return reply

@@ -20,6 +20,7 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.failures import is_failing
 from raftq.broker.server.stats.hosted import numbers_in
+from raftq.broker.server.stats.lag import furthest_behind
 from raftq.broker.server.stats.node_stats import NodeStats
 from raftq.broker.server.stats.queues import ConsumerCounts, QueueSample, sample_queue
 from raftq.errors import Busy
@@ -79,6 +80,7 @@ class QueueStatsOperation:
         for queue in page:
             sample = samples[queue.queue]
             consumers.fill(queue.queue, sample)
+            sample.cursors = furthest_behind(sample.cursors)
             for part in sample.subscriptions.values():
                 part.is_failing = is_failing(
                     retrying=part.retrying, repeating=part.repeating, died=part.died, settle_rate=part.settle_rate

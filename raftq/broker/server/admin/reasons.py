@@ -16,6 +16,7 @@ stable code:
     stopped by an option      paused, or the names of delivery limits (see limit_reasons.py)
     a backlog is being read   indexing
     many failures             failing, after any reason why ready messages are not delivered
+    overtaken by others       oldest_message; otherwise another reason names it (see oldest_reasons.py)
     delivering                moving, and key_blocked if a hot key fills the look-ahead window
     ready but not delivered   key_blocked, handing_out, consumers_unknown, no_consumer, no_credit
     not ready                 in_flight, delayed, empty
@@ -46,8 +47,10 @@ from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.ordering.message_groups import SEARCH_WINDOW
 from raftq.broker.queue.state.throttle import PAUSED
 from raftq.broker.server.admin.limit_reasons import limit_reasons
+from raftq.broker.server.admin.oldest_reasons import explain
 from raftq.broker.server.admin.topic_reasons import near_miss_text, queue_full_text
 from raftq.broker.server.stats.failures import DIED_WITHIN_MINUTES, REPEATED_FAILURES, RecentFailures, is_failing
+from raftq.broker.server.stats.lag import MeasuredLag
 from raftq.broker.server.stats.lease_clients import RECENT_MICROS
 from raftq.broker.server.stats.rates import WINDOW_SECONDS
 from raftq.log.host.alarms import full_text
@@ -117,8 +120,8 @@ class LogRetention(NamedTuple):
 
     retained_messages: int
     retained_bytes: int
-    cursors: Mapping[str, int]
-    """The lag of readers' cursors, largest first."""
+    cursors: Mapping[str, MeasuredLag]
+    """The lag of readers' cursors, oldest first."""
     default_is_unused: bool
 
 
@@ -151,6 +154,7 @@ class SubscriptionSituation(NamedTuple):
     failures: RecentFailures | None = None
     fullest: FullPartition | None = None
     near_miss: NearMiss | None = None
+    oldest: ops.OldestMessage | None = None
 
 
 def reasons(state: SubscriptionSituation) -> Iterator[QueueReason]:
@@ -174,11 +178,29 @@ def reasons(state: SubscriptionSituation) -> Iterator[QueueReason]:
         # A failed span is a run of messages that are dead letters or wait for a retry.
         if state.status.get("failed_spans", 0) >= MAX_FAILED_SPANS:
             yield _too_many_failed(_SubscriptionTotals(state, state.status))
-        yield from _with_log(state, _moving_or_not(state, _SubscriptionTotals(state, state.status)))
+        total = _SubscriptionTotals(state, state.status)
+        yield from _with_log(state, _with_oldest(state, total, list(_moving_or_not(state, total))))
     elif state.log is not None and not (state.leaderless or state.fenced):
         yield _log(state, state.log, ". It has no subscription, and readers need none")
     yield from map(_slow, state.slow)
     yield from (_damaged(each) for each in state.damages if each.is_led_elsewhere)
+
+
+def _with_oldest(
+    state: SubscriptionSituation, total: "_SubscriptionTotals", found: list[QueueReason]
+) -> list[QueueReason]:
+    """Name the oldest message in the first reason, or in one of its own if "moving" would hide that it waits."""
+    if state.oldest is None or not found:
+        return found
+    text, facts, is_overtaken = explain(state.oldest, state.config, total.holders)
+    codes = [reason.code for reason in found]
+    if is_overtaken and "moving" in codes:
+        at = codes.index("moving")
+        advice = "" if total.is_failing or not facts["failures"] else _endless_retries(state)
+        return [*found[:at], QueueReason("oldest_message", text + advice, {"oldest": facts}), *found[at:]]
+    first, *others = found
+    named = QueueReason(first.code, f"{first.text}. {text[0].upper()}{text[1:]}", first.facts | {"oldest": facts})
+    return [named, *others]
 
 
 def _with_log(state: SubscriptionSituation, found: Iterable[QueueReason]) -> Iterator[QueueReason]:
@@ -208,8 +230,12 @@ def _log(state: SubscriptionSituation, log: LogRetention, remark: str) -> QueueR
     if state.leaderless:
         text += ", not counting its unavailable partitions"
     for name, lag in list(log.cursors.items())[:_NAMED_MAX]:
-        text += f"; cursor {name!r} is {f'{lag} behind' if lag else 'at the end'}"
-    return QueueReason("log", text + remark, log._asdict())
+        behind = f"{lag.messages} behind ({_duration(lag.age_micros)})" if lag.messages else "at the end"
+        text += f"; cursor {name!r} is {behind}"
+    facts = log._asdict()
+    facts["cursors"] = {name: lag.messages for name, lag in log.cursors.items()}
+    facts["cursor_ages_us"] = {name: lag.age_micros for name, lag in log.cursors.items()}
+    return QueueReason("log", text + remark, facts)
 
 
 def _slow(slow: ops.Slow) -> QueueReason:

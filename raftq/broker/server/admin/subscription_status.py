@@ -5,6 +5,7 @@ that got the client's request merges those of the groups.
 """
 
 from collections.abc import Callable, Iterable
+from functools import reduce
 
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
@@ -15,9 +16,9 @@ from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.state.key_scans import pending_scan
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.server.stats.lag import MeasuredLag, published_at, subscription_lag
 from raftq.broker.server.stats.lease_clients import LeaseActivity, busy_clients
 from raftq.broker.server.stats.limits import holding_limit
-from raftq.broker.server.stats.queues import published_at
 from raftq.broker.server.stats.rates import RateCounters
 from raftq.log.host import Group
 
@@ -31,6 +32,7 @@ def subscription_statuses(
     waiting: Callable[[GroupId, QueueId, str], int],
     group: Group,
     partitions: Iterable[PartitionStats],
+    queue_name: str,
 ) -> dict[str, ops.SubscriptionStatus]:
     """Each subscription's status, merged over the queue's partitions in this group."""
     found: dict[str, list[ops.SubscriptionStatus]] = {}
@@ -54,6 +56,9 @@ def subscription_statuses(
             subscription = partition.subscriptions.get(counts.name) if partition else None
             # "paused", the name of the option that keeps ready messages waiting, or "".
             limit = holding_limit(subscription, now + lead) if subscription else ""
+            lag = MeasuredLag()
+            if partition and subscription:
+                lag = subscription_lag(group, partition, subscription, queue_name)
             found.setdefault(counts.name, []).append(
                 {
                     "now": now,
@@ -79,6 +84,7 @@ def subscription_statuses(
                     "unscanned": _unscanned(subscription) if subscription else 0,
                     "is_window_full": _is_window_full(subscription) if subscription else False,
                     "oldest_ready_at": wall(published_at(group, stats.queue, stats.partition, status.first_ready)),
+                    "lag": lag,
                     "next_due": wall(status.next_due),
                     "next_expiry": wall(status.next_expiry),
                     # Ready messages that all wait for an earlier one of their key.
@@ -131,6 +137,7 @@ def _joined(parts: list[ops.SubscriptionStatus]) -> ops.SubscriptionStatus:
         "limited": [row for part in parts for row in part["limited"]][:BLOCKED_MAX],
         "is_window_full": any(part["is_window_full"] for part in parts),
         "oldest_ready_at": _first(part["oldest_ready_at"] for part in parts),
+        "lag": reduce(MeasuredLag.joined, (MeasuredLag(*part.get("lag", ())) for part in parts)),
         "next_due": _first(part["next_due"] for part in parts),
         "next_expiry": _first(part["next_expiry"] for part in parts),
         "blocked": [row for part in parts for row in part["blocked"]][:BLOCKED_MAX],

@@ -5,21 +5,19 @@ reported as a reason instead of failing the request. Consumers, disks and slowne
 table, the reports that all nodes exchange periodically (`stats/node_stats.py`).
 """
 
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from raftq.base.filters.near_misses import NearMiss
 from raftq.base.ids import METADATA_GROUP, GroupId
-from raftq.base.limits import MAX_CURSORS
-from raftq.base.reserved_names import is_internal_cursor
+from raftq.base.queue_options import SubscriptionPolicy
 from raftq.base.wire import errors
 from raftq.base.wire import operations as ops
-from raftq.base.wire.cursors import cursor_lag
 from raftq.broker.metadata import Queue
 from raftq.broker.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.server.admin.consumer_list import joined_consumers
+from raftq.broker.server.admin.oldest_reasons import oldest_of
 from raftq.broker.server.admin.reasons import (
     ConnectedConsumers,
     LeaderlessGroup,
@@ -39,6 +37,7 @@ from raftq.broker.server.routing.fan_out import by_group
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.failures import RecentFailures
 from raftq.broker.server.stats.group_health import GroupHealth
+from raftq.broker.server.stats.lag import MeasuredLag, add_lags, furthest_behind
 from raftq.broker.server.stats.node_stats import FRESH_MICROS, NodeStats
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 
@@ -67,7 +66,7 @@ class WhyOperation:
             replies = await call.cluster.each([ops.GROUP_DESCRIBE(**p, only=name) for p in parts])
             situation = collector.situation(name, list(zip(parts, replies, strict=True)))
             consumers = list(situation.consumers)
-            found = list(reasons(situation._replace(log=await _log(call, queue, replies))))
+            found = list(reasons(situation._replace(log=_log(replies))))
             found += retention_reasons(situation.config, _log_statuses(replies))
         return {
             "reasons": [{"code": code, "text": text, "facts": facts} for code, text, facts in found],
@@ -100,7 +99,7 @@ def _near_miss(parts: Iterable[ops.GroupPart]) -> NearMiss | None:
     return None
 
 
-async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> LogRetention | None:
+def _log(replies: list[Reply]) -> LogRetention | None:
     """Sum up what a log retains, and its cursors' lags, over the available partitions.
 
     Returns None unless the queue has `retain="log"`, and their leaders report that.
@@ -108,24 +107,14 @@ async def _log(call: ServerCall, queue: Queue, replies: list[Reply]) -> LogReten
     rows = {r["partition"]: r for each in replies if isinstance(each, dict) for r in each["partitions"]}
     if not rows or not all("log" in row for row in rows.values()):
         return None
-    read = {n for n, row in rows.items() if row["log"]["cursor_lag"] is not None and "moving" not in row}
-    parts = by_group(queue)
-    for part in parts:
-        part["partitions"] = [each for each in part["partitions"] if each in read]
-    lags = Counter[str]()
-    for reply in await call.cluster.each([ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]]):
-        if not isinstance(reply, dict):
-            continue
-        exact = {(number, cursor): lag for number, cursor, lag in reply.get("lags", ())}
-        for number, cursor, offset in reply["cursors"]:
-            if not is_internal_cursor(queue=queue.name, cursor=cursor):
-                row = rows[number]
-                lag = cursor_lag(offset, first=row["first_offset"], end=row["next_offset"])
-                lags[cursor] += exact.get((number, cursor), lag)
+    lags: dict[str, MeasuredLag] = {}
+    for reply in replies:
+        if isinstance(reply, dict):
+            add_lags(lags, reply.get("cursors", {}))
     return LogRetention(
         sum(row["next_offset"] - row["first_offset"] - row.get("removed", 0) for row in rows.values()),
         sum(row["log"]["retained_bytes"] for row in rows.values()),
-        dict(lags.most_common(MAX_CURSORS)),
+        furthest_behind(lags),
         all(row["log"]["default_is_unused"] for row in rows.values()),
     )
 
@@ -170,6 +159,8 @@ class _SituationCollector:
         leaders = {row["group"]: row["leader"] for row in rows}
         connected = self._connected(subscription, groups)
         reported = {session: each.address for session, each in connected.idle.items()}
+        status = statuses.get(subscription)
+        policy = SubscriptionPolicy(*status.get("policy", ())) if status else SubscriptionPolicy()
         return SubscriptionSituation(
             self.queue.name,
             subscription,
@@ -178,7 +169,7 @@ class _SituationCollector:
                 for row in rows
                 if subscription in row["subscriptions"] and not row.get("moving")
             ],
-            statuses.get(subscription),
+            status,
             leaderless,
             list(self._damages(groups, leaders)),
             [name for name in self._rows if name in leaders.values() and self._is_full(name)],
@@ -187,12 +178,13 @@ class _SituationCollector:
             {row["partition"]: problem for row in rows if (problem := row.get("not_forwarded", {}).get(subscription))},
             self.queue.config.get("dead_letter_queue", ""),
             sorted(row["partition"] for row in rows if row.get("moving")),
-            QueueConfig.from_map(self.queue.config),
+            QueueConfig.from_map(self.queue.config).for_subscription(policy),
             self._slow(groups),
             consumers=joined_consumers(replies, reported),
             failures=_failures(replies.values()),
             fullest=full,
             near_miss=_near_miss(replies.values()),
+            oldest=oldest_of(replies, reported),
         )
 
     def _slow(self, groups: list[GroupId]) -> list[ops.Slow]:

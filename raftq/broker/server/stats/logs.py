@@ -8,19 +8,18 @@ from collections.abc import Iterable
 
 from raftq.base import levels
 from raftq.base.endings import FILTERED, RETENTION
-from raftq.base.reserved_names import is_internal_cursor
 from raftq.base.wire import operations as ops
-from raftq.base.wire.cursors import cursor_lag
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.server.stats.lag import reader_cursors, unread
 
 
 def log_status(partition: Partition, queue: str, level: int) -> ops.LogStatus:
-    lowest_cursor = min(_reader_cursors(partition, queue).values(), default=None)
+    lowest_cursor = min(reader_cursors(partition, queue).values(), default=None)
     status: ops.LogStatus = {
         "retained_bytes": partition.bounds.bytes_from(partition.bounds.earliest),
-        "cursor_lag": None if lowest_cursor is None else _lag(partition, lowest_cursor),
+        "cursor_lag": None if lowest_cursor is None else unread(partition, lowest_cursor).messages,
         "default_is_unused": partition.unasked_default is not None,
     }
     subscriptions = [each for each in partition.subscriptions.values() if each is not partition.unasked_default]
@@ -63,30 +62,12 @@ def unexamined(partition: Partition) -> int:
     return partition.next_offset - max(partition.examined_to, partition.bounds.earliest)
 
 
-def cursor_lags(partition: Partition, queue: str) -> dict[str, int]:
-    """Return the number of unread messages for each reader's cursor."""
-    cursors = _reader_cursors(partition, queue)
-    return {name: _lag(partition, offset) for name, offset in cursors.items()}
-
-
-def _reader_cursors(partition: Partition, queue: str) -> dict[str, int]:
-    return {
-        name: offset for name, offset in partition.cursors.items() if not is_internal_cursor(queue=queue, cursor=name)
-    }
-
-
-def _lag(partition: Partition, offset: int) -> int:
-    """The number of messages that a reader gets from `offset` on, which excludes the removed ones."""
-    offsets = cursor_lag(offset, first=partition.bounds.earliest, end=partition.next_offset)
-    return offsets - partition.bounds.count_removed_from(partition.next_offset - offsets)
-
-
 def needing(partition: Partition, queue: str, before: int, expected: Iterable[str]) -> list[str]:
     """Describe the cursors, subscriptions and mirrors that need a message below `before`.
 
     The `expected` cursors count as unread if they are not committed here.
     """
-    cursors = _reader_cursors(partition, queue)
+    cursors = reader_cursors(partition, queue)
     positions = [("cursor", name, offset) for name, offset in cursors.items()]
     positions += [("cursor", name, 0) for name in expected if name not in partition.cursors]
     positions += [

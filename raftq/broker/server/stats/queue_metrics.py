@@ -21,12 +21,12 @@ from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.group import DELETED_QUEUES
 from raftq.broker.queue.state.throttle import PAUSED
-from raftq.broker.server.context import NodeContext, machine_of
+from raftq.broker.server.context import NodeContext
 from raftq.broker.server.stats.discards import discarded
-from raftq.broker.server.stats.hosted import hosted, numbers_in
-from raftq.broker.server.stats.logs import cursor_lags
+from raftq.broker.server.stats.hosted import numbers_in
+from raftq.broker.server.stats.lag import add_lags
 from raftq.broker.server.stats.node_stats import NodeStats
-from raftq.broker.server.stats.queues import ConsumerCounts, QueueSample, SubscriptionSample, published_at, sample_queue
+from raftq.broker.server.stats.queues import ConsumerCounts, QueueSample, SubscriptionSample, sample_queue
 from raftq.broker.server.stats.rates import DELIVERED, PUBLISHED, SETTLED, Totals
 from raftq.log.host import Group
 
@@ -35,9 +35,6 @@ OTHER: Final = "__other__"
 
 _Discards = Counter[tuple[str, GroupId, str]]
 """Messages by subscription, group and reason. With the reason `FILTERED`, those that no subscription got."""
-
-_Lags = dict[str, tuple[int, int]]
-"""By cursor, its unread messages and the age of the oldest in microseconds."""
 
 SUBSCRIPTIONS_MAX: Final = 16
 CURSORS_MAX: Final = 16
@@ -57,7 +54,10 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
         ),
         lambda sample: sample.deliverable,
     ),
-    "raftq_queue_paused": ("1 while the queue is paused; aggregate with max.", lambda sample: sample.limit == PAUSED),
+    "raftq_queue_paused": (
+        "1 while the queue or the subscription is paused; aggregate with max.",
+        lambda sample: sample.limit == PAUSED,
+    ),
     "raftq_queue_delivery_limit_reached": (
         "1 while a limit in flight or a delivery rate holds ready messages back; aggregate with max.",
         lambda sample: sample.limit not in ("", PAUSED),
@@ -87,8 +87,16 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
         ),
         lambda sample: sample.failed_spans / MAX_FAILED_SPANS,
     ),
+    "raftq_queue_lag": (
+        "Ready, in-flight and retrying messages, except flows that a worker holds. Scheduled ones count once due.",
+        lambda sample: sample.lag_messages,
+    ),
+    "raftq_queue_lag_seconds": (
+        "Age of the oldest message of raftq_queue_lag; aggregate with max.",
+        lambda sample: sample.oldest_age_us / SECOND,
+    ),
     "raftq_queue_oldest_message_age_seconds": (
-        "Age of the oldest unacknowledged message that is due, except flows that a worker holds; aggregate with max.",
+        "The same as raftq_queue_lag_seconds.",
         lambda sample: sample.oldest_age_us / SECOND,
     ),
     "raftq_queue_consumers": (
@@ -143,9 +151,8 @@ class QueueMetrics:
         recent = self._stats.counts.take_totals()
         self._totals = {each.queue: self._totals.get(each.queue, {}) for each in labelled}
         page, other, other_discards = _MetricsPage(), QueueSample(), _Discards()
-        other_lags: _Lags = {}
         for queue in labelled:
-            sample, discards, lags = await self._sample(queue, consumers)
+            sample, discards = await self._sample(queue, consumers)
             totals, new = self._totals[queue.queue], recent.pop(queue.queue, {})
             # A node that no longer leads keeps its counters, so that their sum does not drop.
             known = list(sample.subscriptions) or list(totals | new)
@@ -153,22 +160,19 @@ class QueueMetrics:
             _fold(sample, names)
             _accumulate(totals, new, names)
             page.add(queue.name, sample, totals)
-            page.add_lags(queue.name, lags)
             page.add_discards(queue.name, _folded(discards, names))
         if metadata and len(metadata.queue_rows) > len(labelled) == limit:
             in_use, other = await self._in_use([*recent, *consumers.queues()])
             for number in sorted(in_use):
                 if number not in self._totals and (found := metadata.queue_by_id(number)):
                     _accumulate(self._other_totals, recent.get(number, {}), [])
-                    sample, discards, lags = await self._sample(found, consumers)
-                    for lag in lags.values():
-                        _add_lag(other_lags, OTHER, lag)
+                    sample, discards = await self._sample(found, consumers)
+                    _fold_cursors(sample, 0)
                     _drop_unused(sample, discards)
                     _fold(sample, [])
                     other.add(sample)
                     other_discards.update(_folded(discards, []))
         page.add(OTHER, other, self._other_totals)
-        page.add_lags(OTHER, other_lags)
         page.add_discards(OTHER, other_discards)
         for group in context.host.groups.values():
             if group.leading:
@@ -192,9 +196,8 @@ class QueueMetrics:
             await asyncio.sleep(0)
         return queues, QueueSample(rest, subscriptions={OTHER: SubscriptionSample()} if rest else {})
 
-    async def _sample(self, queue: Queue, consumers: ConsumerCounts) -> tuple[QueueSample, _Discards, _Lags]:
+    async def _sample(self, queue: Queue, consumers: ConsumerCounts) -> tuple[QueueSample, _Discards]:
         total, discards = QueueSample(), _Discards()
-        lags: _Lags = {}
         for number in dict.fromkeys(queue.groups):
             self._cost += 1
             if self._cost >= SLICE_COST:
@@ -213,27 +216,16 @@ class QueueMetrics:
                 if sample.unmatched:
                     discards["", number, FILTERED] += sample.unmatched
                 self._cost += sample.cost
-                if sample.log_partitions:
-                    self._cost += _add_lags(lags, group, queue, numbers)
-        for name in sorted(lags)[CURSORS_MAX:]:
-            _add_lag(lags, OTHER, lags.pop(name))
-        return total, discards, lags
+        _fold_cursors(total, CURSORS_MAX)
+        return total, discards
 
 
-def _add_lags(lags: _Lags, group: Group, queue: Queue, numbers: list[int]) -> int:
-    """Add the lags of these partitions' cursors to `lags`, and return the cost of that work."""
-    partitions, now = hosted(machine_of(group), queue.queue, numbers), group.raft.log_time()
-    for partition in partitions:
-        for name, lag in cursor_lags(partition, queue.name).items():
-            oldest = partition.next_offset - lag if lag else None
-            since = published_at(group, queue.queue, partition.number, oldest)
-            _add_lag(lags, name, (lag, 0 if since is None else now - since))
-    return sum(len(each.cursors) for each in partitions)
-
-
-def _add_lag(lags: _Lags, name: str, lag: tuple[int, int]) -> None:
-    messages, age_micros = lags.get(name, (0, 0))
-    lags[name] = (messages + lag[0], max(age_micros, lag[1]))
+def _fold_cursors(sample: QueueSample, kept: int) -> None:
+    """Merge all but the first cursors into `OTHER`. Only a log keeps messages for its cursors, so others have none."""
+    if not sample.log_partitions:
+        sample.cursors.clear()
+    for name in sorted(sample.cursors)[kept:]:
+        add_lags(sample.cursors, {OTHER: sample.cursors.pop(name)})
 
 
 def _drop_unused(sample: QueueSample, discards: _Discards) -> None:
@@ -307,9 +299,7 @@ class _MetricsPage:
                 self._put("raftq_queue_settled_total", labels, counts[SETTLED])
             else:
                 self._put("raftq_queue_published_total", of_queue, counts[PUBLISHED])
-
-    def add_lags(self, queue: str, lags: _Lags) -> None:
-        for name, (messages, age_micros) in lags.items():
+        for name, (age_micros, messages) in sample.cursors.items():
             labels = f'queue="{queue}",cursor="{name}"'
             self._put("raftq_queue_cursor_lag", labels, messages)
             self._put("raftq_queue_cursor_lag_seconds", labels, age_micros / SECOND)

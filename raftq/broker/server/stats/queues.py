@@ -8,9 +8,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftq.base.ids import GENERATION_OFFSETS, Micros, Offset, Partition, QueueId
+from raftq.base.ids import GENERATION_OFFSETS, QueueId
 from raftq.base.limits import KIB, SECOND
-from raftq.base.reserved_names import is_long_running
 from raftq.broker.presence import StatusTableRow
 from raftq.broker.presence.facts import CONSUMERS
 from raftq.broker.queue.administration import backlog
@@ -18,6 +17,7 @@ from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.broker.server.context import machine_of
 from raftq.broker.server.stats.failures import ForwardedDeadLetters, failures_of
 from raftq.broker.server.stats.hosted import hosted
+from raftq.broker.server.stats.lag import MeasuredLag, add_lags, cursor_lags, furthest_behind, subscription_lag
 from raftq.broker.server.stats.lease_clients import LeaseActivity, busy_clients
 from raftq.broker.server.stats.limits import holding_limit
 from raftq.broker.server.stats.logs import log_status, unexamined
@@ -41,6 +41,8 @@ class SubscriptionSample(Struct, gc=False):
     dead: int = 0
     discarded: int = 0
     oldest_age_us: int = 0
+    lag_messages: int = 0
+    """With `oldest_age_us`, its lag."""
     deliver_rate: float = 0.0
     settle_rate: float = 0.0
     consumers: int = 0
@@ -71,6 +73,7 @@ class SubscriptionSample(Struct, gc=False):
         self.dead += other.dead
         self.discarded += other.discarded
         self.oldest_age_us = max(self.oldest_age_us, other.oldest_age_us)
+        self.lag_messages += other.lag_messages
         self.deliver_rate += other.deliver_rate
         self.settle_rate += other.settle_rate
         self.consumers += other.consumers
@@ -100,7 +103,8 @@ class QueueSample(Struct):
     retained_messages: int = 0
     retained_bytes: int = 0
     cursor_lag: int = 0
-    """The sum of the largest lag in each partition."""
+    """The messages that some cursor has not passed."""
+    cursors: dict[str, MeasuredLag] = {}
     indexed_partitions: int = 0
     keys: int = 0
     most_keys: int = 0
@@ -119,6 +123,7 @@ class QueueSample(Struct):
         self.retained_messages += other.retained_messages
         self.retained_bytes += other.retained_bytes
         self.cursor_lag += other.cursor_lag
+        add_lags(self.cursors, other.cursors)
         self.indexed_partitions += other.indexed_partitions
         self.keys += other.keys
         self.most_keys = max(self.most_keys, other.most_keys)
@@ -134,7 +139,7 @@ class QueueSample(Struct):
     @property
     def rows(self) -> int:
         """Its share of a page. A long filter counts as several subscriptions."""
-        return sum(1 + len(each.filter) // KIB for each in self.subscriptions.values())
+        return len(self.cursors) + sum(1 + len(each.filter) // KIB for each in self.subscriptions.values())
 
     @property
     def cost(self) -> int:
@@ -176,6 +181,7 @@ def sample_queue(
             total.retained_messages -= partition.bounds.removed_messages
             total.retained_bytes += log["retained_bytes"]
             total.cursor_lag += log["cursor_lag"] or 0
+        add_lags(total.cursors, cursor_lags(group, partition, queue_name))
         if partition.versions is not None:  # With `index_keys`: each key hash's last offset.
             total.indexed_partitions += 1
             total.keys += len(partition.versions)
@@ -191,13 +197,7 @@ def sample_queue(
             sample.failed_spans = subscription.failed_spans
             sample.deliverable = subscription.deliverable
             sample.limit = holding_limit(subscription, group.raft.log_time())
-            if is_long_running(queue_name):
-                oldest = backlog.oldest_untaken_offset(subscription)
-            else:
-                oldest = backlog.oldest_offset(partition, subscription)
-            since = published_at(group, queue, partition.number, oldest)
-            if since is not None:
-                sample.oldest_age_us = max(group.raft.log_time() - since, 0)
+            sample.oldest_age_us, sample.lag_messages = subscription_lag(group, partition, subscription, queue_name)
             if rates is not None:
                 found = rates.rates(queue, partition.number, name)
                 publish_rate, sample.deliver_rate, sample.settle_rate = found
@@ -205,6 +205,7 @@ def sample_queue(
         if rates is not None and not partition.subscriptions:
             publish_rate = rates.rates(queue, partition.number, "").published
         total.publish_rate += publish_rate
+    total.cursors = furthest_behind(total.cursors)
     for name, sample in total.subscriptions.items():
         sample.consumers = busy_clients(partitions, name, activity) if sample.in_flight else 0
         sample.is_polled = activity.is_recent(queue, name)
@@ -216,13 +217,6 @@ def sample_queue(
             sample.retrying = failures.retrying
             sample.repeating = failures.repeating
     return total
-
-
-def published_at(group: Group, queue: QueueId, partition: Partition, offset: int | None) -> Micros | None:
-    """When a message was published, if this replica can read its entry."""
-    if offset is None:
-        return None
-    return group.log.extent.published_at(queue, partition, Offset(offset))
 
 
 class ConsumerCounts:

@@ -1,0 +1,68 @@
+"""Reports a subscription's oldest unfinished message in one group, for `why`. `oldest_reasons.py` words it."""
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from raftq.base.wire import operations as ops
+from raftq.broker.queue.administration.queries import READY
+from raftq.broker.queue.administration.waits import key_followers, key_holder, wait_of
+from raftq.broker.queue.config import BY_KEY
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.server.admin.keys import KeyReader
+from raftq.broker.server.stats import lag
+from raftq.broker.server.stats.failures import ERROR_LENGTH_MAX
+from raftq.broker.server.stats.limits import holding_limit
+from raftq.log.host import Group
+
+_KEY_BYTES_MAX: Final = 200
+
+
+def oldest_message(
+    group: Group, partitions: Iterable[Partition], name: str, *, queue_name: str, owners: Mapping[int, str]
+) -> ops.OldestMessage | None:
+    """Describe the message that determines the lag of the subscription `name`. `owners` names the sessions."""
+    candidates = [
+        (lag.age_micros(group, partition, found.oldest), found.oldest, partition)
+        for partition in partitions
+        if name in partition.subscriptions
+        and (found := lag.unfinished(partition, partition.subscriptions[name], queue_name))
+    ]
+    if not candidates:
+        return None
+    age_micros, offset, partition = max(candidates, key=lambda each: each[0])
+    subscription = partition.subscriptions[name]
+    key = KeyReader(group).read(partition, offset)
+    followers = key_followers(partition, subscription, offset)
+    oldest: ops.OldestMessage = {
+        "partition": partition.number,
+        "age_us": age_micros,
+        "key": None if key is None else key[:_KEY_BYTES_MAX].decode(errors="backslashreplace"),
+        "message": _wait(group, partition, subscription, offset, owners),
+        "limit": holding_limit(subscription, group.raft.log_time()),
+        "followers": followers.messages,
+        "is_hot": followers.is_hot,
+    }
+    if oldest["message"]["state"] == READY and (partition.config.ordering == BY_KEY or oldest["limit"]):
+        holder = key_holder(partition, subscription, offset)
+        if holder is not None:
+            oldest["key_holder"] = _wait(group, partition, subscription, holder, owners)
+    return oldest
+
+
+def _wait(
+    group: Group, partition: Partition, subscription: Subscription, offset: int, owners: Mapping[int, str]
+) -> ops.WaitingMessage:
+    detail, session, since = wait_of(partition, subscription, offset)
+    now = group.raft.log_time()
+    return {
+        "offset": offset,
+        "state": detail.state,
+        "deliveries": detail.delivery_count,
+        "failures": detail.failures,
+        "error": detail.error[:ERROR_LENGTH_MAX],
+        "session": session,
+        "consumer": owners.get(session, ""),
+        "held_us": max(now - since, 0) if since else 0,
+        "remaining_us": max(detail.until - now, 0),
+    }

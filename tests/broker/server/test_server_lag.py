@@ -1,0 +1,177 @@
+"""Goal: lag means the same everywhere, and `why` names the message behind it, even while others flow.
+
+Method: one whole node on a simulated machine, with the real client.
+"""
+
+import asyncio
+
+import pytest
+from support.server_world import ServerCluster
+
+from raftq import Lag
+
+HOUR = 3_600
+
+
+@pytest.fixture
+def world():
+    with ServerCluster("n1", groups=2) as world:
+        yield world
+        assert world.failures == []
+
+
+async def lag(client, subscription="default"):
+    """The whole seconds and the messages, on which the statistics and the description agree."""
+    [stats] = await client.queue_stats("q")
+    listed = stats.subscriptions[subscription]
+    described = (await client.describe_queue("q", subscription=subscription)).lag
+    assert (described.seconds, described.messages) == (pytest.approx(listed.lag.seconds, abs=0.5), listed.lag.messages)
+    assert listed.oldest_age == listed.lag.seconds
+    return round(listed.lag.seconds), listed.lag.messages
+
+
+async def others_flow(client, seconds=8, **options):
+    for second in range(seconds):
+        await client.send("q", b"x", key=b"other-%d" % second)
+        await client.ack(await client.receive("q", wait=1, **options))
+        await asyncio.sleep(1)
+
+
+def test_a_message_is_lag_in_every_unfinished_state_once_it_is_due(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, visibility_timeout=HOUR)
+        await client.send("q", b"later", delay=HOUR)
+        await asyncio.sleep(10)
+        assert await lag(client) == (0, 0)
+        await client.send_many("q", [b"x"] * 3)
+        await asyncio.sleep(10)
+        assert await lag(client) == (10, 3)
+        first, *others = await client.receive("q", max_messages=3)
+        await client.ack(others)
+        await asyncio.sleep(10)
+        assert await lag(client) == (20, 1)
+        await client.nack([first], delay=10)
+        assert await lag(client) == (20, 1)
+        await client.nack(await client.receive("q", wait=20), reject=True)
+        assert await lag(client) == (0, 0)
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("state", ["in_flight", "delayed"])
+def test_many_scheduled_messages_hide_no_lag(world, state):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, visibility_timeout=HOUR)
+        for _ in range(260):
+            await client.send("q", b"later", delay=HOUR)
+            await client.send("q", b"now")
+        *done, last = await client.receive("q", max_messages=260)
+        await client.ack(done)
+        if state == "delayed":
+            await client.nack([last], delay=HOUR)
+        await asyncio.sleep(10)
+        assert await lag(client) == (10, 1)
+
+    world.carry_out(scenario)
+
+
+def test_a_cursor_lags_by_its_oldest_message_that_is_still_stored(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, retain="log", index_keys=True)
+        async with client.reader("q", cursor="report", follow=False) as reader:
+            await reader.commit()
+        for key in (b"deleted", b"kept", b"deleted", b"kept"):
+            await client.send("q", b"x", key=key)
+            await asyncio.sleep(10)
+        await client.delete_key("q", b"deleted")
+        [stats] = await client.queue_stats("q")
+        assert stats.cursors == {"report": Lag(pytest.approx(30, abs=1), 2)}
+        assert stats.lag == stats.cursors["report"]
+        await client.trim("q", 4, force=True)
+        [stats] = await client.queue_stats("q")
+        assert stats.cursors == {"report": Lag()}
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("options", [{}, {"fair": True}])
+@pytest.mark.parametrize("waits_for", ["handler", "retry"])
+def test_why_names_a_stuck_message_while_others_flow(world, waits_for, options):
+    async def scenario(client):
+        await client.create_queue("q", partitions=2, ordering="key", visibility_timeout=HOUR, **options)
+        receipt = await client.send("q", b"x", key=b"ada")
+        held = await client.receive("q", wait=1)
+        await client.send_many("q", [b"x"] * 4, keys=[b"ada"] * 4)
+        if waits_for == "retry":
+            await client.nack(held, delay=HOUR, reason="the database is down")
+        await others_flow(client)
+        oldest, moving = await client.why("q")
+        assert (oldest.code, moving.code) == ("oldest_message", "moving")
+        facts = oldest.facts["oldest"]
+        assert (facts["waits_for"], facts["key"], facts["followers"]) == (waits_for, "ada", 4)
+        assert f"{receipt.partition}/{receipt.offset}, key 'ada'" in oldest.text
+        assert "pid 1" in facts["consumer"]
+        assert facts["consumer"] in oldest.text
+        assert ("the database is down" in oldest.text) == (waits_for == "retry")
+
+    world.carry_out(scenario)
+
+
+def test_why_names_the_message_that_has_the_key_of_the_oldest(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, ordering="key", visibility_timeout=HOUR)
+        await client.send_many("q", [b"x"] * 2, keys=[b"ada"] * 2)
+        await client.nack(await client.receive("q", max_messages=1), reject=True)
+        await client.receive("q")
+        await client.redrive("q")
+        await others_flow(client)
+        reason, _ = await client.why("q")
+        facts = reason.facts["oldest"]
+        assert (facts["offset"], facts["waits_for"], facts["key_held_by"]) == (0, "key", 1)
+        assert f"0/1 has its key, and is in flight: {facts['consumer']} has held it" in reason.text
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize(("keys", "codes"), [(1, ["oldest_message", "moving"]), (50, ["moving"])])
+def test_a_hot_key_is_a_reason_and_a_backlog_of_many_keys_is_none(world, keys, codes):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, ordering="key")
+        await client.send_many("q", [b"x"] * 200, keys=[b"%d" % (each % keys) for each in range(200)])
+        for _ in range(8):
+            await client.ack(await client.receive("q", max_messages=1))
+            await asyncio.sleep(1)
+        reasons = await client.why("q")
+        assert [each.code for each in reasons] == codes
+        assert reasons[0].facts["oldest"]["offset"] == 8
+
+    world.carry_out(scenario)
+
+
+def test_why_names_the_limit_and_who_uses_it_up(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, max_in_flight=1, priorities=2, visibility_timeout=HOUR)
+        await client.send("q", b"x")
+        await client.send("q", b"urgent", priority=1)
+        await client.receive("q")
+        reason, *_ = await client.why("q")
+        assert reason.code == reason.facts["oldest"]["waits_for"] == "max_in_flight"
+        assert "holds 1)" in reason.text
+
+    world.carry_out(scenario)
+
+
+def test_why_covers_all_subscriptions_with_the_troubled_first(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=2, retain="log")
+        for name in ("audit", "billing"):
+            await client.subscribe("q", name)
+        await others_flow(client, 2, subscription="audit")
+        reasons = await client.why("q")
+        found = [(each.subscription, each.code) for each in reasons]
+        assert found == [("billing", "no_consumer"), ("audit", "moving"), (None, "log")]
+        assert reasons[0].text.startswith("subscription 'billing': 2 messages are ready")
+        await client.unsubscribe("q", "default", force=True)
+        assert [each.subscription for each in await client.why("q")] == ["billing", "audit"]
+
+    world.carry_out(scenario)
