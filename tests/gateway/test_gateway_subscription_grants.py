@@ -59,7 +59,8 @@ ROUTES = {
     ("GET", 403, 403, 403): """/ui/create QUEUE/messages QUEUE/send QUEUE/history QUEUE/edit
         QUEUE/delete /ui/jobs /ui/jobs/list /ui/jobs/job /ui/users USER""",
     ("GET", 404, 404, 404): "/ui/{path:path}",
-    ("POST", 303, 403, 403): "QUEUE/redrive QUEUE/purge",
+    ("POST", 303, 403, 403): """QUEUE/subscription/options QUEUE/subscription/pause QUEUE/subscription/resume
+        QUEUE/redrive QUEUE/purge""",
     ("POST", 403, 403, 403): """/ui/create QUEUE/edit QUEUE/pause QUEUE/resume QUEUE/promote
         QUEUE/delete QUEUE/send QUEUE/cancel QUEUE/move/one /ui/jobs/retry /ui/jobs/cancel
         /ui/jobs/run /ui/jobs/job/run /ui/jobs/job/abort

@@ -10,6 +10,7 @@ from raftq.broker.queue.moving import loading
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.ordering.key_rates import KeyRates
 from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.throttle import Throttle
 from raftq.sim.checks.allowances import RateLimit, RateWindows
 from raftq.sim.run import simulate
@@ -25,6 +26,7 @@ def test_a_run_with_limits_is_clean(seed):
     result = simulate(seed, seconds=10, operations=600, faults=2, moves=bool(seed % 2), limits=True)
     assert result.violations == ()
     assert result.counters["limit ok"]
+    assert result.counters["policy ok"]
 
 
 def wrap(monkeypatch, owner, name, wrapper):
@@ -57,6 +59,11 @@ BUGS = {
 def test_each_rule_finds_its_bug(monkeypatch, violation):
     wrap(monkeypatch, *BUGS[violation])
     assert is_found(violation)
+
+
+def test_a_policy_that_the_state_machine_ignores_is_found(monkeypatch):
+    monkeypatch.setattr(Partition, "limits_for", lambda partition, _subscription: partition.limits)
+    assert is_found("during a pause|default has .* in flight|default had .* deliveries in")
 
 
 @pytest.mark.soak

@@ -343,7 +343,7 @@ class Administration:
             for page in pages
             for row in page["partitions"]
         )  # fmt: skip
-        policies = policies_in(reply["outlooks"])
+        policies = policies_in(reply)
         found = QueueDescription(
             reply["name"],
             reply["id"],

@@ -254,7 +254,7 @@ class _MoveTaskRunner:
         source = await client.describe_queue(self._source.name)
         if not source.ready:
             return False
-        if source.config.get("paused"):
+        if source.subscription_options.get("paused"):
             raise SqsError("QueuePaused", "Resume the source queue.")
         if not self._held:
             return True

@@ -18,7 +18,7 @@ _LIMITS: Final = ("max_in_flight", "max_in_flight_per_key", "delivery_rate", "de
 _TITLES: Final = {"no_credit": "Waiting for consumers", "handing_out": "Delivering"}
 _ADVICE: Final = re.compile(
     r"\. Resume it with `raftq queue resume [^`]*`"
-    r"|\. To allow more, raise it with `raftq queue update [^`]*`"
+    r"|\. To allow more, raise it with `raftq queue update(?:-subscription)? [^`]*`"
     r"|: `raftq dead list [^`]*` shows why"
     r"|: `raftq queue describe [^`]*` shows what blocks them, `[^`]*` discards them"
     r"| with `raftq cluster status`"
@@ -41,7 +41,8 @@ def banner(reason: Reason) -> Banner:
     quotes_an_error = code in {"failing", "delayed"}
     text = reason.text if quotes_an_error else _ADVICE.sub("", reason.text)
     if code in _LIMITS:
-        return Banner(tone, "At a limit", text.replace(f"{code}=", f"{OPTIONS[code].title} of ", 1), ("edit",))
+        actions = ("options",) if facts.get("is_own") else ("edit",)
+        return Banner(tone, "At a limit", text.replace(f"{code}=", f"{OPTIONS[code].title} of ", 1), actions)
     return Banner(tone, title, text, _actions(reason))
 
 
@@ -50,7 +51,7 @@ def _actions(reason: Reason) -> tuple[str, ...]:
         counts = {"retries": reason.facts.get("retrying"), "dead": reason.facts.get("died")}
         return tuple(action for action, count in counts.items() if count)
     if reason.code == "paused":
-        return ("resume",)
+        return ("options",) if reason.facts.get("is_own") else ("resume",)
     if reason.code in {"no_leader", "partition_moving", "replica_damaged", "disk_full"}:
         return ("cluster",)
     if not reason.facts.get("dead"):

@@ -6,6 +6,7 @@ A `Visit` is one request, with the visitor's user and client.
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final
@@ -268,8 +269,18 @@ async def queue_context(
         "subscription": subscription,
         "totals": totals,
         "lost_target": lost_target,
-        "is_paused": any(each.held_by == "paused" for each in names.values()),
+        "is_paused": await _is_paused(visit, stats),
     }
+
+
+async def _is_paused(visit: Visit, stats: QueueStats) -> bool:
+    """Whether the queue itself is paused. Its statistics look the same if each subscription has its own pause."""
+    pauses = [each.held_by == "paused" for each in stats.subscriptions.values()]
+    if not any(pauses):
+        return False
+    with suppress(RaftqError):
+        return bool((await visit.client.get_queue(stats.name)).config.get("paused"))
+    return all(pauses)
 
 
 def is_only_read(queue: QueueStats, subscription: str) -> bool:

@@ -82,7 +82,8 @@ async def _redrive(visit: Visit, name: str, subscription: str, position: SearchP
 
 async def _obstacle(visit: Visit, queue: SqsQueue, subscription: str) -> str:
     """Why the queue's messages must not be received now, and what to do instead."""
-    config = DEFAULTS | queue.config
+    described = await visit.client.describe_queue(queue.name, subscription=subscription)
+    config = DEFAULTS | queue.config | described.overrides
     if config["paused"]:
         return "the dead-letter queue is paused; resume it first"
     if config["semantics"] == "sqs" and config["delivery_limit"]:

@@ -35,6 +35,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, Partition
 from raftq.base.queue_options import DELIVERY_OPTIONS, OPTIONS
+from raftq.base.subscription_policy import POLICY_OPTIONS
 from raftq.base.wire.control import LETTERS_MAX
 from raftq.broker.queue.config import BY_KEY, BY_TIME, QueueConfig
 from raftq.broker.queue.delivery_limits import DeliveryLimits, KeyLimits, limits_of
@@ -189,8 +190,10 @@ class CopyCheck:
             letters = await self._client.dead_letters(self._queue, limit=LETTERS_MAX)
         keys = self._keys if config.index_keys else []
         read_by_key = {key: await self._client.read_key(self._queue, key) for key in keys}
-        if config.paused and await self._client.receive(self._queue):
+        if before.subscription_options.get("paused") and await self._client.receive(self._queue):
             raise ViolationError(f"{self._queue!r} has delivered a message although it is paused")
+        for name in before.policies:  # They would hold up the check.
+            await self._client.update_subscription(self._queue, name, inherit=POLICY_OPTIONS)
         subscription = DEFAULT_SUBSCRIPTION if consumes and expected.has_default else _SUBSCRIPTION
         after = await self._consume(subscription, waits=waits)
 

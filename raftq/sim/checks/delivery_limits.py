@@ -5,7 +5,7 @@ stamps on each entry.
 
 Rules
 
-1. Nothing is delivered while the queue is paused.
+1. Nothing is delivered while the queue or the subscription is paused.
 2. No delivery puts more messages in flight than a subscription or a key may have.
 3. No window of log time holds more deliveries than a rate allows. Only a change of that rate starts afresh.
 4. A fair queue serves no key while another with fewer messages in flight could be served.
@@ -39,6 +39,11 @@ class _LimitUsage:
 
     def __init__(self, subscription: SubscriptionModel) -> None:
         self.subscription = subscription
+        self.is_paused = False
+        self.is_limited = False
+        """Whether it is not paused, and is fair or has a delivery limit."""
+        self.allowed = DeliveryAllowance(NEVER, None)
+        """Its limits as a whole, which may be its own."""
         self.whole: RateWindows | None = None
         self.indebted: RateWindows | None = None
         """The same, if the burst was used up under an earlier rate."""
@@ -75,8 +80,6 @@ class LimitModel:
         """Whether that backlog may have kept the keys of an earlier setting."""
         self._is_listed = False
         """Whether the state machine has had time to list its backlog by key."""
-        self._is_limited = False
-        """Whether the partition is not paused, and is fair or has a delivery limit."""
         self._latest = 0
         """The latest log time. After a move, the new group's may be a little behind it."""
         self.configure(0)
@@ -88,14 +91,17 @@ class LimitModel:
         config = self._partition.config
         old, new = self._allowed, allowances(config, self._where[1])
         self._allowed, self._is_listed = new, False
-        self._is_limited = not config.paused and (_is_by_key(config) or new.whole != (NEVER, None))
         known, self._usages = self._usages, {}
         for name, subscription in self._partition.subscriptions.items():
             usage = known.get(name)
             if usage is None or usage.subscription is not subscription:
                 usage = _LimitUsage(subscription)
             self._usages[name] = usage
-            usage.pace(new.whole.pace, max(now, self._latest))
+            own = self._partition.config_of(subscription)
+            usage.allowed = allowances(own, self._where[1]).whole
+            usage.is_paused = own.paused
+            usage.is_limited = not own.paused and (_is_by_key(config) or usage.allowed != (NEVER, None))
+            usage.pace(usage.allowed.pace, max(now, self._latest))
             if (old.key.pace, old.keyless.pace) != (new.key.pace, new.keyless.pace):
                 self._restart_keys(usage, max(now, self._latest))
         if _is_by_key(config):
@@ -198,7 +204,7 @@ class LimitModel:
         Raises: ViolationError.
         """
         usage, now = self._usages[name], max(now, self._latest)
-        if self._partition.config.paused:
+        if usage.is_paused:
             raise ViolationError(f"{self._where}: {offsets} were delivered during a pause")
         if usage.whole is not None and usage.indebted is not None:
             usage.indebted.add(now, len(offsets))
@@ -220,10 +226,10 @@ class LimitModel:
         """Record messages as in flight, and check the limits on their number (rule 2). Raises: ViolationError."""
         usage = self._usages[name]
         usage.unacked |= dict.fromkeys(offsets)
-        if min(self._allowed.whole.in_flight, self._allowed.key.in_flight) == NEVER:
+        if min(usage.allowed.in_flight, self._allowed.key.in_flight) == NEVER:
             return
         in_flight = self._in_flight(usage, certain=True)
-        counts = [(name, in_flight.total(), self._allowed.whole)] + [
+        counts = [(name, in_flight.total(), usage.allowed)] + [
             (f"key {key}", in_flight[key], self._allowance(key)) for key in map(self._key, offsets) if key is not None
         ]
         for who, count, allowed in counts:
@@ -254,13 +260,12 @@ class LimitModel:
         if next_timer is not None and next_timer <= now + 1:
             return
         self._is_listed = True
-        if not self._is_limited:
-            return
         (queue, number), until = self._where, (next_timer or NEVER) - REFILL_MICROS
         for name, usage in self._usages.items():
             if (
-                number in machine.ready_in(queue, name)
-                or self._in_flight(usage, certain=False).total() >= self._allowed.whole.in_flight
+                not usage.is_limited
+                or number in machine.ready_in(queue, name)
+                or self._in_flight(usage, certain=False).total() >= usage.allowed.in_flight
                 or (usage.indebted is not None and not usage.indebted.has_room(until))
             ):
                 continue

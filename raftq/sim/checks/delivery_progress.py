@@ -124,7 +124,9 @@ class DeliveryProgress:
                     self._expect_nothing_free(_PartitionSubscription(where, name), now, "nothing is deliverable")
 
     def _expect_nothing_free(self, source: _PartitionSubscription, now: int, problem: str) -> None:
-        if _is_limited(self._partitions[source.where].config):
+        partition = self._partitions[source.where]
+        subscription = partition.subscriptions.get(source.subscription)
+        if subscription is None or _is_limited(partition.config_of(subscription)):
             return
         free = self._free(source, now)
         if free:

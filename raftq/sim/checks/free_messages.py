@@ -45,7 +45,7 @@ def _may_be_outstanding(partition: PartitionModel, subscription: SubscriptionMod
     message = subscription.messages.get(offset)
     if message is None:
         return False
-    has_backoff = bool(partition.config.backoff_us)
+    has_backoff = bool(partition.config.backoff_us) or subscription.had_own_backoff
     return message.is_unacked or has_backoff or not partition.has_fired(message.due)
 
 

@@ -19,6 +19,8 @@ from raftq.base import levels
 from raftq.base.batch import Batch, Buffer, column
 from raftq.base.endings import FILTERED, FOREIGN
 from raftq.base.ids import Partition, QueueId
+from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
+from raftq.base.subscription_policy import own_options
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.past.accounting.duplicates import DedupWindow
 from raftq.past.accounting.filters import ValuesByHeader, addressees, wants
@@ -105,6 +107,10 @@ class SubscriptionModel:
         """The virtual time of its creation; 0 if it is as old as its partition."""
         self.filter: ValuesByHeader = {}
         self.filter_revision = 0
+        self.policy = NO_POLICY
+        self.own_limits: set[int] = set()
+        """The delivery limits that it has had of its own."""
+        self.had_own_backoff = False
         self.unwanted: set[int] = set()
         """The offsets that its filter does not match. Deduplication comes first, so none is a duplicate."""
         self.foreign: set[int] = set()
@@ -333,6 +339,20 @@ class PartitionModel:
             subscription.filter = json.loads(text)
             subscription.filter_revision = revision
 
+    def set_policy(self, name: str, policy: SubscriptionPolicy) -> None:
+        """Replace a subscription's own options, and check that the command is not outdated. Raises: ViolationError."""
+        subscription = self.subscriptions[name]
+        if policy < subscription.policy:
+            raise ViolationError(f"a late command has changed the options of {name}")
+        subscription.policy = policy
+        own = own_options(policy)
+        subscription.own_limits.add(own.get("delivery_limit", 0))
+        subscription.had_own_backoff |= bool(own.get("backoff_us"))
+
+    def config_of(self, subscription: SubscriptionModel) -> QueueConfig:
+        """The options as they apply to this subscription."""
+        return self.config.for_subscription(subscription.policy)
+
     @property
     def has_filters(self) -> bool:
         return any(each.filter for each in self.subscriptions.values())
@@ -516,6 +536,7 @@ class PartitionModel:
 
     def _may_end_otherwise(self, subscription: SubscriptionModel, offset: int) -> bool:
         message, config = subscription.messages.get(offset), self.config
+        limit = min(filter(None, (config.delivery_limit, *subscription.own_limits)), default=0)
         return (
             offset in self.undeliverable
             or offset in subscription.withheld
@@ -523,5 +544,5 @@ class PartitionModel:
             or self.may_have_expired(offset)
             or config.overflow != REJECT
             or (message is not None and message.ended in {"late", "rejected"})
-            or (message is not None and is_exhausted(message.count - len(message.prefetched), config.delivery_limit))
+            or (message is not None and is_exhausted(message.count - len(message.prefetched), limit))
         )

@@ -44,6 +44,7 @@ from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.commands.removal import RemoveMessages
 from raftq.broker.queue.commands.retention import AgeOut, DiscardUnasked, Expire
 from raftq.broker.queue.commands.set_filter import SetFilter
+from raftq.broker.queue.commands.set_policy import SetPolicy
 from raftq.broker.queue.commands.wake import Wake
 from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT
 from raftq.broker.queue.consuming.leases import OK
@@ -133,6 +134,7 @@ class QueueModel:
             Wake: self._wake,
             SetCursor: self._set_cursor,
             SetFilter: self._set_filter,
+            SetPolicy: self._set_policy,
             SetLead: self._set_lead,
             Expire: self._expire,
             AgeOut: self._expire,
@@ -200,6 +202,7 @@ class QueueModel:
         self._locations.created(where, partition)
         for spec in command.subscriptions:
             partition.subscribe(spec.name, 0, now=meta.log_time, expires=spec.expires_us, filter_text=spec.filter)
+            partition.set_policy(spec.name, spec.policy)
         self._locations.limits[where].configure(meta.log_time)
 
     def _drop(self, _: Meta, command: commands.Drop, reply: object) -> None:
@@ -243,11 +246,17 @@ class QueueModel:
             name, expires = command.subscription, command.expires_us
             partition.subscribe(name, reply.start, now=now, expires=expires, filter_text=command.filter)
             partition.subscriptions[name].subscribed_at = self.now
+            partition.set_policy(name, command.policy)
             self._locations.limits[command.queue, command.partition].configure(now)
 
     def _set_filter(self, _: Meta, command: SetFilter, _reply: object) -> None:
         spec = command.spec
         self.partitions[command.queue, command.partition].set_filter(spec.name, spec.filter, spec.revision)
+
+    def _set_policy(self, meta: Meta, command: SetPolicy, _reply: object) -> None:
+        where = (command.queue, command.partition)
+        self.partitions[where].set_policy(command.subscription, command.policy)
+        self._locations.limits[where].configure(meta.log_time)
 
     def _unsubscribe(self, meta: Meta, command: commands.Unsubscribe, _reply: object) -> None:
         where = (command.queue, command.partition)

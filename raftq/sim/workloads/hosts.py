@@ -11,6 +11,7 @@ from raftq.sim.workloads.holds import HoldReader
 from raftq.sim.workloads.leasing import LeaseConsumer
 from raftq.sim.workloads.limiting import EagerReceiver, LimitChanger
 from raftq.sim.workloads.partitions import PartitionAdder
+from raftq.sim.workloads.policy_changes import PolicyChanger
 from raftq.sim.workloads.producing import (
     BulkSender,
     DedupSender,
@@ -43,7 +44,7 @@ HOSTS: Final[dict[str, tuple[type[WorkloadWorker], ...]]] = {
     "c4": (ReceivingWorker, Prefetcher, Replayer, QueueReader, TemporarySubscriber, Redriver, QueueChurner),
 }
 
-WITH_LIMITS: Final = HOSTS | {"c1": (*HOSTS["c1"], LimitChanger), "c3": (*HOSTS["c3"], EagerReceiver)}
+WITH_LIMITS: Final = HOSTS | {"c1": (*HOSTS["c1"], LimitChanger, PolicyChanger), "c3": (*HOSTS["c3"], EagerReceiver)}
 """The hosts of a run with delivery limits."""
 
 FILTERED_SUBSCRIBERS: Final = {"c1": (FilteredSubscriber, FilteredSubscriber)}

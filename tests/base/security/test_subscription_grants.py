@@ -19,12 +19,12 @@ from raftq.broker.server.access.guard import CHECKS
 
 VERDICTS = {
     ("receive", "own"): "subscribe lease settle_leases pass_letters dead_letters why largest_keys message_states",
-    ("manage", "own"): "update_subscription unsubscribe purge_leases purge_queue purge_dead redrive",
+    ("manage", "own"): "update_policy update_subscription unsubscribe purge_leases purge_queue purge_dead redrive",
     ("receive", "any"): "dead_letter_sources release_imported",
     ("manage", "any"): "holds_batch",
     ("either", "any"): """metadata status node_memory node_usage federation federation_names
         queue_departure list_queues queue_names queue_stats describe_queue open_session attach close_session
-        subscription_filter standby_queues whoami create_token list_tokens revoke_token""",
+        subscription_filter subscription_policy standby_queues whoami create_token list_tokens revoke_token""",
     ("neither", "any"): """put_federation_queue close_queue unsettled undelivered set_hold remove_hold
         subscribe_partition create_queue update_queue update_labels delete_queue message_details
         find_original trim cancel message_status await_messages read_key delete_key skipped_offsets

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from random import Random
 
+from queue_policies import policy_command
 from queue_world import QUEUE, SECOND, CheckedQueue, Client, replay
 
 from raftq.base.batch import encode
@@ -61,6 +62,7 @@ class RandomRun:
             self.open_producer: 2,
             self.replace_partition: 1,
             self.retain: 3,
+            self.change_policy: 2,
         }
         (action,) = self.random.choices(list(actions), weights=list(actions.values()))
         action()
@@ -182,6 +184,14 @@ class RandomRun:
         self.world.operate(
             commands.encode_subscribe, **self.where(), start=self.random.choice(["earliest", "latest", 3])
         )
+
+    def change_policy(self):
+        """Below its feature level, this is refused."""
+        where = self.where()
+        options = ({"paused": True}, {"max_in_flight": 9}, {"delivery_rate": 9}, {"delivery_limit": 1}, {"backoff": 2})
+        changes = self.random.choice([*options, *[{"inherit": ["paused", "max_in_flight", "delivery_rate"]}] * 3])
+        if command := policy_command(self.world, where["subscription"], partition=where["partition"], **changes):
+            self.world.apply(command)
 
     def operate(self):
         where = self.where()

@@ -12,7 +12,7 @@ import raftq.broker.queue
 from raftq.base import levels
 from raftq.base.batch import PUBLISH, STAMP_BYTES, Stamp, encode_stamp
 from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
-from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.queue_options import SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import CommandSender, layout, leases, reader, removal
 from raftq.broker.queue.commands.activate import ActivateLevel, encode_activate_level
@@ -52,6 +52,7 @@ from raftq.broker.queue.commands.retention import (
     encode_release_history,
 )
 from raftq.broker.queue.commands.set_filter import FilterPrecondition, SetFilter, encode_set_filter
+from raftq.broker.queue.commands.set_policy import SetPolicy, encode_set_policy, with_policy
 from raftq.broker.queue.commands.sweep import Sweep, encode_sweep
 from raftq.broker.queue.commands.tenant import Tenant, encode_open_as
 from raftq.broker.queue.commands.wake import Wake, encode_wake
@@ -96,6 +97,8 @@ SHIPMENT = DeadLetterShipment(9, 1, 2**33)
 PAST = RELEASE._replace(ranges=(ReleasedRange(7, 2, 0, 9, OUTCOMES, 2**41, 3),), passes=True)
 REMOVAL = removal.RemoveMessages(7, 3, 2, "key_deleted", 4, 2**40, 2**41, ((5, 9), (2**40, 2**41)))
 NINE = ("default", *"abcdefgh")
+POLICY = SubscriptionPolicy(2, '{"paused":true}')
+SET_POLICY = SetPolicy(7, 3, "a", 2**40, SubscriptionPolicy(1, '{"backoff_us":5}'), POLICY)
 HEADERS = {
     "tick": commands.encode_tick(),
     "configure": commands.encode_configure(7, 3, 2**33, LIMITED),
@@ -143,6 +146,10 @@ HEADERS = {
     ),
     "set_filter": encode_set_filter(
         SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6))
+    ),
+    "set_policy": encode_set_policy(SET_POLICY),
+    "subscribe_with_policy": with_policy(
+        commands.encode_subscribe(commands.SESSIONLESS, queue=7, partition=3, subscription="a"), POLICY
     ),
     "wake": encode_wake(Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1)))),
     "set_erasure": removal.encode_set_erasure(2**40),
@@ -206,6 +213,8 @@ MEANINGS = {
     "forget_keys": removal.ForgetKeys(7, 3, 2, ((2**63, 2**40), (5, 6))),
     "subscribe_filtered": commands.Subscribe(BY, 7, 3, "a", "latest", 0, '{"h":[1]}'),
     "set_filter": SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6)),
+    "set_policy": SET_POLICY,
+    "subscribe_with_policy": commands.Subscribe(commands.SESSIONLESS, 7, 3, "a", "earliest", policy=POLICY),
     "wake": Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1))),
     "set_erasure": removal.SetErasure(2**40),
     "clean_up": CleanUp(((2, 9),)),

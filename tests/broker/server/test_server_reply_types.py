@@ -366,6 +366,10 @@ async def use_filters(client):
     await client.update_subscription("topic", "billing", filter={"type": "b"})
     await client.subscribe("topic", "billing", filter={"type": "a"})
     await client._call(ops.SUBSCRIPTION_FILTER(name="topic", subscription="billing", partition=0))
+    await client.update_subscription("topic", "billing", backoff=2)
+    await client.subscribe("topic", "billing", backoff=3)
+    async with client.consumer("topic", subscription="billing"):
+        await client.describe_queue("topic")
     await client.delete_queue("topic")
 
 

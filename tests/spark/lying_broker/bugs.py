@@ -317,6 +317,17 @@ BUGS = (
         broken=["held back"],
     ),
     Bug(
+        name="own_pause_is_ignored",
+        file="broker/queue/state/partition.py",
+        right="limits_of(subscription.config, self.number)",
+        wrong="limits_of(self.config, self.number)",
+        chosen_by=Chooser.INFORMED,
+        breaks=Rule.IN_FLIGHT_LIMITS,
+        scenario=scenarios.receive_from_a_paused_subscription,
+        promised=[],
+        broken=["held back"],
+    ),
+    Bug(
         name="delivery_limit_is_one_too_high",
         file="broker/queue/state/partition.py",
         right="else config.delivery_limit",

@@ -239,6 +239,13 @@ async def receive_from_a_paused_queue(client):
     return await drain(client)
 
 
+async def receive_from_a_paused_subscription(client):
+    await client.create_queue(QUEUE)
+    await client.send(QUEUE, b"held back")
+    await client.pause_queue(QUEUE, subscription="default")
+    return await drain(client)
+
+
 async def fail_until_dead(client):
     await client.create_queue(QUEUE, delivery_limit=2, backoff=None)
     await client.send(QUEUE, b"poison")

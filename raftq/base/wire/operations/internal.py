@@ -137,6 +137,7 @@ class GroupPart(TypedDict):
     partitions: list[PartitionStatus]
     outlooks: dict[str, SubscriptionStatus]
     filters: NotRequired[dict[str, str]]
+    policies: NotRequired[dict[str, PolicyRow]]
     subscriptions: NotRequired[list[str]]
     erasure: NotRequired[ErasureStatus]
     consumers: NotRequired[list[ConsumerRow]]

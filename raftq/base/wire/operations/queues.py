@@ -427,6 +427,7 @@ class Described(StandbyLag):
     partitions: list[PartitionStatus]
     outlooks: dict[str, SubscriptionStatus]
     filters: NotRequired[dict[str, str]]
+    policies: NotRequired[dict[str, PolicyRow]]
     lags: NotRequired[dict[str, Lag]]
     next: NotRequired[int | None]
     restoring_from: NotRequired[str]

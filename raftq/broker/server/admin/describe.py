@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from raftq.base.ids import METADATA_GROUP, Partition
+from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
 from raftq.broker.server.admin.moved_erasure import add_groups_of_moves
@@ -60,6 +61,9 @@ class DescribeOperation:
             add_lags(lags, reply.get("lags", {}))
             if "filters" in reply:
                 described.setdefault("filters", {}).update(reply["filters"])
+            for name, row in reply.get("policies", {}).items():
+                policies = described.setdefault("policies", {})
+                policies[name] = max(SubscriptionPolicy(*row), policies.get(name, NO_POLICY))
         if lags:
             described["lags"] = {**lags}
         if lag := view.standby_fields(queue, call.context.environment.clock.wall()):

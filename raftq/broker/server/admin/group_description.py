@@ -75,6 +75,8 @@ class GroupDescription:
         filters = {name: each["filter"] for name, each in statuses.items() if "filter" in each}
         if filters:
             part["filters"] = filters
+        if policies := {name: each["policy"] for name, each in statuses.items() if "policy" in each}:
+            part["policies"] = policies
         part["lags"] = {name: each["lag"] for name, each in statuses.items()}
         return part
 

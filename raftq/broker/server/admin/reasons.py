@@ -265,7 +265,10 @@ class _SubscriptionTotals:
         known = state.connected.consumers + self.lease_holders
         self.consumers = known or int(status.get("is_polled", False))
         self.deliverable = status.get("deliverable", 0)
-        self.limits = [QueueReason(*each) for each in limit_reasons(state.queue, state.config, status, self.ready)]
+        self.limits = [
+            QueueReason(*each)
+            for each in limit_reasons(state.queue, state.config, status, self.ready, state.subscription)
+        ]
         self.is_sqs = state.config.is_sqs
         self.full_window = _full_window(state.config, status)
         self.unscanned = status.get("unscanned", 0)  # Messages not yet sorted by key.

@@ -4,13 +4,14 @@ from typing import Final
 
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.pages import queue_context
+from raftq.gateway.ui.subscription import policy
 from raftq.gateway.ui.subscription.section import SubscriptionSection
 from raftq.gateway.ui.visit import Context, Params, Visit
 
 SECTIONS: Final[tuple[SubscriptionSection, ...]] = (
     SubscriptionSection(template="figures"),
     # What it holds.
-    # Its options.
+    policy.SECTION,
     # What changes its messages.
 )
 ACTIONS: Final = {path: action for section in SECTIONS for path, action in section.actions.items()}
