@@ -49,7 +49,7 @@ def check_unfiltered(queue: str, filtered: Iterable[str]) -> None:
 async def specs_of(member: MemberClient, queue: str, seconds: float) -> dict[str, SubscriptionSpec]:
     """The subscriptions of a part, by name. Raises: RaftqError."""
     described = await member.call_within(ops.DESCRIBE_QUEUE(name=queue, after=-1), seconds)
-    policies = policies_in(described["outlooks"])
+    policies = policies_in(described)
     return {
         name: SubscriptionSpec(
             name, status.get("expires_after_us", 0), status.get("filter", ""), policy=policies.get(name, NO_POLICY)

@@ -28,9 +28,9 @@ def public_policy(policy: SubscriptionPolicy) -> SubscriptionOptions:
     return cast("SubscriptionOptions", {name: public[name] or None for name in named})
 
 
-def policies_in(statuses: Mapping[str, ops.SubscriptionStatus]) -> dict[str, SubscriptionPolicy]:
+def policies_in(described: ops.Described) -> dict[str, SubscriptionPolicy]:
     """The policies of those subscriptions of a description that have options of their own."""
-    policies = {name: SubscriptionPolicy(*status["policy"]) for name, status in statuses.items() if "policy" in status}
+    policies = {name: SubscriptionPolicy(*row) for name, row in described.get("policies", {}).items()}
     return {name: policy for name, policy in policies.items() if policy.text}
 
 
@@ -64,7 +64,7 @@ async def update_subscription(
     check_policy_names(options, inherited)
     if not (options or inherited):
         if filter is None:
-            raise InvalidArgument("there is nothing to change; give a filter, an option or inherit")
+            raise InvalidArgument("give an option, inherit or a filter; a filter can be replaced, but not removed")
         return await update_filter(router, seconds, queue, subscription, filter, dry_run=dry_run)
     request = partial(
         ops.UPDATE_POLICY,

@@ -436,7 +436,7 @@ class Described(StandbyLag):
 DESCRIBE_QUEUE = Operation("describe_queue", Describe, Described, "authenticated", "all group leaders")
 """Describes a queue and its partitions. Paged by partition. Only the first page has `outlooks`, the statuses of
 the subscriptions, and `subscription` selects one of them. That page also has all their `lags`, and the
-`filters` of all subscriptions that have one, as in `subscribe`."""
+`filters` and `policies` of all subscriptions that have one, as in `subscribe` and `update_policy`."""
 
 Finding = TypedDict("Finding", {"code": str, "text": str, "facts": dict[str, Any]})
 NamedConsumer = TypedDict("NamedConsumer", {"consumer": str, "messages": int})
