@@ -291,7 +291,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.queue }}/{{ $labels.subscription }} has a message older than 15 minutes. Run raftq queue why."
+          summary: "{{ $labels.queue }}/{{ $labels.subscription }} has a lag of over 15 minutes. Run raftq queue why."
 
       - alert: RaftqQueueHasNoConsumers
         expr: |
@@ -321,7 +321,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.queue }} has been paused for an hour. Run raftq queue resume."
+          summary: "{{ $labels.queue }} or one of its subscriptions has been paused for an hour. Run raftq queue why, and raftq queue resume."
 
       # The thresholds are those of `raftq queue why`: 0.25 is 5% of what is settled in 5 seconds.
       # A change of leader can leave a gap of one scrape, which max_over_time bridges.

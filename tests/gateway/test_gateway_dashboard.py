@@ -293,9 +293,9 @@ def test_a_log_that_is_only_read_is_healthy_and_warns_before_its_deletion(site):
             next(reader)
         reader.commit()
     listed, overview = text("/ui?q=journal"), text("/ui/queues/journal")
-    assert "journal log 8 retained, lag 5 0 " in listed
+    assert re.search(r"journal log 8 retained, cursor lag [\d.]+ m?s, 5 messages 0 ", listed)
     assert "Ready 0 " in listed
-    assert "Retained messages 8 Retained size 8 Bytes Cursor lag 5" in overview
+    assert re.search(r"Retained messages 8 Retained size 8 Bytes Cursor lag [\d.]+ m?s 5 messages", overview)
     assert not re.search("(?i)no consumer|raftq-origin", listed + overview)
     site.admin.purge_queue("journal")
     warning = "8 retained messages will be deleted, read or not. Its cursors have yet to read 5"
@@ -313,9 +313,9 @@ def test_a_consumed_log_is_listed_with_its_size_and_lag(site, subscription):
     reader = site.admin.reader(name, cursor="report")
     next(reader)
     reader.commit()
-    assert " log 8 retained, lag 7 0 " in site.visitor.read(f"/ui?q={name}")
+    assert re.search(r" log 8 retained, cursor lag [\d.]+ m?s, 7 messages 0 ", site.visitor.read(f"/ui?q={name}"))
     site.admin.pause_queue(name)
-    assert " log 8 retained, lag 7 paused " in site.visitor.read(f"/ui?q={name}")
+    assert "s, 7 messages paused " in site.visitor.read(f"/ui?q={name}")
 
 
 @pytest.mark.parametrize("retain", ["log", "until_settled"])
@@ -349,7 +349,7 @@ def test_cursor_lag_is_shown(site):
     next(reader)
     reader.commit()
     text = re.sub(r"(<[^>]*>|\s)+", " ", site.visitor.get("/ui/queues/events").text)
-    assert "Lag indexer 0 1 7" in text
+    assert re.search(r"Lag indexer 0/1 [\d.]+ m?s, 7 messages", text)
 
 
 @pytest.fixture

@@ -12,7 +12,6 @@
     banners         why a queue is not moving, with the buttons that help
     attention       ranks subscriptions by how much they need an operator
     many_queues     statistics in pages, for clusters with very many queues
-    logs            the cursors of a queue's readers
     health          what is wrong with the cluster
     sampler         records every queue's figures, whether or not anybody looks
     samples         an hour of those figures, for the charts

@@ -11,7 +11,7 @@ from raftq.base.queue_options import OPTIONS
 
 _TONES: Final = {
     **dict.fromkeys(("moving", "empty", "handing_out", "log"), "good"),
-    **dict.fromkeys(("delayed", "in_flight", "indexing"), ""),
+    **dict.fromkeys(("delayed", "in_flight", "indexing", "oldest_message"), ""),
     **dict.fromkeys(("no_leader", "disk_full", "failing"), "bad"),
 }
 _LIMITS: Final = ("max_in_flight", "max_in_flight_per_key", "delivery_rate", "delivery_rate_per_key")
@@ -36,9 +36,12 @@ class Banner(NamedTuple):
 
 def banner(reason: Reason) -> Banner:
     code, facts = reason.code, reason.facts
-    tone = "warn" if facts.get("growing") or facts.get("failing") else _TONES.get(code, "warn")
+    oldest = facts.get("oldest", {})
+    # A handler that is merely slow harms nobody.
+    is_stuck = code == "oldest_message" and (oldest["followers"] or oldest["failures"])
+    tone = "warn" if is_stuck or facts.get("growing") or facts.get("failing") else _TONES.get(code, "warn")
     title = _TITLES.get(code) or code.replace("_", " ").capitalize()
-    quotes_an_error = code in {"failing", "delayed"}
+    quotes_an_error = code in {"failing", "delayed", "oldest_message"}
     text = reason.text if quotes_an_error else _ADVICE.sub("", reason.text)
     if code in _LIMITS:
         actions = ("options",) if facts.get("is_own") else ("edit",)
@@ -50,6 +53,8 @@ def _actions(reason: Reason) -> tuple[str, ...]:
     if reason.code == "failing":
         counts = {"retries": reason.facts.get("retrying"), "dead": reason.facts.get("died")}
         return tuple(action for action, count in counts.items() if count)
+    if reason.code == "oldest_message":
+        return ("subscription",)
     if reason.code == "paused":
         return ("options",) if reason.facts.get("is_own") else ("resume",)
     if reason.code in {"no_leader", "partition_moving", "replica_damaged", "disk_full"}:

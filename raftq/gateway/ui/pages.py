@@ -11,7 +11,7 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any, Final
 
-from raftq import KeyBacklog, QueueStats, Reason, SubscriptionStats
+from raftq import KeyBacklog, Lag, QueueStats, Reason, SubscriptionStats
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.queue_options import KEY_OPTIONS
 from raftq.base.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, SYSTEM_QUEUES, User
@@ -28,7 +28,6 @@ from raftq.gateway.ui.attention import failing, most_urgent
 from raftq.gateway.ui.banners import banner
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.health import lacks_leader, problems
-from raftq.gateway.ui.logs import cursor_rows, lags_among_removed
 from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.samples import FIELDS, Point
 from raftq.gateway.ui.visit import Context, Params, Visit
@@ -48,7 +47,7 @@ _SUMMED: Final = ("depth", "ready", "in_flight", "delayed", "dead", "deliver_rat
 _ORDERS: Final[dict[str, Callable[[QueueStats], float]]] = {
     "name": lambda _: 0,
     "depth": lambda queue: -queue.depth,
-    "age": lambda queue: -max((s.oldest_age for s in queue.subscriptions.values()), default=0),
+    "age": lambda queue: -queue.lag.seconds,
     "dead": lambda queue: -sum(s.dead for s in queue.subscriptions.values()) - (queue.dead_letter_queue_depth or 0),
 }
 
@@ -64,6 +63,7 @@ def _totals(queues: Sequence[QueueStats], parts: Sequence[SubscriptionStats]) ->
         "dead": totals["dead"] + sum(depth or 0 for depth in targets.values()),
         "has_hidden_dead": None in targets.values(),
         "oldest_age": max((part.oldest_age for part in parts), default=0),
+        "lag": max((part.lag for part in parts), default=Lag()),
         "publish_rate": sum(each.publish_rate for each in queues),
         "unavailable": sum(each.unavailable_partitions for each in queues),
     }
@@ -288,6 +288,17 @@ def is_only_read(queue: QueueStats, subscription: str) -> bool:
     return subscription == DEFAULT_SUBSCRIPTION and without_unused_backlog(queue) is not queue
 
 
+async def findings_of(visit: Visit, queue: str, subscription: str) -> ops.Findings:
+    """Why a subscription's messages wait, with its consumers. A visitor who may not receive from it gets nothing."""
+    if not visit.user.may("receive", queue, subscription):
+        return ops.Findings(reasons=[], consumers=[])
+    return await ControlRequests(visit.client).call(ops.WHY(name=queue, subscription=subscription))
+
+
+def reasons_in(findings: ops.Findings) -> list[Reason]:
+    return [Reason(each["code"], each["text"], each["facts"]) for each in findings["reasons"]]
+
+
 async def queue(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
     context = await queue_context(visit, params, most_urgent)
     client, name, subscription = visit.client, params["name"], context["subscription"]
@@ -296,19 +307,15 @@ async def queue(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
     if context["is_only_read"]:
         context["totals"] = _totals([shown], [shown.subscriptions[subscription]])
     may_receive = visit.user.may("receive", name, subscription)
-    findings = ops.Findings(reasons=[], consumers=[])
-    if may_receive:
-        request = ops.WHY(name=name, subscription=subscription)  # Why nothing is delivered.
-        findings = await ControlRequests(client).call(request)  # `why` leaves out the consumers.
-    reasons = [Reason(each["code"], each["text"], each["facts"]) for each in findings["reasons"]]
-    description, cursors = None, []
+    findings = await findings_of(visit, name, subscription)
+    description = None
+    cursors: dict[str, dict[int, int]] = {}
     keys: list[KeyBacklog] = []
     if not context["queue"].unavailable_partitions:
         description = await client.describe_queue(name, subscription=subscription)
         if may_receive and not (description.restoring_from or description.is_standby):
             if visit.user.may("receive", name):
-                lags = await lags_among_removed(client, description)
-                cursors = cursor_rows(description, await client.cursors(name), lags)
+                cursors = await client.cursors(name)
             if description.ready and not _BY_KEY.isdisjoint(description.config):
                 keys = await client.largest_keys(name, subscription=subscription)
     points = await sampler.read([context["queue"]], subscription)
@@ -316,7 +323,7 @@ async def queue(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
     if context["queue"].dead_letter_sources:
         shown_anyway.add("no_consumer")
     return context | {
-        "banners": [banner(each) for each in reasons if each.code not in shown_anyway],
+        "banners": [banner(each) for each in reasons_in(findings) if each.code not in shown_anyway],
         "holders": findings["consumers"],
         "description": description,
         "settings": description and queue_settings.describe(description),

@@ -14,14 +14,12 @@ from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire import operations as ops
 from raftq.base.wire.handshake import REMOVED
 from raftq.broker.server.admin import offsets as offset_operations
-from raftq.broker.server.stats.lag import unread
 from raftq.broker.server.stats.logs import log_status
 from raftq.client.reading import requests
 from raftq.client.reading.duplicates import ReaderDuplicates
 from raftq.client.transport.routing import Router
 from raftq.errors import OffsetOutOfRange, QueueNotEmpty
 from raftq.gateway.ui.browse import FINISHED, WAITING, MessageBrowser, SearchPosition
-from raftq.gateway.ui.logs import cursor_rows, lags_among_removed
 from raftq.log.storage.group_log import GroupLog
 
 
@@ -310,11 +308,10 @@ def test_lags_are_left_out_of_a_response_that_they_would_make_too_large(world, m
         await client.create_queue("log", **LOG)
         await fill(client, *SIZES)
         await world.remove(GONE)
-        log = await client.describe_queue("log")
         await client.reader("log", start=0, cursor="first").commit()
-        assert await lags_among_removed(client, log)
+        assert "lags" in await client._call(ops.CURSORS(name="log"))
         await client.reader("log", start=0, cursor="second").commit()
-        assert not await lags_among_removed(client, log)
+        assert "lags" not in await client._call(ops.CURSORS(name="log"))
         assert set(await client.cursors("log")) == {"first", "second"}
 
     world.play(scenario)
@@ -327,12 +324,9 @@ def test_a_cursor_does_not_lag_by_removed_messages(world):
         await world.remove(GONE)
         for start in 0, 8, 15:
             await client.reader("log", start=start, cursor=f"from-{start}").commit()
-        partition = world.leading("log")[1]
-        lags = {name: unread(partition, offset).messages for name, offset in partition.cursors.items()}
+        [stats] = await client.queue_stats("log")
+        lags = {name: lag.messages for name, lag in stats.cursors.items()}
         assert lags == {"from-0": len(LEFT), "from-8": 5, "from-15": 0}
-        log = await client.describe_queue("log")
-        shown = cursor_rows(log, await client.cursors("log"), await lags_among_removed(client, log))
-        assert {name: lag for name, *_, lag in shown} == lags
         reasons = " ".join(reason.text for reason in await client.why("log"))
         assert f"'from-0' is {len(LEFT)} behind" in reasons
         assert "'from-8' is 5 behind" in reasons

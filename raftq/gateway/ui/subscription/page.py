@@ -4,12 +4,12 @@ from typing import Final
 
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.pages import queue_context
-from raftq.gateway.ui.subscription import policy
+from raftq.gateway.ui.subscription import figures, policy
 from raftq.gateway.ui.subscription.section import SubscriptionSection
 from raftq.gateway.ui.visit import Context, Params, Visit
 
 SECTIONS: Final[tuple[SubscriptionSection, ...]] = (
-    SubscriptionSection(template="figures"),
+    figures.SECTION,
     # What it holds.
     policy.SECTION,
     # What changes its messages.
