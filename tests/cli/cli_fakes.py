@@ -156,11 +156,13 @@ class FakeClient:
         self._asked("update_queue", name, **options)
         return SUMMARY
 
-    async def pause_queue(self, name):
-        self._asked("pause_queue", name)
+    async def pause_queue(self, name, **options):
+        self._asked("pause_queue", name, **options)
+        return SUMMARY
 
-    async def resume_queue(self, name):
-        self._asked("resume_queue", name)
+    async def resume_queue(self, name, **options):
+        self._asked("resume_queue", name, **options)
+        return SUMMARY
 
     async def _call(self, request):
         raise AccessDenied("this client lists nothing")

@@ -166,7 +166,7 @@ def test_a_running_consumer_follows_the_timeout_and_a_pause(world):
 
     async def scenario(client):
         await create_topic(client, 1, visibility_timeout=3)
-        async with client.consumer("q", subscription="billing") as consumer:
+        async with client.consumer("q", subscription="billing", prefetch=20) as consumer:
             await send(client, 1)
             message = await anext(consumer)
             await asyncio.sleep(10)
