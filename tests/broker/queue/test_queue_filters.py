@@ -47,7 +47,6 @@ def drain(client, name):
         ("a", {}, "exists with another filter"),
         ("all", {}, "exists with no filter"),
         ("default", {}, "cannot have a filter"),
-        ("new", {"start": "earliest"}, "starts at 'latest'"),
         ("new", {"expires_us": 1}, "cannot expire"),
         ("new", {"filter": '{"a": 1}'}, "canonical"),
         ("new", {"filter": "null"}, "canonical"),

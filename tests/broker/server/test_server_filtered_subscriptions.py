@@ -95,7 +95,6 @@ def test_a_refused_request_changes_nothing(world):
         await client.subscribe("q", "plain")
         request = {"name": "q", "subscription": "billing", "start": "latest", "filter": '{"a": 1}'}
         for change, says in (
-            ({"start": "earliest"}, "must start at 'latest'"),
             ({"expires_after": 5}, "cannot expire"),
             ({"subscription": "default"}, "cannot have a filter"),
             ({"subscription": "plain"}, "exists with no filter"),

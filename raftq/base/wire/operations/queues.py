@@ -875,11 +875,6 @@ def check_filtered(request: Subscribe) -> None:
     """Refuse what cannot be combined with a filter. Raises: InvalidArgument."""
     if request["subscription"] == "default":
         raise InvalidArgument("the subscription 'default' cannot have a filter; name another subscription")
-    if request["start"] != "latest":
-        raise InvalidArgument(
-            "a subscription with a filter must start at 'latest', because messages are matched "
-            "when they are sent; leave out start"
-        )
     if request.get("expires_after"):
         raise InvalidArgument("a subscription with a filter cannot expire; leave out expires_after")
 
@@ -892,7 +887,7 @@ class Subscription(TypedDict):
 
 SUBSCRIBE = Operation("subscribe", Subscribe, Subscription, "receive", "all group leaders")
 """Creates a subscription in every partition or in none. It is deleted after `expires_after` microseconds
-without use. `filter` needs the `start` "latest" and no expiry. It is the text of a JSON object
+without use. `filter` allows no expiry, and below level 10 only the `start` "latest". It is the text of a JSON object
 that maps header names to lists of values: topic patterns, integers, booleans, `{"exact": text}` or `{"bytes":
 hex}`. The request fails with InvalidArgument if the subscription exists and has never had that filter. A former
 filter changes nothing, and the reply then has the `newer_filter`, unless a group is down. Likewise it has
