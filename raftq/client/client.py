@@ -451,7 +451,7 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
             wait: Seconds to wait for the first message.
             subscription: The subscription to consume, which must exist.
             visibility_timeout: Seconds until unsettled messages are redelivered. None uses the
-                queue's setting.
+                subscription's setting.
 
         Raises:
             InvalidArgument: An argument is invalid, or the subscription does not exist.
@@ -512,7 +512,7 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
                 limits, next to nothing is fetched ahead, whatever this allows.
             prefetch_bytes: Stop fetching ahead when about this many bytes are unacknowledged.
             visibility_timeout: Seconds until the messages of an unresponsive consumer are
-                redelivered. None uses the queue's setting.
+                redelivered. None follows the subscription's setting.
             max_handling_time: Seconds after which a message still being handled is nacked. None
                 uses the queue's setting.
             auto_ack: Acknowledge each message before yielding it (at most once).
