@@ -87,7 +87,7 @@ class Worker:
         prefetch: The most unacknowledged messages of each queue; None sizes it from the handling rate.
             0 fetches only for free slots, so that a message is seldom requeued before it has run.
         visibility_timeout: Seconds until the messages of an unreachable worker are redelivered.
-            None uses the queue's setting.
+            None follows the subscription's setting.
         max_handling_time: Seconds after which a message is nacked and its handler stopped. Without
             `processes`, only an async handler can be stopped. None uses the queue's setting.
         federation: `url` is the home cluster of a federation. The worker consumes every part of each

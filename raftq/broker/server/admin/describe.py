@@ -61,9 +61,9 @@ class DescribeOperation:
             add_lags(lags, reply.get("lags", {}))
             if "filters" in reply:
                 described.setdefault("filters", {}).update(reply["filters"])
-            for name, row in reply.get("policies", {}).items():
+            for name, policy in reply.get("policies", {}).items():
                 policies = described.setdefault("policies", {})
-                policies[name] = max(SubscriptionPolicy(*row), policies.get(name, NO_POLICY))
+                policies[name] = max(SubscriptionPolicy(*policy), policies.get(name, NO_POLICY))
         if lags:
             described["lags"] = {**lags}
         if lag := view.standby_fields(queue, call.context.environment.clock.wall()):
