@@ -39,6 +39,9 @@ class Controls:
         committed = transactions.Committed(1, reply.index, bytes(16), batches)
         answer(FrameKind.COMMITTED, *transactions.encode_committed(committed))
 
+    def do_subscription_policy(self, _wanted):
+        return {"policy": [0, ""]}
+
     def do_metadata(self, wanted):
         queues = []
         if wanted.get("queue"):
