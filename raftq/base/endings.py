@@ -49,6 +49,8 @@ OVERFLOW: Final = _add(Ending("overflow", can_dead_letter=True))
 """A full queue has made room for a newer message."""
 LATE: Final = _add(Ending("late", can_dead_letter=True))
 """It arrived too late for its position in a queue that is ordered by time."""
+SKIPPED: Final = _add(Ending("skipped", can_dead_letter=True))
+"""An operator has skipped it in this subscription."""
 QUEUE_DELETED: Final = _add(Ending("queue_deleted", can_dead_letter=True))
 """It was unfinished when its queue was deleted."""
 

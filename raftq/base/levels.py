@@ -221,3 +221,5 @@ SEEKS: Final = Rule(10, "seeking")
 """A subscription of a log can move back or forth."""
 FILTERED_STARTS: Final = Rule(10, "starting a filtered subscription before 'latest'")
 """A leader matches stored messages against a subscription's filter."""
+CHOSEN_MESSAGES: Final = Rule(10, "skip and redeliver", is_plural=True)
+"""One subscription can skip a message or get it again, and an old lease's late ack does not end it then."""

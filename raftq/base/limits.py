@@ -267,6 +267,8 @@ MAX_RECEIVE_BYTES = 8 * MIB
 """Bytes of messages in one receive. A single larger message is delivered alone."""
 MAX_ACK_RANGES = 10_000
 """Offset ranges in one ack, nack, extend or transaction."""
+MAX_CHOSEN_MESSAGES = 128
+"""Messages in one request that skips or redelivers them. Clients send as many requests as they need."""
 MAX_WOKEN_MESSAGES = 128
 """Messages in one request that ends their delay. `raftq job run` sends as many requests as it needs."""
 APPLY_BUDGET_MICROS = 15_000

@@ -7,9 +7,10 @@ import json
 from array import array
 from collections.abc import Collection, Iterable, Iterator
 
-from raftq.base.endings import FOREIGN, SETTLED_BEFORE
+from raftq.base.endings import FOREIGN, SETTLED_BEFORE, SKIPPED
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.ids import QueueId
+from raftq.broker.queue.journal import AGAIN
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state import sweeps
 from raftq.broker.queue.state.partition import Partition
@@ -218,6 +219,8 @@ def _account(subscription: Subscription, end: int) -> Account:
     for dead in subscription.dead.overlapping(0, end):
         account.dead.put(dead.start, dead.stop, Death(dead.reason, dead.delivery_count))
     account.seek = _seeking(subscription, account)
+    for mark, marked in (SKIPPED, subscription.marks.skipped), (AGAIN, subscription.marks.repeated):
+        account.marks |= {offset: mark for part in marked for offset in range(*part)}
     if subscription.is_running(sweeps.JOIN):
         account.unjoined = union(subscription.discarded_ranges.get(SETTLED_BEFORE, ()))
     if subscription.matching is not None:

@@ -83,6 +83,8 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     87 SUBSCRIBE_WITH_POLICY  [10] SUBSCRIBE with such options
     88 SUBSCRIBE_STORED    [10] SUBSCRIBE_FILTERED at any offset (`administration.matching`)
     89 MATCH_STORED        [10] record which stored messages match a subscription's filter
+    92 SKIP                [10] make chosen messages dead letters of one subscription
+    93 REDELIVER           [10] give one subscription chosen messages again
 
 Rules
 -----

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq.base.ids import Index, Micros, Offset, Partition, ProducerId, QueueId, SessionId
+from raftq.base.message_outcomes import MessageOutcome
 from raftq.errors import QueueNotFound, RaftqError, from_code
 
 
@@ -57,6 +58,14 @@ class Woken(NamedTuple):
     """The delayed messages that a WAKE has made ready."""
 
     ranges: tuple[tuple[int, int], ...]
+
+
+class ChosenOutcomes(NamedTuple):
+    """What a SKIP or REDELIVER has done with each of its messages."""
+
+    outcomes: tuple[MessageOutcome, ...]
+    is_repeat: bool = False
+    """Whether an earlier command with this request's id has done that."""
 
 
 class Subscribed(NamedTuple):

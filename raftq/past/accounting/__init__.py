@@ -10,6 +10,7 @@ treats what the state machine reports as claims that need a reason. It is pure: 
     deliveries      checks deliveries, and the end of each attempt
     reasons         checks why a message was acknowledged, dead-lettered, discarded or redriven
     seeks           checks seeks, and the messages that come again
+    chosen          checks skips and redeliveries of chosen messages
     reconcile       compares the books with the state machine's state
     stored_matches  checks what a filter has got of the messages that were stored before it asked
     books, step     the books, and one command while it is checked; `range_map` stores values by offset

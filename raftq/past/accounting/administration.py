@@ -15,7 +15,7 @@ from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.journal import MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Busy, RaftqError
-from raftq.past.accounting import seeks
+from raftq.past.accounting import chosen, seeks
 from raftq.past.accounting.books import EXPIRED_ALREADY, Account, Broker, Order, PartitionBooks, StoredFilter
 from raftq.past.accounting.range_map import RangeMap
 from raftq.past.accounting.sizes import uses_sizes
@@ -153,6 +153,8 @@ ON_ONE_PARTITION: Final[dict[int, Callable[[Step, PartitionBooks, Broker], None]
     layout.SET_POLICY: _set_policy,
     layout.SUBSCRIBE_WITH_POLICY: _subscribe,
     layout.SEEK: seeks.enter,
+    layout.SKIP: chosen.enter_skip,
+    layout.REDELIVER: chosen.enter_redelivery,
     layout.PURGE: _purge,
     layout.SWEEP: _sweep,
     layout.SET_MISSING_TARGET: _set_missing_target,

@@ -26,7 +26,7 @@ from raftq.broker.queue.journal import WAITING, MessageChange
 from raftq.broker.queue.replies import Committed, Published, Settled
 from raftq.errors import RaftqError
 from raftq.log.machine import Meta
-from raftq.past.accounting import administration, deliveries, publishing, reasons, seeks
+from raftq.past.accounting import administration, chosen, deliveries, publishing, reasons, seeks
 from raftq.past.accounting.books import EXPIRED_ALREADY, UNEXPLAINED, Account, Broker, PartitionBooks, PartitionKey
 from raftq.past.accounting.reconcile import disagreements
 from raftq.past.accounting.step import BALANCE, RULES, CaughtUp, Step, Violation
@@ -93,6 +93,8 @@ class Bookkeeper:
                 step.report(audit, books, account, *part, text)
         if step.coming_again:
             seeks.check_coming_again(step)
+        if step.skipped:
+            chosen.check_skipped(step)
         if step.nacked:
             deliveries.check_successors(step)
         self._conclude(step, addressed, broker)

@@ -118,6 +118,10 @@ class Account:
     unjoined: RangeSet | None = None
     """While a new subscription gets its backlog, the part that it has not got."""
     seek: Seeking | None = None
+    marks: dict[int, str] = field(default_factory=dict)
+    """By offset, the messages in flight that are to be "skipped", or to come "again", when their delivery ends."""
+    requests: tuple[int, ...] = ()
+    """The ids of the latest skips and redeliveries since the books were opened."""
     stored_filter: StoredFilter | None = None
     """Set by the last start or seek, if that had stored messages matched. A change of filter leaves it."""
     ended: Counter[str] = field(default_factory=Counter)

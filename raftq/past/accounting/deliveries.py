@@ -19,7 +19,7 @@ from raftq.broker.queue.commands.core import Nack, Release
 from raftq.broker.queue.config import BY_KEY
 from raftq.broker.queue.journal import GIVEN_BACK, MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet
-from raftq.past.accounting import seeks
+from raftq.past.accounting import chosen, seeks
 from raftq.past.accounting.books import Account, Hold, PartitionBooks
 from raftq.past.accounting.key_order import blocker
 from raftq.past.accounting.limits import backoff_bounds, is_exhausted, share
@@ -123,6 +123,8 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
         if change.kind == _TIMED_OUT and step.now < hold.deadline:
             text = f"timed out {hold.deadline - step.now} microseconds before their deadline"
             step.report(RULES, books, account, start, stop, text)
+        if account.marks and chosen.end_attempt(step, books, account, change._replace(start=start, stop=stop)):
+            continue
         if account.seek is not None and hold.delivery in account.seek.overtaken:
             seeks.end_overtaken(step, books, account, start, stop)
             continue

@@ -15,7 +15,7 @@ from raftq.broker.queue.commands.offsets import Cancel
 from raftq.broker.queue.config import DEAD_LETTER, DISCARD, DROP_OLDEST
 from raftq.broker.queue.journal import MessageChange
 from raftq.broker.queue.structures.ranges import union
-from raftq.past.accounting import seeks
+from raftq.past.accounting import chosen, seeks
 from raftq.past.accounting.books import (
     ACKNOWLEDGED,
     EXPIRED_ALREADY,
@@ -111,6 +111,8 @@ class _Claim(NamedTuple):
 
     def redriven(self) -> _Ranges:
         command = self.step.command
+        if self.step.kind == layout.REDELIVER:
+            return self.permitted()
         if self.is_addressed_by(Redrive) and not command.dry_run:
             order = Order(sweep.REDRIVE, self.books.next_offset, command.reason, self.step.ranges())
             return self._selected([order])
@@ -185,6 +187,7 @@ _RULES: Final = {
     (_DEAD, endings.TTL_EXPIRED): _Rule(_Claim.expired, "they were not due to expire in that way"),
     (_DEAD, endings.OVERFLOW): _Rule(_Claim.evicted, "the queue's limits do not call for that"),
     (_DEAD, endings.LATE): _Rule(_Claim.permitted, "they were within the reorder window"),
+    (_DEAD, endings.SKIPPED): _Rule(_Claim.permitted, _NO_COMMAND),
     (_DEAD, endings.QUEUE_DELETED): _Rule(_Claim.queue_deleted, _NO_COMMAND),
     (_DISCARDED, endings.TTL_EXPIRED): _Rule(_Claim.expired, "they were not due to expire in that way"),
     (_DISCARDED, endings.OVERFLOW): _Rule(_Claim.evicted, "the queue's limits do not call for that"),
@@ -216,7 +219,8 @@ def acknowledge(step: Step, books: PartitionBooks, account: Account, change: Mes
         unnamed = step.not_named(change)
     for part in unnamed:
         step.report(BALANCE, books, account, *part, "were acknowledged, but no ack names them")
-    seeks.expect_again(step, books, account, change)
+    if not (account.marks and chosen.acknowledge(step, books, account, change)):
+        seeks.expect_again(step, books, account, change)
     for start, stop in list(account.waiting.covered(change.start, change.stop)):
         books.dequeue(account, start, stop)
         account.redriven.take(start, stop)
@@ -266,7 +270,7 @@ def _cancel_everywhere(step: Step, books: PartitionBooks, start: int, stop: int)
 def redrive(step: Step, books: PartitionBooks, account: Account, change: MessageChange) -> None:
     """Make dead letters wait again."""
     claim = _Claim(step, books, account, change)
-    is_ordered = step.kind == layout.REDRIVE or step.is_redriven_by_sweep(change)
+    is_ordered = step.kind in {layout.REDRIVE, layout.REDELIVER} or step.is_redriven_by_sweep(change)
     for part in _outside(claim.redriven() if is_ordered else claim.returned(), *claim.bounds):
         step.report(BALANCE, books, account, *part, f"were redriven, but {_NO_COMMAND}")
     for start, stop, death in account.dead.take(*claim.bounds):

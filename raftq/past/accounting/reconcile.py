@@ -54,12 +54,16 @@ def _settings_that_differ(books: PartitionBooks, state: PartitionBooks) -> list[
     def seeks(partition: PartitionBooks) -> object:
         return {name: (each.seek.revision, each.seek.target) for name, each in partition.accounts.items() if each.seek}
 
+    def marks(partition: PartitionBooks) -> object:
+        return {name: each.marks for name, each in partition.accounts.items() if each.marks}
+
     agrees = {
         "options": books.config == state.config and policies(books) == policies(state),
         "offsets": books.next_offset == state.next_offset and books.floor >= state.floor,
         "trims": books.trimmed >= state.trimmed,
         "subscriptions or filters": subscriptions(books) == subscriptions(state),
         "seeks": seeks(books) == seeks(state),
+        "marks of messages in flight": marks(books) == marks(state),
         "dedup ids": books.dedup.originals == state.dedup.originals,
     }
     return [what for what, is_equal in agrees.items() if not is_equal]

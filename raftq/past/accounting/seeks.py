@@ -10,7 +10,7 @@ Rules:
    a message that the subscription never had only move to `waiting`.
 """
 
-from raftq.base.endings import SETTLED_BEFORE, SOUGHT_PAST
+from raftq.base.endings import SETTLED_BEFORE, SKIPPED, SOUGHT_PAST
 from raftq.broker.queue.journal import AGAIN, MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import RaftqError
@@ -27,6 +27,7 @@ def enter(step: Step, books: PartitionBooks, broker: Broker) -> None:
         return
     target = min(command.target, books.next_offset)
     lower_start(step, books, account, broker, lowest=target)
+    account.marks = {offset: mark for offset, mark in account.marks.items() if mark == SKIPPED and offset < target}
     overtaken = {hold.delivery for _, _, hold in account.held}
     account.seek = Seeking(command.revision, target, overtaken)
     account.seek.begin(account.waiting, 0, books.next_offset)
@@ -80,13 +81,17 @@ def expect_again(step: Step, books: PartitionBooks, account: Account, change: Me
     seek = account.seek
     if seek is None or change.delivery not in seek.overtaken or change.stop <= seek.target:
         return
-    start = max(change.start, seek.target)
-    step.permitted.setdefault((account, AGAIN), RangeSet()).include(start, change.stop)
-    owed = union([(max(start, books.trimmed), change.stop)])
-    for low, high, expiry in books.facts.expiries.within(start, change.stop):
+    expect_unsettled(step, books, account, max(change.start, seek.target), change.stop)
+
+
+def expect_unsettled(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:
+    """Note acknowledged messages that must wait again, unless they have expired or were removed meanwhile."""
+    step.permitted.setdefault((account, AGAIN), RangeSet()).include(start, stop)
+    owed = union([(max(start, books.trimmed), stop)])
+    for low, high, expiry in books.facts.expiries.within(start, stop):
         if expiry <= step.now:
             owed.take(low, high)
-    for part in books.facts.removed.covered(start, change.stop):
+    for part in books.facts.removed.covered(start, stop):
         owed.take(*part)
     step.coming_again.append((books, account, owed))
 
@@ -94,9 +99,7 @@ def expect_again(step: Step, books: PartitionBooks, account: Account, change: Me
 def check_coming_again(step: Step) -> None:
     for books, account, owed in step.coming_again:
         for part in (part for each in owed for part in account.waiting.missing(*each)):
-            step.report(
-                BALANCE, books, account, *part, "were to come again, but an ack from before the seek ended them"
-            )
+            step.report(BALANCE, books, account, *part, "were to come again, but do not wait")
 
 
 def end_overtaken(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:

@@ -66,7 +66,9 @@ class Step:
     nacked: dict[tuple[PartitionBooks, Account, int, int], int] = field(default_factory=dict)
     """With order by key, the lowest offset that a nack has returned, by subscription, delivery and key."""
     coming_again: list[tuple[PartitionBooks, Account, RangeSet]] = field(default_factory=list)
-    """Acknowledged messages that must wait after the command, because of a seek."""
+    """Messages that must wait after the command, because of a seek or a redelivery."""
+    skipped: list[tuple[PartitionBooks, Account, int]] = field(default_factory=list)
+    """The offsets that must be dead letters after the command, because of a skip."""
     evictions: dict[PartitionKey, Eviction] = field(default_factory=dict)
     _named: dict[tuple[Any, ...], RangeSet] | None = None
     """An index of what the command or its reply names. Each kind of command has one method that builds it."""

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from random import Random
 
+from queue_chosen import chosen_command
 from queue_policies import policy_command
 from queue_world import QUEUE, SECOND, CheckedQueue, Client, replay
 
@@ -62,6 +63,7 @@ class RandomRun:
             self.open_producer: 2,
             self.replace_partition: 1,
             self.retain: 3,
+            self.change_chosen: 5,
             self.change_policy: 2,
         }
         (action,) = self.random.choices(list(actions), weights=list(actions.values()))
@@ -192,6 +194,15 @@ class RandomRun:
         changes = self.random.choice([*options, *[{"inherit": ["paused", "max_in_flight", "delivery_rate"]}] * 3])
         if command := policy_command(self.world, where["subscription"], partition=where["partition"], **changes):
             self.world.apply(command)
+
+    def change_chosen(self):
+        """Skip or redeliver recent messages. Below its feature level, this is refused."""
+        where = self.where()
+        partition = self.world.machine.partition_state(QUEUE, where["partition"])
+        end = partition.next_offset + 1
+        chosen = dict.fromkeys(self.random.choices(range(max(end - 25, 0), end), k=4))
+        request, skips = self.world.index, self.random.random() < 0.5
+        self.world.apply(chosen_command(partition, where["subscription"], chosen, request, skips=skips))
 
     def operate(self):
         where = self.where()

@@ -6,6 +6,7 @@
 
 from random import Random
 
+from queue_chosen import chosen_command
 from queue_groups import Clock, Group, Transfer
 from queue_random import KINDS
 from queue_site import Site
@@ -113,6 +114,7 @@ class Twins:
             self.subscribe: 3,
             self.sweep: 5,
             self.forward: 2,
+            self.change_chosen: 4,
             self.mark: 3,
             self.retain: 3,
             self.open_producer: 1,
@@ -320,6 +322,15 @@ class Twins:
             "expires_us": self.draw.choice((0, 20 * SECOND)),
         }
         self._operate(queue, commands.encode_subscribe, **options)
+
+    def change_chosen(self):
+        queue, name = self._where()
+        end = self.original.partition(queue).next_offset + 1
+        chosen = dict.fromkeys(self.draw.choices(range(max(end - 20, 0), end), k=3))
+        request, skips = self._next(), self.draw.random() < 0.5
+        self._retriable(
+            lambda site: site.send(chosen_command(site.partition(queue), name, chosen, request, skips=skips))
+        )
 
     def sweep(self):
         draw = self.draw

@@ -16,6 +16,7 @@ from raftq.base.queue_options import SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import CommandSender, layout, leases, reader, removal
 from raftq.broker.queue.commands.activate import ActivateLevel, encode_activate_level
+from raftq.broker.queue.commands.chosen import Matches, Redeliver, Skip, encode_redeliver, encode_skip
 from raftq.broker.queue.commands.claim import Claim, encode_claim
 from raftq.broker.queue.commands.cleanup import CleanUp, encode_clean_up
 from raftq.broker.queue.commands.commit import Commit, encode_commit
@@ -99,6 +100,8 @@ REMOVAL = removal.RemoveMessages(7, 3, 2, "key_deleted", 4, 2**40, 2**41, ((5, 9
 NINE = ("default", *"abcdefgh")
 POLICY = SubscriptionPolicy(2, '{"paused":true}')
 SET_POLICY = SetPolicy(7, 3, "a", 2**40, SubscriptionPolicy(1, '{"backoff_us":5}'), POLICY)
+SKIP = Skip(7, 3, "billing", 2**61, (2**40, 5))
+REDELIVER = Redeliver(*SKIP, Matches(2**41, 2**31, (5,), (2**40, 5)))
 HEADERS = {
     "tick": commands.encode_tick(),
     "configure": commands.encode_configure(7, 3, 2**33, LIMITED),
@@ -151,6 +154,8 @@ HEADERS = {
     "subscribe_with_policy": with_policy(
         commands.encode_subscribe(commands.SESSIONLESS, queue=7, partition=3, subscription="a"), POLICY
     ),
+    "skip": encode_skip(SKIP),
+    "redeliver": encode_redeliver(REDELIVER),
     "wake": encode_wake(Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1)))),
     "set_erasure": removal.encode_set_erasure(2**40),
     "clean_up": encode_clean_up(CleanUp(((2, 9),))),
@@ -215,6 +220,8 @@ MEANINGS = {
     "set_filter": SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6)),
     "set_policy": SET_POLICY,
     "subscribe_with_policy": commands.Subscribe(commands.SESSIONLESS, 7, 3, "a", "earliest", policy=POLICY),
+    "skip": SKIP,
+    "redeliver": REDELIVER,
     "wake": Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1))),
     "set_erasure": removal.SetErasure(2**40),
     "clean_up": CleanUp(((2, 9),)),

@@ -265,7 +265,7 @@ def test_random_seeks_add_up_and_survive_snapshots(seeds, monkeypatch):
 @pytest.mark.parametrize(
     ("module", "name", "bug", "finding"),
     [
-        (overtaken, "coming_again", lambda *_: [], "an ack from before the seek ended them"),
+        (overtaken, "coming_again", lambda *_: [], "were to come again, but do not wait"),
         (reopening, "reopenable", lambda *_: [], "the seek did not repeat them"),
         (seeking, "first_affected", lambda *_: 8, "the seek did not repeat them"),
         (overtaken, "skip_or_renew", lambda _partition, _subscription, span: [span], "sought past, but wait again"),

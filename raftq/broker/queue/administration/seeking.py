@@ -76,6 +76,7 @@ def seek(state: QueueGroupState, meta: Meta, command: Seek) -> Result[Sought]:
     end = partition.next_offset
     target = min(command.target, end)
     subscription.seek = SeekPosition(command.revision, target, state.shared.next_delivery)
+    subscription.marks = subscription.marks.after_seek(target)
     reopening.lower_start(state, partition, subscription, target)
     first = first_affected(partition, subscription, target)
     ready_queue = subscription.ready_queue

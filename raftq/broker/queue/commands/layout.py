@@ -92,6 +92,8 @@ Session commands start with:
     ORDER_SEEK     kind, version, count u16 | queue u32 | partition u32 | revision u64 | expected start u64
                    | request u64 | repeated u64 | skipped u64 | dead u64 | subscription (a name)
                    | count x (partition u32 | target u64)
+    SKIP, REDELIVER  kind, version, count u16 | queue u32 | partition u32 | request u64 | end u64 | filter's hash u32
+                   | subscription (a name) | count x (offset u64 | flags u8 (1 unwanted, 2 was filtered))
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
                    | to partition u32 | sequence u64 | subscription (a name) | count ranges
 
@@ -169,6 +171,8 @@ SET_POLICY: Final = 86
 SUBSCRIBE_WITH_POLICY: Final = 87
 SUBSCRIBE_STORED: Final = 88
 MATCH_STORED: Final = 89
+SKIP: Final = 92
+REDELIVER: Final = 93
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -206,6 +210,8 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     SUBSCRIBE_WITH_POLICY: levels.SUBSCRIPTION_POLICIES,
     SUBSCRIBE_STORED: levels.FILTERED_STARTS,
     MATCH_STORED: levels.FILTERED_STARTS,
+    SKIP: levels.CHOSEN_MESSAGES,
+    REDELIVER: levels.CHOSEN_MESSAGES,
 }
 """The feature, and so the feature level, that a kind of command needs, if not `levels.BASE`."""
 
@@ -266,3 +272,5 @@ SET_POLICY_STRUCT: Final = Struct("<BB2xIIQ")
 POLICY_STRUCT: Final = Struct("<QH")
 MATCH_COUNT_STRUCT: Final = Struct("<QQQ")
 MATCH_STORED_STRUCT: Final = Struct("<BBHH2xIIQQ")
+CHOSEN_STRUCT: Final = Struct("<BBHIIQQI")
+CHOSEN_ROW_STRUCT: Final = Struct("<QB")

@@ -35,6 +35,7 @@ from raftq.base.limits import (
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue.commands import core, layout, leases, removal
 from raftq.broker.queue.commands.activate import ActivateLevel, read_activate_level
+from raftq.broker.queue.commands.chosen import Redeliver, Skip, read_redeliver, read_skip
 from raftq.broker.queue.commands.claim import Claim, read_claim
 from raftq.broker.queue.commands.cleanup import CleanUp, read_clean_up
 from raftq.broker.queue.commands.commit import Commit
@@ -98,6 +99,8 @@ Command = (
     | SetHold
     | Sweep
     | Wake
+    | Skip
+    | Redeliver
     | SetMissingTarget
     | ReleaseHistory
     | Expire
@@ -533,6 +536,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.SET_POLICY: read_set_policy,
     layout.SUBSCRIBE_WITH_POLICY: _read_subscribe_with_policy,
     layout.WAKE: read_wake,
+    layout.SKIP: read_skip,
+    layout.REDELIVER: read_redeliver,
     layout.SEEK: read_seek,
     layout.ORDER_SEEK: read_order_seek,
     layout.SET_LEAD: read_set_lead,

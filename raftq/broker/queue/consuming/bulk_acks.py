@@ -46,7 +46,7 @@ def _ack_run(
     # A journal needs the delivery count of each span, which this does not read.
     if found is None or found.partition.journal is not None or found.partition.config.is_sqs_fifo:
         return run
-    if found.subscription.is_overtaken(found.delivery):
+    if found.subscription.is_overtaken(found.delivery) or found.subscription.has_marks:
         return run
     partition = found.partition
     subscription = found.subscription

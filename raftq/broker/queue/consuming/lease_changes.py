@@ -6,10 +6,12 @@ names it by a receipt handle.
 Rules:
 1. An ack after its lease has timed out still removes a message that is not in flight, so that
    finished work is not repeated. With per-key ordering it is refused, to keep the key's order.
+   So it is if the message has come again as a new one, after a seek or a redelivery.
 2. In a standard queue with semantics="sqs", a handle names its message for as long as that exists.
    After its own lease has ended, it acts on the message's current lease, or on the waiting message.
 """
 
+from raftq.base import levels
 from raftq.base.endings import ACKED_LATE, PURGED
 from raftq.broker.queue.commands import NO_SESSION, SESSIONLESS, Ack, DeliveryItem
 from raftq.broker.queue.commands.leases import ACK, PURGE, LeaseChange, SettleLeases
@@ -113,11 +115,21 @@ def _settle_late(
         return _change_waiting(state, meta, partition, subscription, change)
     if change.action != ACK:
         return EXPIRED
+    if state.has(levels.CHOSEN_MESSAGES) and not _has_returned_from(subscription, change):
+        return EXPIRED
     state.touch(partition)  # Precedes every change, for snapshots in progress.
     waiting = state.withdraw(partition, subscription, offset, offset + 1)
     partition.discard_all(subscription, waiting, ACKED_LATE)
     partition.trim()
     return ACKED_LATE if waiting else EXPIRED
+
+
+def _has_returned_from(subscription: Subscription, change: LeaseChange) -> bool:
+    """Whether the message waits, and has this lease in its history."""
+    bounds = (change.offset, change.offset + 1)
+    retries = (span for _, span in subscription.delayed.overlapping(*bounds))
+    spans = (*subscription.ready_queue.tried(*bounds), *retries)
+    return any(span.start <= change.offset < span.stop and _was_in(span, change.delivery) for span in spans)
 
 
 def _change_waiting(
@@ -166,6 +178,7 @@ def _purge(state: QueueGroupState, held: FoundDelivery) -> tuple[Effect, ...]:
     start, stop, count, _, _ = held.flight.held.pop()
     # Only a replay for inspection records this.
     partition.record(RELEASED, subscription, start, stop, "", (held.delivery, NO_SESSION, count))
+    subscription.marks = subscription.marks.without(start, stop)
     partition.discard(subscription, start, stop, PURGED)
     subscription.ready_queue.end(start, stop)
     subscription.in_flight_messages -= 1

@@ -6,6 +6,7 @@ in any doubt.
 """
 
 from collections.abc import Sequence
+from itertools import islice
 
 from raftq.base.ids import Micros, QueueId
 from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES
@@ -91,6 +92,8 @@ def _predict_pick(
         # A throttle pauses deliveries, or limits their number or rate.
         if subscription.throttle or (subscription.sweeps and _is_sweeping(subscription)):
             return None
+        if subscription.has_marks or (subscription.seek is not None and _has_overtaken(subscription)):
+            return None  # An ack may make its message ready again.
         arrived, size_bound = arrivals.get(partition, (0, 0))
         new = _new_range(subscription, partition.next_offset, arrived)
         if new is None:
@@ -110,6 +113,11 @@ def _predict_pick(
         taken[subscription] = before + count
         picked.append((partition, Range(start, start + count, 1)))
     return picked
+
+
+def _has_overtaken(subscription: Subscription) -> bool:
+    """Whether a delivery from before its latest seek is still in flight."""
+    return any(subscription.is_overtaken(oldest) for oldest, _ in islice(subscription.in_flight.heads(), 1))
 
 
 def _is_sweeping(subscription: Subscription) -> bool:

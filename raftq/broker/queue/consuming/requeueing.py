@@ -20,6 +20,8 @@ Rules:
    A redriven message is spared those that came before its redrive, and retention (`Subscription.spared`).
 4. A failed message waits for the nack's delay, or else for the subscription's backoff, which doubles with
    each failure up to `max_backoff`. A lease does not wait for the default backoff: SQS makes it visible at once.
+5. None of this applies to a message that was skipped or redelivered in flight (`state.marks`). It becomes a dead
+   letter, or ready as a new one, even after an ack.
 """
 
 from collections.abc import Iterable, Iterator
@@ -30,14 +32,15 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from raftq.base import levels
-from raftq.base.endings import DELIVERY_LIMIT, KEY_DELETED, REJECTED, RETENTION, TTL_EXPIRED
+from raftq.base.endings import DELIVERY_LIMIT, KEY_DELETED, REJECTED, RETENTION, SKIPPED, TTL_EXPIRED
 from raftq.broker.queue.config import BY_KEY, DISCARD, QueueConfig
 from raftq.broker.queue.consuming import overtaken
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery, end_delivery
 from raftq.broker.queue.effects import DeadLettered, Effect
-from raftq.broker.queue.journal import GIVEN_BACK
+from raftq.broker.queue.journal import AGAIN, GIVEN_BACK
 from raftq.broker.queue.state.dead_letters import DeadSpan
 from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.marks import MarkedSpans
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.suspects import EXPIRED, INTERRUPTED
@@ -47,6 +50,8 @@ from raftq.log.machine import Meta
 NACKED = "nacked"
 RELEASED = "released"
 """The stored outcome of a delivery that was requeued without a nack or a timeout, as after a disconnect."""
+ACKED_AFTER_SKIP: Final = "its consumer acknowledged it after the skip"
+"""The error of such a dead letter, which tells an operator that a redrive would handle it twice."""
 
 
 class AttemptEnd(NamedTuple):
@@ -121,6 +126,11 @@ def requeue(
     state: QueueGroupState, meta: Meta, held: FoundDelivery, taken: list[MessageSpan], ending: AttemptEnd
 ) -> list[Effect]:
     """Requeue, delay or dead-letter spans cut from a delivery. The caller has called `state.touch`."""
+    if held.subscription.has_marks:
+        marked = held.subscription.marks.divide(taken)
+        if marked.skipped or marked.repeated:
+            effects = _requeue_marked(state, meta, held, marked, ending)
+            return effects + requeue(state, meta, held, marked.others, ending)
     if held.subscription.is_overtaken(held.delivery):
         return _requeue_overtaken(state, meta, held, taken, ending)
     partition = held.partition
@@ -186,6 +196,77 @@ def requeue(
         subscription.ready_queue.end(span.start, span.stop)  # This unblocks its key.
     partition.trim()
     return [*(subscription.available if wakes_receivers else ()), *dict.fromkeys(dead_lettered)]
+
+
+def _requeue_marked(
+    state: QueueGroupState, meta: Meta, held: FoundDelivery, marked: MarkedSpans, ending: AttemptEnd
+) -> list[Effect]:
+    """Dead-letter or renew the marked spans that return from a delivery (rule 5)."""
+    partition = held.partition
+    subscription = held.subscription
+    now = meta.log_time
+    attempt = Attempt(held.delivery, held.flight.session, held.flight.since, now, ending.outcome, ending.error)
+    dead_lettered: list[DeadLettered] = []
+    for span in marked.skipped:
+        _record_end(held, span, ending, due=None)
+        history = (*span.history[1 - HISTORY_ATTEMPTS :], attempt)
+        dead_lettered += _skip(held, span._replace(history=history), ending.error, now)
+    for span in marked.repeated:
+        _record_end(held, span, ending, due=now)
+        _end_mark(subscription, span)
+        renewed = MessageSpan(span.start, span.stop, 0, 0, ())
+        for piece in _still_deliverable(partition, subscription, renewed, now, dead_lettered):
+            subscription.ready_queue.requeue(piece)
+    state.apply_cost += len(marked.skipped) + len(marked.repeated)
+    return [*subscription.available, *dict.fromkeys(dead_lettered)]
+
+
+def ack_marked(meta: Meta, held: FoundDelivery, taken: list[MessageSpan], effects: list[Effect]) -> list[MessageSpan]:
+    """Dead-letter or renew the marked ones of the acknowledged spans (rule 5), and return the others.
+
+    What has expired or was removed meanwhile cannot come again, so it is among those.
+    """
+    partition = held.partition
+    subscription = held.subscription
+    marked = subscription.marks.divide(taken)
+    for span in marked.skipped:
+        _take_ack_back(held, span)
+        effects += _skip(held, span, ACKED_AFTER_SKIP, meta.log_time)
+    for span in marked.repeated:
+        subscription.marks = subscription.marks.without(span.start, span.stop)
+        rest = [span]
+        for start, stop in overtaken.coming_again(partition, 0, span.start, span.stop):
+            [part] = cut(rest, start, stop)
+            _take_ack_back(held, part)
+            _end_mark(subscription, part)
+            subscription.ready_queue.requeue(MessageSpan(start, stop, 0, 0, ()))
+            effects += subscription.available
+        marked.others.extend(rest)
+    return marked.others
+
+
+def _take_ack_back(held: FoundDelivery, span: MessageSpan) -> None:
+    """Record an ack that does not settle its span."""
+    attempt = (held.delivery, held.flight.session, span.delivery_count)
+    held.partition.record("acked", held.subscription, span.start, span.stop, "", attempt)
+    held.partition.record("redriven", held.subscription, span.start, span.stop, AGAIN)
+    held.subscription.spared.take(span.start, span.stop)
+
+
+def _end_mark(subscription: Subscription, span: MessageSpan) -> None:
+    subscription.marks = subscription.marks.without(span.start, span.stop)
+    subscription.in_flight_messages -= span.stop - span.start
+
+
+def _skip(held: FoundDelivery, span: MessageSpan, error: str, now: int) -> list[DeadLettered]:
+    partition = held.partition
+    subscription = held.subscription
+    _end_mark(subscription, span)
+    dead_lettered = []
+    for part in _unless_deleted(partition, subscription, span):
+        dead_lettered.append(dead_letter(partition, subscription, part, SKIPPED, error, now))
+        subscription.ready_queue.end(part.start, part.stop)  # This unblocks its key.
+    return dead_lettered
 
 
 def _requeue_overtaken(

@@ -29,7 +29,7 @@ from raftq.broker.queue.consuming.delivery_lookup import (
     set_timeout,
     stale_parts,
 )
-from raftq.broker.queue.consuming.requeueing import NACKED, NOT_FAILED, AttemptEnd, requeue
+from raftq.broker.queue.consuming.requeueing import NACKED, NOT_FAILED, AttemptEnd, ack_marked, requeue
 from raftq.broker.queue.effects import Effect, Result
 from raftq.broker.queue.replies import Settled
 from raftq.broker.queue.state.group import QueueGroupState
@@ -39,7 +39,7 @@ from raftq.broker.queue.structures.spans import START, MessageSpan, cut
 from raftq.log.machine import Applied, Meta
 
 
-def ack(state: QueueGroupState, _: Meta, command: Ack) -> Result[Settled]:
+def ack(state: QueueGroupState, meta: Meta, command: Ack) -> Result[Settled]:
     """Settle messages for good in their subscription."""
     stale: list[Stale] = []
     changed: dict[Subscription, Partition] = {}
@@ -57,8 +57,10 @@ def ack(state: QueueGroupState, _: Meta, command: Ack) -> Result[Settled]:
         # `flight.held` has the delivery's unacknowledged ranges, apart from `stored` compressed messages.
         taken = cut(flight.held, item.start, item.stop)
         settled = taken
+        if subscription.has_marks:
+            settled = ack_marked(meta, held, taken, freed)
         if subscription.seek is not None and subscription.is_overtaken(item.delivery):
-            settled = overtaken.ack(held, taken)
+            settled = overtaken.ack(held, settled)
             freed += subscription.available
         messages = 0
         for start, stop, delivery_count, _failures, _history in settled:

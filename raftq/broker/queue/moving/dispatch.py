@@ -11,6 +11,7 @@ from raftq.base.batch import Buffer
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.ids import QueueId
 from raftq.broker.queue.commands import move
+from raftq.broker.queue.commands.chosen import Redeliver, Skip
 from raftq.broker.queue.commands.claim import Claim
 from raftq.broker.queue.commands.core import (
     Ack,
@@ -49,7 +50,7 @@ from raftq.log.machine import Applied, Meta
 _ON_ONE_PARTITION: Final = (
     Cancel, Claim, Configure, Drop, ForgetKeys, Forward, OpenGuest, OpenProducer, Purge, PurgeDead,
     Redrive, RemoveMessages, SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
-    MatchStored, SetFilter, SetPolicy, Wake, OrderSeek, Seek,
+    MatchStored, SetFilter, SetPolicy, Wake, OrderSeek, Seek, Skip, Redeliver,
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
 """The commands that name any number of partitions, so one in transit must not fail the whole command."""

@@ -190,6 +190,9 @@ def lacks_level(state: QueueGroupState, partition: Partition) -> UnsupportedVers
         return UnsupportedVersion(f"{levels.SUBSCRIPTION_POLICIES.requirement}; upgrade the target cluster")
     if partition.has_sought and not state.has(levels.SEEKS):
         return UnsupportedVersion(f"{levels.SEEKS.requirement}; upgrade the target cluster")
+    has_chosen = any(each.chosen_requests or each.has_marks for each in partition.subscriptions.values())
+    if has_chosen and not state.has(levels.CHOSEN_MESSAGES):
+        return UnsupportedVersion(f"{levels.CHOSEN_MESSAGES.requirement}; upgrade the target cluster")
     if partition.needs_level_9 and not state.has(levels.SPARED_REDRIVES):
         return UnsupportedVersion(
             f"the queue needs feature level {levels.SPARED_REDRIVES.level}; upgrade the target cluster"

@@ -56,6 +56,7 @@ from raftq.base.limits import (
 from raftq.broker.queue import feature_level
 from raftq.broker.queue.commands import move
 from raftq.broker.queue.commands.activate import ActivateLevel
+from raftq.broker.queue.commands.chosen import Redeliver
 from raftq.broker.queue.commands.commit import Commit, with_stamps
 from raftq.broker.queue.commands.core import Configure, Deliver, DeliverRequest, Drop, OpenProducer, Redrive, Subscribe
 from raftq.broker.queue.commands.forward import SetMissingTarget
@@ -91,7 +92,7 @@ from raftq.errors import RETRY_SOON_SECONDS, Busy, Conflict, InvalidArgument, Qu
 from raftq.log.machine import Admitted, DuplicateOf, Later, Verdict
 
 _Key = tuple[int, int]
-_FENCES = (Configure, Drop, Redrive, Subscribe, OpenProducer, Seek, SetFilter, SetMissingTarget, Sweep)
+_FENCES = (Configure, Drop, Redeliver, Redrive, Subscribe, OpenProducer, Seek, SetFilter, SetMissingTarget, Sweep)
 _NO_INDEX = Index(0)
 
 

@@ -17,6 +17,7 @@ from raftq.base.batch import DEDUP, DUE, EXPIRE, TIMES, Header
 from raftq.base.ids import Index, QueueId
 from raftq.base.limits import APPLY_BUDGET_MICROS
 from raftq.broker.queue.commands import Deliver, DeliverRequest, layout, peek
+from raftq.broker.queue.commands.chosen import Redeliver, Skip
 from raftq.broker.queue.commands.core import Release
 from raftq.broker.queue.commands.leases import SettleLeases, TakeLeases
 from raftq.broker.queue.commands.reader import Command, decode
@@ -111,6 +112,8 @@ def command_micros(state: QueueGroupState, header: bytes, command: Command | Non
         partition = state.partitions.get((command.queue, command.partition))
         subscriptions = len(partition.subscriptions) if partition else 0
         micros = command.messages * subscriptions * _REQUEUED_MICROS
+    elif isinstance(command, Skip | Redeliver):
+        micros = len(command.offsets) * _REMOVED_RANGE_MICROS
     elif isinstance(command, ForgetKeys):
         micros = len(command.rows) * _VERSION_MICROS
     else:

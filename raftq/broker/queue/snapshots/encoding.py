@@ -216,6 +216,7 @@ def export_values(export: DetachedPartition, *, is_external: bool = False) -> li
     subscriptions = portable.exported_subscriptions(partition)
     if is_external:
         subscriptions = list(map(portable.without_empty_policy, subscriptions))
+        subscriptions = list(map(portable.without_requests, subscriptions))
     values = _partition(partition, added, subscriptions)
     if is_external:
         # Another cluster may run the last release, and replaces the configuration with that of its own queue.

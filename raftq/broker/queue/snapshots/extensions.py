@@ -11,6 +11,8 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.filters.periods import periods_of_rows
 from raftq.base.queue_options import SubscriptionPolicy
+from raftq.broker.queue.state.chosen_requests import ChosenRequest
+from raftq.broker.queue.state.marks import DeliveryMarks
 from raftq.broker.queue.state.matching import restore_matching
 from raftq.broker.queue.state.seeks import SeekOrder, SeekPosition
 from raftq.broker.queue.state.sessions import GuestIdentity, RequeueProgress
@@ -188,6 +190,13 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
     "seek_order": SnapshotField(
         lambda owner: owner.seek_order and owner.seek_order.encoded(),
         lambda owner, row: setattr(owner, "seek_order", SeekOrder.restored(row)),
+    ),
+    "marks": SnapshotField(
+        lambda owner: owner.marks.encoded(), lambda owner, row: setattr(owner, "marks", DeliveryMarks.restored(row))
+    ),
+    "chosen_requests": SnapshotField(
+        lambda owner: list(map(list, owner.chosen_requests)),
+        lambda owner, rows: setattr(owner, "chosen_requests", tuple(map(ChosenRequest._make, rows))),
     ),
     "spared": _ranges("spared"),
     "sweep_at": attribute("sweep_at"),

@@ -291,7 +291,8 @@ class Partition:
     @property
     def needs_level_10(self) -> bool:
         """Whether one of its subscriptions has state that only a group at feature level 10 can import."""
-        return self.has_policy or self.has_sought or any(each.matching for each in self.subscriptions.values())
+        is_changing = any(each.matching or each.has_marks for each in self.subscriptions.values())
+        return self.has_policy or self.has_sought or is_changing
 
     @property
     def unasked_default(self) -> Subscription | None:

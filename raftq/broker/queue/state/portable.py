@@ -46,6 +46,15 @@ def without_empty_policy(subscription: Subscription) -> Subscription:
     return exported
 
 
+def without_requests(subscription: Subscription) -> Subscription:
+    """Leave out the replies to skips and redeliveries. No client repeats such a request in another cluster."""
+    if not subscription.chosen_requests:
+        return subscription
+    exported = copy(subscription)
+    exported.chosen_requests = ()
+    return exported
+
+
 def drop_stand_in(partition: Partition) -> None:
     """Remove the stand-in, unless it has been used. It then expires as any subscription does."""
     stand_in = partition.subscriptions.get(STAND_IN_SUBSCRIPTION)

@@ -23,8 +23,10 @@ from raftq.broker.queue.effects import Available
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.ordering.ready_queue import OFFSETS_END, FifoQueue, ReadyQueue
 from raftq.broker.queue.state import empties
+from raftq.broker.queue.state.chosen_requests import ChosenRequests
 from raftq.broker.queue.state.dead_letters import DeadLetters
 from raftq.broker.queue.state.deliveries import Deliveries
+from raftq.broker.queue.state.marks import NO_MARKS
 from raftq.broker.queue.state.matching import Matching
 from raftq.broker.queue.state.retries import Retries
 from raftq.broker.queue.state.seeks import SeekOrder, SeekPosition
@@ -50,6 +52,7 @@ class Subscription:
     __slots__ = (
         "available",
         "check_at",
+        "chosen_requests",
         "config",
         "dead",
         "delayed",
@@ -68,6 +71,7 @@ class Subscription:
         "in_flight",
         "in_flight_messages",
         "lease_requests",
+        "marks",
         "matching",
         "name",
         "policy",
@@ -146,6 +150,10 @@ class Subscription:
         self.seek: SeekPosition | None = None
         self.seek_order: SeekOrder | None = None
         """The records of its latest seek, if it has had one."""
+        self.marks = NO_MARKS
+        """The messages in flight that are skipped, or are to come again, when their delivery ends."""
+        self.chosen_requests: ChosenRequests = ()
+        """The replies to its latest skips and redeliveries."""
         self.sweeps: list[SweepProgress] = []
         """Purges, redrives and the like that are running or have ended recently, oldest first."""
         self.sweep_at = 0
@@ -271,6 +279,10 @@ class Subscription:
     def is_joining(self) -> bool:
         """Whether it is getting a backlog, as a new one or in a seek. Meanwhile it misses what the others settle."""
         return bool(self.sweeps) and (self.is_running(JOIN) or self.is_running(SEEK))
+
+    @property
+    def has_marks(self) -> bool:
+        return self.marks is not NO_MARKS
 
     def is_overtaken(self, delivery: int) -> bool:
         """Whether this delivery began before its latest seek."""
