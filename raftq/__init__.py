@@ -43,6 +43,7 @@ if TYPE_CHECKING:
         QueueSummary,
         Reason,
         Redriven,
+        SeekResult,
         SubscriptionCounts,
         SubscriptionUpdate,
     )
@@ -180,6 +181,7 @@ __all__ = [
     "Redriven",
     "ReplicaDamaged",
     "Schedule",
+    "SeekResult",
     "SequenceGap",
     "SessionExpired",
     "SigningKey",
@@ -220,7 +222,7 @@ _MODULES = {
     "client.reading.by_key": "KeyHistory",
     "client.results": (
         "Attempt DeadLetter DeletedData KeyBacklog Lag MessageStatus Outlook PartitionDescription QueueDescription "
-        "QueueSummary Reason Redriven SubscriptionCounts SubscriptionUpdate"
+        "QueueSummary Reason Redriven SeekResult SubscriptionCounts SubscriptionUpdate"
     ),
     "client.tracing": "enable_tracing process_span",
     "client.transactions.transaction": "Transaction",

@@ -15,10 +15,10 @@ from raftq.base.text.parsing import Duration, Size
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
 from raftq.client.message import BaseMessage, Message_co
-from raftq.client.options import ManyOptions, MessageOptions, QueueOptions, Start, SubscriptionOptions
+from raftq.client.options import ManyOptions, MessageOptions, QueueOptions, SeekTarget, Start, SubscriptionOptions
 from raftq.client.ports import Outside
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SubscriptionUpdate
+from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SeekResult, SubscriptionUpdate
 from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.tls import Trust
 
@@ -196,6 +196,17 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
     async def purge_dead(self, name: str, *, subscription: str = ...) -> int: ...
     async def purge_leases(self, queue: str, *, subscription: str = ...) -> int: ...
     async def unsubscribe(self, name: str, subscription: str, *, force: bool = ...) -> None: ...
+
+    async def seek(
+        self,
+        name: str,
+        subscription: str,
+        *,
+        to: SeekTarget,
+        partition: int | None = ...,
+        force: bool = ...,
+        dry_run: bool = ...,
+    ) -> SeekResult: ...
 
     async def update_subscription(
         self,

@@ -5,7 +5,7 @@ aware `datetime`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import lru_cache
 from inspect import cleandoc
 from math import isfinite
@@ -37,6 +37,9 @@ from raftq.errors import InvalidArgument
 
 Start = Literal["earliest", "latest"] | int | float | datetime
 """A start position: an int is an offset; a datetime, or a float of seconds since 1970, is a time."""
+
+SeekTarget = Start | timedelta | str
+"""Where to seek: a `Start`, an age as a `timedelta`, or text such as "1d", "2030-12-24T18:00Z" or "0/17"."""
 
 PRIORITY_MAX: Final = 255
 

@@ -448,6 +448,22 @@ class Redriven:
     by_reason: Mapping[str, int]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SeekResult:
+    """What `seek` has done, or in a dry run would do. The counts are from just before it."""
+
+    repeated: int
+    """The messages that the subscription gets and would not get otherwise: finished, in flight, or before its start."""
+    skipped: int
+    """The unfinished messages that it gives up. Those in flight can still be acknowledged."""
+    dead: int
+    """The dead letters among `repeated`."""
+    offsets: dict[int, int]
+    """By partition, the offset from which it goes on; 0 is the earliest. Empty for several parts of a federation."""
+    fits: bool = True
+    """False in a dry run if the seek would be refused because of `max_messages` or `max_bytes`."""
+
+
 @dataclass(frozen=True, slots=True)
 class SubscriptionUpdate:
     """What `update_subscription` has done, or in a dry run would do."""

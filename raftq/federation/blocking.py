@@ -82,6 +82,7 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
     update_labels = blocking(AsyncFederatedClient.update_labels)
     delete_queue = blocking(AsyncFederatedClient.delete_queue)
     subscribe = blocking(AsyncFederatedClient.subscribe)
+    seek = blocking(AsyncFederatedClient.seek)
     update_subscription = blocking(AsyncFederatedClient.update_subscription)
     unsubscribe = blocking(AsyncFederatedClient.unsubscribe)
     purge_queue = blocking(AsyncFederatedClient.purge_queue)

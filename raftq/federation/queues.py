@@ -24,11 +24,12 @@ from raftq.base.wire import operations as ops
 from raftq.client.administration.deleting import check_nothing_retained
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
 from raftq.client.administration.policy_changes import inherited_names
+from raftq.client.administration.seeking import check_planned, combined_result, read_target
 from raftq.client.arguments import own_argument
 from raftq.client.internal.requests import ControlRequests
-from raftq.client.options import QueueOptions, Start, SubscriptionOptions, read_queue_options
+from raftq.client.options import QueueOptions, SeekTarget, Start, SubscriptionOptions, read_queue_options
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SubscriptionUpdate
+from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SeekResult, SubscriptionUpdate
 from raftq.errors import (
     AccessDenied,
     Busy,
@@ -542,6 +543,37 @@ class QueueAdministration:
         if not dry_run:
             updates = await apply_all(update(part, dry_run=False) for part in parts)
         return next((each for each in updates if each.changed), updates[0])
+
+    async def seek(
+        self,
+        name: str,
+        subscription: str,
+        *,
+        to: SeekTarget,
+        partition: int | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+        cluster: str | None = None,
+    ) -> SeekResult:
+        """Move a subscription in every part, or only in that of `cluster`. Each part moves as a whole.
+
+        An offset or a partition needs `cluster` if the queue has several parts.
+        """
+        # An age becomes one time for all parts.
+        target, number = read_target(to, partition, self._registry.outside.clock.wall())
+        parts = await self._parts(name, cluster)
+        if isinstance(target, int) or number is not None:
+            _only_part(name, parts, "an offset or a partition")
+
+        def seek(part: MemberClient, *, dry_run: bool) -> Coroutine[Any, Any, SeekResult]:
+            return part.seek(name, subscription, to=target, partition=number, force=force, dry_run=dry_run)
+
+        # If one part refuses, none has moved.
+        planned = combined_result(await together(seek(part, dry_run=True) for part in parts))
+        if dry_run:
+            return planned
+        check_planned(name, subscription, planned, force=force)
+        return combined_result(await apply_all(seek(part, dry_run=False) for part in parts))
 
     async def unsubscribe(self, name: str, subscription: str, *, force: bool = False) -> None:
         """Remove a subscription from every part; one with unfinished messages or dead letters only with `force`."""

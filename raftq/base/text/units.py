@@ -4,10 +4,11 @@
 This is for commands, settings files and forms. In Python, a number is in seconds, and an `int` start is an offset.
 """
 
-from datetime import datetime
+import re
+from datetime import datetime, timedelta
 from typing import Final
 
-from raftq.base.text.parsing import parse_duration, parse_timestamp
+from raftq.base.text.parsing import duration_us, normalize_choice, parse_duration, parse_timestamp
 from raftq.errors import InvalidArgument
 
 OPTIONS_NEEDING_UNIT: Final = ("audit_retention", "message_ttl", "delay", "dedup_window")
@@ -16,6 +17,8 @@ OPTIONS_NEEDING_UNIT: Final = ("audit_retention", "message_ttl", "delay", "dedup
 _OFFSET_PREFIX: Final = "offset:"
 _RECENT_SECONDS_MIN: Final = 10**9
 """September 2001, since when a time in seconds has ten digits."""
+_AGE: Final = re.compile(r"([\d.,]+ ?[a-zA-Zµμ]+ ?)+")
+_AGE_MICROS_MAX: Final = 10**16
 
 
 def parse_duration_with_unit(value: object, name: str) -> float:
@@ -60,3 +63,26 @@ def parse_offset(text: str, *, time_advice: str = "") -> int:
             f"write an offset as {_OFFSET_PREFIX}{text:.100}{time_advice}"
         )
     return offset
+
+
+def is_recent_time(seconds: float) -> bool:
+    """Whether a number is large enough to be a time of today, and not a duration."""
+    return seconds >= _RECENT_SECONDS_MIN
+
+
+def parse_seek_target(text: str) -> str | int | timedelta | datetime:
+    """Parse "earliest", "latest", an offset, an age with its unit, or a time. Raises: InvalidArgument."""
+    text = text.strip()
+    if (word := normalize_choice(text)) in {"earliest", "latest"}:
+        return word
+    if looks_like_offset(text):
+        return parse_offset(text, time_advice=", and a time like 2030-12-24T18:00:00Z")
+    # The compact form of a time, 20301224T1800Z, looks like an age.
+    if len(text) < 100 and _AGE.fullmatch(text) and not re.match(r"\d{8}T", text):
+        return timedelta(microseconds=duration_us(text, "the age", high_us=_AGE_MICROS_MAX))
+    if not text[:1].isdecimal():
+        raise InvalidArgument(
+            f"{text!r:.100} is no position; use earliest, latest, an age like 1d, a time like 2030-12-24T18:00:00Z, "
+            "or PARTITION/OFFSET like 0/17"
+        )
+    return parse_recent_timestamp(text)

@@ -6,7 +6,7 @@ from typing import Final
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
-from raftq.errors import InvalidArgument, QueueNotEmpty
+from raftq.errors import InvalidArgument, QueueFull, QueueNotEmpty
 
 _UNREADABLE: Final = frozenset({"creating", "restoring", "standby", "deleting"})
 
@@ -33,6 +33,23 @@ def backlog_refusal(queue: str, subscription: str, partitions: Sequence[ops.Part
         f"subscription {subscription!r} of queue {queue!r} has {counted(unfinished, 'unfinished message')} and "
         f"{counted(dead, 'dead letter')}; consume or purge them, or delete it with force"
     )
+
+
+def seek_refusal(
+    queue: str, subscription: str, *, skipped: int, fits: bool, force: bool
+) -> QueueNotEmpty | QueueFull | None:
+    """The refusal of a seek that would give messages up unasked, or exceed the queue's size limits."""
+    if skipped and not force:
+        return QueueNotEmpty(
+            f"subscription {subscription!r} of queue {queue!r} would skip "
+            f"{counted(skipped, 'unfinished message')}; to give them up, seek with force"
+        )
+    if not fits:
+        return QueueFull(
+            f"queue {queue!r} has no room for the messages that subscription {subscription!r} would get again; "
+            "seek less far, consume, or raise max_messages or max_bytes"
+        )
+    return None
 
 
 def has_readers(config: Mapping[str, object], state: str) -> bool:

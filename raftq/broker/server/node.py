@@ -119,7 +119,7 @@ from raftq.broker.server.standby.partitions import StandbyPartitions
 from raftq.broker.server.standby.skipped import SkippedOffsets
 from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.broker.server.stats.node_stats import NodeStats
-from raftq.broker.server.subscriptions import filter_changes, policy_changes
+from raftq.broker.server.subscriptions import filter_changes, policy_changes, seek_survey, seeks
 from raftq.broker.server.subscriptions.coordinator import SubscriptionCoordinator
 from raftq.broker.server.subscriptions.copies import SubscriptionCopies
 from raftq.broker.server.subscriptions.revision_upkeep import RevisionUpkeep
@@ -152,6 +152,8 @@ _HANDLER_MODULES = (
     standby_queues,
     filter_changes,
     policy_changes,
+    seek_survey,
+    seeks,
     waking,
 )
 """The modules whose CONTROL handlers are plain functions, which need no component."""

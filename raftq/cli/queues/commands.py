@@ -41,6 +41,7 @@ from raftq.cli.queues import (
     message_status,
     moves,
     past,
+    seek,
     standby,
     subscriptions,
     update_subscription,
@@ -529,6 +530,7 @@ def _show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
 # Registered last, so that the help lists them last.
 app.command()(subscriptions.subscribe)
 app.command()(update_subscription.update_subscription)
+app.command()(seek.seek)
 app.command()(subscriptions.unsubscribe)
 app.command()(message_status.status)
 app.command()(subscriptions.cancel)

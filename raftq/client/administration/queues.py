@@ -30,6 +30,7 @@ from raftq.client.administration.listings import list_completely, list_stats
 from raftq.client.administration.message_status import StatusLookup
 from raftq.client.administration.policy_changes import call_with_policy, policies_in, public_policy, update_subscription
 from raftq.client.administration.positions import locate, read_references
+from raftq.client.administration.seeking import seek
 from raftq.client.administration.stats import (
     QueueStats,
     lags_of,
@@ -46,7 +47,7 @@ from raftq.client.administration.subscribing import (
 from raftq.client.administration.trimming import trim_log
 from raftq.client.arguments import own_argument
 from raftq.client.encryption import Open
-from raftq.client.options import QueueOptions, Start, SubscriptionOptions, check_number, read_queue_options
+from raftq.client.options import QueueOptions, SeekTarget, Start, SubscriptionOptions, check_number, read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.reading.by_key import KeyDeletion
@@ -62,6 +63,7 @@ from raftq.client.results import (
     QueueSummary,
     Reason,
     Redriven,
+    SeekResult,
     SubscriptionCounts,
     SubscriptionUpdate,
 )
@@ -612,6 +614,44 @@ class Administration:
             options=options,
             inherit=inherit,
             dry_run=dry_run,
+        )
+
+    async def seek(
+        self,
+        name: str,
+        subscription: str,
+        *,
+        to: SeekTarget,
+        partition: int | None = None,
+        force: bool = False,
+        dry_run: bool = False,
+    ) -> SeekResult:
+        """Move a subscription of a log back or forth, while its consumers run. It needs the manage permission.
+
+        It then gets what a new subscription would get from there, including its dead letters from there on. Earlier
+        dead letters, its options and its grants stay. A message in flight from there on comes again when its
+        delivery ends, even with an ack.
+
+        Args:
+            name: The name of the queue.
+            subscription: The name of the subscription.
+            to: "earliest", "latest", a time (a datetime, or a float of seconds since 1970), an age (a timedelta, or
+                text with a unit such as "1d"), or an offset (an int).
+            partition: Move only this partition. An offset needs it if the queue has several.
+            force: Seek even if that skips unfinished messages, which are then lost to this subscription.
+            dry_run: Only count what would be repeated or skipped. This needs no `force`.
+
+        Raises:
+            QueueNotEmpty: `force` is false, and unfinished messages would be skipped.
+            QueueFull: The messages to repeat do not fit `max_messages` or `max_bytes`.
+            OffsetOutOfRange: The partition does not retain that offset.
+            InvalidArgument: An argument is invalid, the subscription is missing, or the queue is no log.
+            UnsupportedVersion: The cluster is below feature level 10.
+            QueueNotFound: The queue does not exist.
+            NoQuorum: One of the queue's groups is down.
+        """
+        return await seek(
+            self._router, self._seconds, name, subscription, to=to, partition=partition, force=force, dry_run=dry_run
         )
 
     async def unsubscribe(self, name: str, subscription: str, *, force: bool = False) -> None:

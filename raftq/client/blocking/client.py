@@ -184,6 +184,7 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
     message_status = blocking(AsyncClient.message_status)
     purge_queue = blocking(AsyncClient.purge_queue)
     subscribe = blocking(AsyncClient.subscribe)
+    seek = blocking(AsyncClient.seek)
     update_subscription = blocking(AsyncClient.update_subscription)
     unsubscribe = blocking(AsyncClient.unsubscribe)
     cursors = blocking(AsyncClient.cursors)

@@ -370,6 +370,8 @@ async def use_filters(client):
     await client.subscribe("topic", "billing", backoff=3)
     async with client.consumer("topic", subscription="billing"):
         await client.describe_queue("topic")
+    await client.update_queue("topic", retain="log")
+    await client.seek("topic", "default", to="1h")
     await client.delete_queue("topic")
 
 

@@ -4,6 +4,7 @@
     queues        queues, subscriptions, cursors and dead letters
     filters       reading and changing the filter of a subscription
     policies      reading and changing the options that a subscription has of its own
+    seeks         moving a subscription back or forth
     sessions      consumer sessions, producers and leases
     cluster       routes, status and membership
     facts         what `raftq cluster check` examines
@@ -44,6 +45,7 @@ from raftq.base.wire.operations.logs import *
 from raftq.base.wire.operations.moves import *
 from raftq.base.wire.operations.policies import *
 from raftq.base.wire.operations.queues import *
+from raftq.base.wire.operations.seeks import *
 from raftq.base.wire.operations.sessions import *
 from raftq.base.wire.operations.standbys import *
 from raftq.base.wire.operations.users import *

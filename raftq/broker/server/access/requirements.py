@@ -19,6 +19,7 @@ _OF_ONE_SUBSCRIPTION: Final = frozenset(
         ops.UNSUBSCRIBE.name,
         ops.UPDATE_SUBSCRIPTION.name,
         ops.UPDATE_POLICY.name,
+        ops.SEEK.name,
         ops.LEASE.name,
         ops.SETTLE_LEASES.name,
         ops.PURGE_LEASES.name,

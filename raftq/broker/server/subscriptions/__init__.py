@@ -14,6 +14,7 @@ partition has a copy, keep them, and otherwise delete the pending ones. See deci
     filter_label    remembers in the metadata which names have had a filter
     filter_changes  replaces a filter, without making any copy pending
     policy_changes  changes the options that a subscription has of its own, likewise
+    seeks           moves a subscription back or forth; `seek_survey` is a group's part in that
     revision_upkeep finishes such changes if they were interrupted
     cancels         tells a cancel which subscriptions have filtered its messages
     stored_matches  matches stored messages against a filter, for an earlier start or a seek

@@ -1,10 +1,10 @@
-"""Finishes the changes of filters and policies that have reached only some partitions.
+"""Finishes the changes of filters and policies, and the seeks, that have reached only some partitions.
 
 Each partition has its own copy of a subscription's filter and policy. The node that changes them (`filter_changes.py`,
 `policy_changes.py`) can fail midway, a backup can be taken midway, and a forced recovery can undo a change in one
 group. Nothing records that. So a leader compares a changed one with those of the other partitions once, whenever it
 first sees it: after a change, an election, a move, a restore or a standby's promotion. A group that may have lost
-entries compares the others too.
+entries compares the others too. A seek does have a record, in partition 0, whose leader finishes it (`seeks.py`).
 """
 
 from collections.abc import Sequence
@@ -21,6 +21,7 @@ from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.subscriptions.filter_changes import finish_change
 from raftq.broker.server.subscriptions.policy_changes import finish_policy_change
+from raftq.broker.server.subscriptions.seeks import finish_seek
 from raftq.log.host import Group
 
 _DELAY_MICROS: Final = 2 * SECOND
@@ -29,13 +30,14 @@ _SCANNED_PER_TICK: Final = 500
 """A new leader looks at this many queues in each tick, so that thousands do not stall the node."""
 _RUNNING_MAX: Final = 8
 """A leader compares the settings of at most this many queues at once."""
+_FINISH: Final = {"filter": finish_change, "policy": finish_policy_change, "seek": finish_seek}
 
 
 class _Revision(NamedTuple):
     """What tells one filter or policy in one partition from any earlier one."""
 
     subscription: str
-    setting: Literal["filter", "policy"]
+    setting: Literal["filter", "policy", "seek"]
     partition: int
     arrival: int  # Rises when the partition moves into this group again.
     start: int
@@ -103,8 +105,7 @@ class RevisionUpkeep:
         if queue is not None:
             with suppress(*WIRE_ERRORS):
                 for name, setting in sorted({(copy.subscription, copy.setting) for copy in new_copies}):
-                    finish = finish_change if setting == "filter" else finish_policy_change
-                    await finish(self._calls, queue, name)
+                    await _FINISH[setting](self._calls, queue, name)
                 comparisons.compared[queue_id] = copies
         comparisons.running -= 1
         comparisons.unseen.append(queue_id)  # The next look schedules whatever is left.
@@ -123,4 +124,7 @@ def _copies_to_compare(group: Group, queue: QueueId) -> set[_Revision]:
             if each.policy.revision or may_have_lost_policy:
                 where = (partition.number, partition.arrival, each.start)
                 copies.add(_Revision(name, "policy", *where, *each.policy))
+            if each.seek_order is not None and each.seek_order.is_open:
+                where = (partition.number, partition.arrival, each.start)
+                copies.add(_Revision(name, "seek", *where, each.seek_order.revision, ""))
     return copies
