@@ -6,7 +6,7 @@ import pytest
 from support.server_world import ServerCluster
 
 from raftq.broker.server.subscriptions import policy_changes
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
 
 
 @pytest.fixture
@@ -96,6 +96,20 @@ def test_a_refusal_changes_nothing(world):
         assert (found.policies, found.filters, len(found.subscriptions)) == ({}, {"billing": {"type": ["a"]}}, 2)
 
     world.carry_out(scenario)
+
+
+def test_level_9_refuses_them_and_serves_consumers():
+    async def scenario(client):
+        await create_topic(client)
+        for call in client.subscribe("q", "new", backoff=1), client.pause_queue("q", subscription="billing"):
+            with pytest.raises(UnsupportedVersion, match="need feature level 10"):
+                await call
+        await send(client, 1)
+        async with client.consumer("q", subscription="billing") as consumer:
+            await (await anext(consumer)).ack()
+
+    with ServerCluster("n1", max_feature_level=9) as world:
+        world.carry_out(scenario)
 
 
 @pytest.mark.parametrize("settings", [{}, {"expires_after": 600}, {"filter": {"type": "a"}}], ids=str)
