@@ -43,7 +43,8 @@ FIELDS = {
     "Subscription": (
         "check_at dead delayed in_flight lease_requests ready_queue sweep_at sweeps throttle used",
         (
-            "available delayed_messages discarded discarded_ranges expires_us filter filtered_from finished "
+            "available config policy "
+            "delayed_messages discarded discarded_ranges expires_us filter filtered_from finished "
             "folded in_flight_messages name released settled slot spared start "
             "chosen_requests marks filter_periods filter_revision filter_since former_filters"
         ),
