@@ -10,6 +10,7 @@ from raftq.version import VERSION as __version__  # noqa: N811 - the name that P
 
 if TYPE_CHECKING:
     from raftq.base.security.permissions import Grant, User
+    from raftq.client.administration.consumer_list import ConsumerInfo
     from raftq.client.administration.stats import QueueStats, SubscriptionStats
     from raftq.client.administration.users import AccessKey, Quota, SigningKey, Token
     from raftq.client.api import QueueClient, QueueConsumer, QueueProducer
@@ -122,6 +123,7 @@ __all__ = [
     "Conflict",
     "ConnectionFailed",
     "Consumer",
+    "ConsumerInfo",
     "Corrupted",
     "CredentialsExpired",
     "CrossGroupTransaction",
@@ -207,6 +209,7 @@ __all__ = [
 _MODULES = {
     "client.administration.stats": "QueueStats SubscriptionStats",
     "client.administration.users": "AccessKey Quota SigningKey Token",
+    "client.administration.consumer_list": "ConsumerInfo",
     "client.api": "QueueClient QueueConsumer QueueProducer",
     "client.blocking": (
         "BlockingConsumer BlockingMessage BlockingPendingReceipt BlockingProducer BlockingReader "

@@ -217,6 +217,8 @@ OVERTAKEN_ONLY: Final = Rule(10, "delivering an overdue message in timestamp ord
 """A message that has missed the reorder window is late only if one with a later timestamp has been delivered."""
 SUBSCRIPTION_POLICIES: Final = Rule(10, "a subscription's own options", is_plural=True)
 """A subscription can have its own pause, visibility timeout, retries and delivery limits."""
+CONSUMER_LISTS: Final = Rule(10, "listing consumers")
+"""Nodes ask each other who holds a subscription's messages. No state changes."""
 SEEKS: Final = Rule(10, "seeking")
 """A subscription of a log can move back or forth."""
 FILTERED_STARTS: Final = Rule(10, "starting a filtered subscription before 'latest'")

@@ -12,6 +12,7 @@ from typing import Protocol, Self, TypedDict, Unpack
 from raftq.base.batch import Headers
 from raftq.base.filters import Filter
 from raftq.base.text.parsing import Duration, Size
+from raftq.client.administration.consumer_list import ConsumerInfo
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
 from raftq.client.message import BaseMessage, Message_co
@@ -28,6 +29,7 @@ Messages = Iterable[BaseMessage] | BaseMessage
 class ClientOptions(TypedDict, total=False):
     """The keyword arguments of `AsyncClient`."""
 
+    name: str | None  # How operators see the client.
     timeout: Duration
     outside: Outside | None  # Replaces the clock, network and randomness, for the simulator.
     dead_letter_queue: str | None
@@ -191,6 +193,7 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
     async def delete_queue(self, name: str, *, force: bool = ...) -> None: ...
     async def get_queue(self, name: str) -> QueueSummary: ...
     async def list_queues(self) -> Sequence[QueueSummary]: ...
+    async def consumers(self, name: str, *, subscription: str = ...) -> list[ConsumerInfo]: ...
     async def describe_queue(self, name: str, *, subscription: str = ...) -> QueueDescription: ...
     async def purge_queue(self, name: str, *, subscription: str = ...) -> int: ...
     async def purge_dead(self, name: str, *, subscription: str = ...) -> int: ...

@@ -17,6 +17,7 @@ from raftq.base.outcomes import combined
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.reserved_names import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 from raftq.base.text.parsing import Duration, Size, parse_duration
+from raftq.base.wire.client_names import check_client_name
 from raftq.base.wire.control import check_subscription
 from raftq.client import tracing
 from raftq.client.administration.filter_changes import changed_filter
@@ -76,6 +77,7 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
         kind: type[AnyMessage],
         wrap_settler: WrapSettler = lambda settler: settler,
         *,
+        name: str | None = None,
         timeout: Duration = DEFAULT_TIMEOUT,
         outside: Outside | None = None,
         dead_letter_queue: str | None = None,
@@ -113,11 +115,17 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
             encryption_keys,
             network=network,
             ledger=None if ledger is None else LedgerWriter(ledger),
+            client_name=None if name is None else check_client_name(name),
         )
         # Issues the messages' increasing timestamps.
         self._times = HybridClock(self._outside.clock)
         super().__init__(self._new_router(), timeout)
         self._create_resources()
+
+    @property
+    def name(self) -> str:
+        """The name by which `consumers` and `why` show this client."""
+        return self._router.client_name
 
     def _create_resources(self) -> None:
         # One for each Raft group; they make receives and acks safe to retry.
@@ -699,6 +707,7 @@ class AsyncClient(BaseClient[Message]):
 
     Args:
         url: `raftq://HOST:PORT[,HOST:PORT...]`, or `raftqs://` for TLS; by default RAFTQ_URL.
+        name: How operators see this client, in up to 128 printable characters; by default its program, host and pid.
         timeout: Seconds that a call may take, in addition to any `wait`.
         outside: Replaces the clock, network and randomness, for the simulator.
         dead_letter_queue: Where `send` and `send_many` put messages for a queue that does not
@@ -725,6 +734,7 @@ class AsyncClient(BaseClient[Message]):
         self,
         url: str | None = None,
         *,
+        name: str | None = None,
         timeout: Duration = DEFAULT_TIMEOUT,
         outside: Outside | None = None,
         dead_letter_queue: str | None = None,
@@ -742,6 +752,7 @@ class AsyncClient(BaseClient[Message]):
         super().__init__(
             url,
             Message,
+            name=name,
             timeout=timeout,
             outside=outside,
             dead_letter_queue=dead_letter_queue,

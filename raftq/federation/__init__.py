@@ -8,6 +8,7 @@ registry, in the metadata of the home cluster, stores each queue's layout: its p
   `internal/`: what tasks, workers and the gateway use beyond them.
 - `sending`, `producer`, `receiving`, `consumer`, `polled`, `leases`, `message`, `queues`: operations across
   the parts of a queue. `single_messages`: encoded sends that wait to be routed.
+  `consumer_list`: the consumers of all parts.
 - `subscriptions`, `subscription_markers`: keep the subscriptions of a queue's parts alike.
 - `admin`: adding, draining and removing clusters.
 - `sharding`, `rebuilding`, `adopting`: spreading the registry over several clusters (its shards), and what

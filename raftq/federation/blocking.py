@@ -55,6 +55,11 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
         kind = BlockingFederatedMessage
         super().__init__(partial(BaseFederatedClient, url, kind, cluster_options=cluster_options, **options))
 
+    @property
+    def name(self) -> str:
+        """The name by which `consumers` and `why` show this client."""
+        return self._inner.name
+
     receive = blocking_receive(AsyncFederatedClient.receive, BlockingFederatedMessage, requeue_missed)
     producer = blocking_factory(AsyncFederatedClient.producer, BlockingFederatedProducer)
     consumer = blocking_factory(AsyncFederatedClient.consumer, BlockingFederatedConsumer)
@@ -75,6 +80,7 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
     create_queue = blocking(AsyncFederatedClient.create_queue)
     get_queue = blocking(AsyncFederatedClient.get_queue)
     list_queues = blocking(AsyncFederatedClient.list_queues)
+    consumers = blocking(AsyncFederatedClient.consumers)
     describe_queue = blocking(AsyncFederatedClient.describe_queue)
     update_queue = blocking(AsyncFederatedClient.update_queue)
     pause_queue = blocking(AsyncFederatedClient.pause_queue)

@@ -71,6 +71,11 @@ class BaseFederatedClient(
         registry.watch_move = stalled.watch  # Takes over a queue's move if that stalls.
         registry.keep_open = self._finalizer
 
+    @property
+    def name(self) -> str:
+        """The name by which `consumers` and `why` show this client."""
+        return self._registry.home.name
+
     def _reopen(self) -> None:
         self._use(self._registry.after_fork())
 

@@ -157,7 +157,6 @@ class MemberClient(ClusterClient):
         self.received_from: dict[QueueId, str] = {}
         """The names of the queues of which this client may have unacknowledged messages."""
         self._kind, self._wrap_settler = on_cluster(kind, record.name), wrap
-        self.name = record.name
         self.record = record
         self._options = options
         self.keep_open: object = None
@@ -172,6 +171,11 @@ class MemberClient(ClusterClient):
         self._part_producers: dict[ProducerKey, PartProducer] = {}
         self._openings = SingleFlight[None]()
         self._logins = SingleFlight[Any]()
+
+    @property
+    def name(self) -> str:
+        """The name of the cluster."""
+        return self.record.name
 
     def follow(self, record: ClusterRecord, options: dict[str, Any]) -> bool:
         """Use the addresses of a changed `record`, keeping sessions and producers.

@@ -21,6 +21,7 @@ from raftq.base.queue_options import FILTERS_KEY, exported_options
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
+from raftq.client.administration.consumer_list import ConsumerInfo
 from raftq.client.administration.deleting import check_nothing_retained
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
 from raftq.client.administration.policy_changes import inherited_names
@@ -44,6 +45,7 @@ from raftq.federation.clusters.health import least_utilized
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_copy, create_part
 from raftq.federation.clusters.unregistered import clusters_with_messages
+from raftq.federation.consumer_list import joined_consumers
 from raftq.federation.member import MemberClient, log
 from raftq.federation.sending import moving_error
 from raftq.federation.subscriptions import PartSubscriptions, check_unfiltered, copy_subscriptions, refuse_filter
@@ -403,6 +405,15 @@ class QueueAdministration:
             policies=first.policies,
             overrides=first.overrides,
         )
+
+    async def consumers(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> list[ConsumerInfo]:
+        """List the clients that receive from a subscription, over the available parts."""
+
+        def ask(member: MemberClient) -> Coroutine[Any, Any, list[ConsumerInfo]]:
+            return member.consumers(name, subscription=subscription)
+
+        queue, _ = await self._on_any(name, ask)
+        return joined_consumers(await self._on_available(sorted(queue.layout.involved), ask))
 
     async def update_queue(self, name: str, **options: Unpack[QueueOptions]) -> FederatedQueue:
         """Change options on every part."""

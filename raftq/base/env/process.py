@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from importlib import import_module
+from itertools import count
 from socket import gethostname
 
 from raftq.base.env import ThreadTimes
@@ -18,6 +19,7 @@ process_id = os.getpid
 thread_id = threading.get_ident
 
 _locks: dict[int, AbstractContextManager[object]] = {}
+_serials = count(1)
 
 
 def process_lock() -> AbstractContextManager[object]:
@@ -33,6 +35,16 @@ class RealProcessInfo:
 
     def pid(self) -> int:
         return os.getpid()
+
+    def program(self) -> str:
+        spec = getattr(sys.modules.get("__main__"), "__spec__", None)
+        if spec is not None and spec.name != "__main__":  # It was run with `python -m`.
+            return str(spec.name).removesuffix(".__main__")
+        script = "".join(sys.argv[:1]).rpartition(os.sep)[2]
+        return "python" if script in {"", "-", "-c"} else script
+
+    def next_serial(self) -> int:
+        return next(_serials)
 
     def resident_bytes(self) -> int:
         return resident_bytes()

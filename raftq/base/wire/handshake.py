@@ -1,6 +1,7 @@
 """Encodes and decodes the handshakes of the client and peer ports, which are CBOR maps.
 
-Client port   HELLO         {magic, versions, features, client, user?, act_as?, scram?, host?, pid?}
+Client port   HELLO         {magic, versions, features, client, user?, act_as?, scram?, host?, pid?,
+                             program?, name?, serial?}
               CHALLENGE     {magic, scram?}: a secured node wants another HELLO with the next SCRAM message
               WELCOME       {version, features, cluster, node, limits, scram?}
 Peer port     PEER_HELLO    {magic, versions, features, cluster, node, incarnation, boot}
@@ -29,6 +30,7 @@ from typing import Any, Final, NamedTuple
 from raftq.base.ids import ClusterId, NodeIncarnation
 from raftq.base.limits import MAX_FRAME_BYTES, MAX_FRAME_BYTES_BEFORE_AUTH, MAX_NODE_NAME, MAX_STREAMS
 from raftq.base.wire import cbor
+from raftq.base.wire.client_names import printable_host, printable_name, printable_program
 from raftq.base.wire.frames import PROTOCOL_VERSION
 from raftq.errors import ProtocolError, UnsupportedVersion
 from raftq.version import RELEASE_FEATURE
@@ -96,14 +98,16 @@ _GENERATION: Final = Struct("<QQ")
 _SCRAM_LENGTH_MAX: Final = 1_024
 _NAMES_MAX: Final = 32
 _NAME_LENGTH_MAX: Final = 128
-_HOST_LENGTH_MAX: Final = 64
 _CLUSTER_BYTES: Final = 16
 _DEPTH_MAX: Final = 2
 """Lower than elsewhere, because these maps come from unauthenticated peers."""
 
 
 class Hello(NamedTuple):
-    """A client introduces itself; `client` is free text for logs. `host` and `pid` are only shown to operators."""
+    """A client introduces itself; `client` is free text for logs. The fields from `host` on are only for operators.
+
+    `serial` tells the clients of one process apart. A node ignores the fields that it does not know.
+    """
 
     versions: tuple[int, ...]
     features: tuple[str, ...]
@@ -113,6 +117,9 @@ class Hello(NamedTuple):
     scram: str | None = None
     host: str | None = None
     pid: int | None = None
+    program: str | None = None
+    name: str | None = None
+    serial: int = 0
 
 
 class Welcome(NamedTuple):
@@ -205,15 +212,14 @@ def encode_hello(hello: Hello) -> bytes:
         "client": hello.client,
     }
     if hello.host is not None:
-        values["host"] = _printable_host(hello.host)
+        values["host"] = printable_host(hello.host)
     if hello.pid is not None:
         values["pid"] = hello.pid
-    return cbor.encode(values | _given(user=hello.user, act_as=hello.act_as, scram=hello.scram))
-
-
-def _printable_host(host: str) -> str:
-    """A host name ends up in terminals, where a control character would act."""
-    return "".join(each if each.isprintable() else "?" for each in host[:_HOST_LENGTH_MAX])
+    if hello.program:
+        values["program"] = printable_program(hello.program)
+    if hello.serial:
+        values["serial"] = hello.serial
+    return cbor.encode(values | _given(user=hello.user, act_as=hello.act_as, scram=hello.scram, name=hello.name))
 
 
 def _given(**fields: str | None) -> dict[str, Any]:
@@ -223,6 +229,8 @@ def _given(**fields: str | None) -> dict[str, Any]:
 def decode_hello(body: memoryview | bytes) -> Hello:
     fields = _HandshakeFields(body, MAGIC)
     host = fields.optional("host")
+    program = fields.optional("program")
+    name = fields.optional("name")
     return Hello(
         fields.versions(),
         fields.names("features"),
@@ -230,8 +238,11 @@ def decode_hello(body: memoryview | bytes) -> Hello:
         fields.optional("user"),
         fields.optional("act_as"),
         fields.optional("scram", _SCRAM_LENGTH_MAX),
-        host=host and _printable_host(host),
+        host=host and printable_host(host),
         pid=fields.number("pid") if "pid" in fields.values else None,
+        program=program and printable_program(program),
+        name=name and printable_name(name),
+        serial=fields.number("serial") if "serial" in fields.values else 0,
     )
 
 

@@ -65,7 +65,7 @@ from raftq.broker.queue.state.incremental_digest import IncrementalDigest
 from raftq.broker.queue.state.incremental_snapshot import IncrementalSnapshot
 from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.queue.state.revisions import PartitionRevisions
-from raftq.broker.queue.state.sessions import Session
+from raftq.broker.queue.state.sessions import GuestIdentity, Session
 from raftq.broker.queue.state.transit import TransitRecord
 from raftq.broker.queue.structures.chunks import Steps, run
 from raftq.errors import RaftqError
@@ -549,6 +549,11 @@ class QueueMachine:
     def guests_of(self, origin: int, session: SessionId) -> list[Session]:
         """Return the proxies here for a session of the group `origin`; read only."""
         return list(self._state.guests.get((origin, session), {}).values())
+
+    def guest_identity(self, session: SessionId) -> GuestIdentity | None:
+        """Whose proxy the session is; None if it is no guest."""
+        found = self._state.sessions.get(session)
+        return None if found is None else found.guest
 
     def has_nothing_to_lease(self, command: TakeLeases) -> bool:
         return leases.would_be_empty(self._state, command)

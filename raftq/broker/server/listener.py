@@ -25,6 +25,7 @@ from raftq.base.observability.repeats import LogRateLimiter
 from raftq.base.security.pending_connections import PendingConnections, Stage
 from raftq.base.wire import arrival, cbor, errors, handshake
 from raftq.base.wire import operations as ops
+from raftq.base.wire.client_names import ClientIdentity
 from raftq.base.wire.connection import CANCELLABLE, OPEN, PING, PONG, ServerConnection
 from raftq.base.wire.frames import FORWARDED_REPLY, NOTHING_SKIPPED, Frame, FrameKind, encode_frame
 from raftq.base.wire.progress import ProgressReport, progress_frame
@@ -44,7 +45,7 @@ from raftq.broker.server.handlers.coalesce import PublishCoalescer
 from raftq.broker.server.handlers.disconnect import DisconnectHandler
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.router import Router
-from raftq.broker.server.stats.consumers import ConsumerActivity
+from raftq.broker.server.stats.consumers import ConsumerActivity, subscription_exists
 from raftq.broker.server.stats.refusals import RefusedRequests
 from raftq.broker.server.stats.requests import OPERATION_OF_KIND, RequestStats
 from raftq.errors import Busy, ProtocolError, RaftqError
@@ -168,10 +169,10 @@ class ClientListener:
         found = (connection.receiver for connection in self.connections.values())
         return [receiver for receiver in found if receiver is not None]
 
-    def session_owners(self, group: int) -> dict[int, str]:
-        """The names of the clients that have attached sessions of the group."""
+    def session_owners(self, group: int) -> dict[int, ClientIdentity]:
+        """The clients that have attached sessions of the group."""
         return {
-            session: connection.client_name()
+            session: connection.client
             for connection in self.connections.values()
             for session in connection.sessions.in_group(group)
         }
@@ -484,9 +485,9 @@ class ClientConnection(BufferedProtocol):
             self._writer.send(self._wire.reply(FrameKind.CHALLENGE, frame.stream, challenge))
             return
         self._deadline.started_at = None
-        self._client = ClientProfile(hello)
+        self._client = ClientProfile(hello, peer_address(self._transport))
         if last_release.is_client(hello.client, hello.features):
-            self._context.old_clients[self._number] = self.client_name()
+            self._context.old_clients[self._number] = self.client.name
             self._context.meet_old_client()
         welcome = handshake.Welcome(
             version=version,
@@ -581,6 +582,7 @@ class ClientConnection(BufferedProtocol):
                     self._context.loop.call_soon(self._transport.close)
 
         request = self._requests[stream] = Request(frame.kind, frame.body, answer)
+        request.client = self._client.identity
         request.flush = self._writer.flush
         request.recipient = self._writer.recipient
         if not self._access.policy.is_open:
@@ -589,7 +591,7 @@ class ClientConnection(BufferedProtocol):
 
     def _track_receive(self, stream: int, receive: Receive, *, is_waiting: bool) -> None:
         if self.receiver is None:
-            self.receiver = ConsumerActivity(self.client_name())
+            self.receiver = ConsumerActivity(self.client, partial(subscription_exists, self._context))
         now = self._context.environment.clock.wall()
         self.receiver.requested(stream, receive, now, is_waiting=is_waiting)
 
@@ -602,9 +604,9 @@ class ClientConnection(BufferedProtocol):
     def resume_writing(self) -> None:
         self._writer.recipient.refresh()
 
-    def client_name(self) -> str:
-        """The host and process that the client claims to be, or else its address."""
-        return self._client.process_name or peer_address(self._transport)
+    @property
+    def client(self) -> ClientIdentity:
+        return self._client.identity
 
     def _refuse(self, error: RaftqError, reason: str = "invalid") -> None:
         """Send an ERROR frame, log the refusal and close the connection."""

@@ -44,6 +44,7 @@ from raftq.broker.server.admin import (
 )
 from raftq.broker.server.admin.abandon import AbandonOperation
 from raftq.broker.server.admin.cluster_facts import FactsOperation
+from raftq.broker.server.admin.consumer_list import ConsumerOperations
 from raftq.broker.server.admin.create_pacing import CreatePacer
 from raftq.broker.server.admin.describe import DescribeOperation
 from raftq.broker.server.admin.feature_level import LevelRequests
@@ -338,6 +339,7 @@ class Node:
             )
         )
         add(QueueStatsOperation(stats))
+        add(ConsumerOperations(stats))
         add(WhyOperation(stats, health))
         add(LogExport(context))
         add(PartitionMoveOperations(moves.watch, moves.loads, self.partition_mover))

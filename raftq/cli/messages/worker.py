@@ -61,6 +61,10 @@ QueueOption = Annotated[
     ),
 ]
 BurstOption = Annotated[bool, typer.Option("--burst", help="Exit once nothing in the queues is ready or running.")]
+NameOption = Annotated[
+    str | None,
+    typer.Option(help="How `raftq queue consumers` shows this worker. By default its program, host and pid."),
+]
 CheckOption = Annotated[
     bool,
     typer.Option(
@@ -150,6 +154,7 @@ def worker(
     context: typer.Context,
     app: AppOption = None,
     queue: QueueOption = None,
+    name: NameOption = None,
     burst: BurstOption = False,
     check: CheckOption = False,
     reload: ReloadOption = False,
@@ -193,7 +198,7 @@ def worker(
     raftq worker tasks:run --queue jobs --schedule 'name=report queue=jobs cron="0 6 * * 1-5"'
     ```
     """
-    names = [name.strip() for names in queue or () for name in names.split(",")]
+    names = [each.strip() for names in queue or () for each in names.split(",")]
     _check_work(handler, app, names, check=check, reload=reload)
     if reload and not follow_reloader():
         raise typer.Exit(_run_reloader(app or handler or "", log_json=log_json))
@@ -210,12 +215,14 @@ def worker(
         shutdown_timeout=shutdown_timeout, max_handling_time=max_handling_time,
         visibility_timeout=visibility_timeout, prefetch=prefetch, burst=burst,
         federation=federation, cluster_options=cluster_logins() if federation else None,
-        middleware=[function(name) for name in middleware or ()],
+        middleware=[function(each) for each in middleware or ()],
         on_start=None if on_start is None else start_hook(on_start),
         on_stop=None if on_stop is None else function(on_stop),
         schedules=[each for text in schedule or () for each in _usage(parse_schedules, text)],
         admin_listen=admin_listen, filter=parse_filter_flags(filters),
     )  # fmt: skip
+    if name is not None:  # Otherwise the application's own applies.
+        options["name"] = name
     if app is None:
         note_default_cluster(servers)
         _run(Worker(work, names, **client_options(servers), **options), service, as_json=json)

@@ -1,10 +1,11 @@
-"""Creates and configures queues in a cluster that may run the last release, or be at its feature level."""
+"""Creates and configures queues, and calls new operations, in a cluster that may run the last release, or be at its feature level."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftq.base import last_release, retry_defaults
+from raftq.base.levels import Rule
 from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.wire import operations as ops
 from raftq.client.transport.retry import RetryDeadline
@@ -26,6 +27,18 @@ async def with_known_options(
         if len(known) == len(options) or not (is_unknown or isinstance(error, UnsupportedVersion)):
             raise
     return await send(known)
+
+
+async def call_needing(rule: Rule, router: Router, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply:
+    """Run a request that needs this rule, without sending it to a node of the last release. Raises: RaftqError."""
+
+    async def attempt(deadline: RetryDeadline) -> ops.Reply:
+        connection = await router.to_any(deadline.left())
+        if not connection.names_release:
+            raise UnsupportedVersion(f"{rule.requirement}; upgrade every node")
+        return await connection.control(request, deadline.left())
+
+    return await router.with_retries(attempt, seconds)
 
 
 async def create_queue(router: Router, name: str, config: dict[str, object], seconds: float) -> ops.Configured:

@@ -13,11 +13,11 @@ from raftq.base.subscription_policy import POLICY_OPTIONS, check_policy_names, o
 from raftq.base.wire import operations as ops
 from raftq.base.wire.control import check_queue_name, check_subscription
 from raftq.client.administration.filter_changes import update_filter
+from raftq.client.administration.older_clusters import call_needing
 from raftq.client.options import SubscriptionOptions, public_options, read_queue_options
 from raftq.client.results import SubscriptionUpdate
-from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
-from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
+from raftq.errors import Busy, InvalidArgument
 
 
 def public_policy(policy: SubscriptionPolicy) -> SubscriptionOptions:
@@ -36,14 +36,7 @@ def policies_in(described: ops.Described) -> dict[str, SubscriptionPolicy]:
 
 async def call_with_policy(router: Router, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply:
     """Run a request that has a subscription's options, which the last release does not know. Raises: RaftqError."""
-
-    async def attempt(deadline: RetryDeadline) -> ops.Reply:
-        connection = await router.to_any(deadline.left())
-        if not connection.names_release:
-            raise UnsupportedVersion(f"{levels.SUBSCRIPTION_POLICIES.requirement}; upgrade every node")
-        return await connection.control(request, deadline.left())
-
-    return await router.with_retries(attempt, seconds)
+    return await call_needing(levels.SUBSCRIPTION_POLICIES, router, request, seconds)
 
 
 async def update_subscription(

@@ -15,6 +15,7 @@ from raftq.base.batch import Batch
 from raftq.base.filters import Filter, decode_filter
 from raftq.base.filters.text import mistaken_patterns
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.levels import CONSUMER_LISTS
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
 from raftq.base.subscription_policy import overrides
 from raftq.base.text.parsing import Duration
@@ -24,6 +25,7 @@ from raftq.base.wire.operations import Status
 from raftq.client.administration import diagnosis, older_clusters
 from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.cluster import ClusterAdmin
+from raftq.client.administration.consumer_list import ConsumerInfo, consumer_of
 from raftq.client.administration.deleting import check_nothing_retained, delete_subscription
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
 from raftq.client.administration.listings import list_completely, list_stats
@@ -393,6 +395,25 @@ class Administration:
             check_subscription(subscription)
             return await diagnosis.ask(self._call, name, subscription)
         return await diagnosis.ask_all(self._call, name)
+
+    async def consumers(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> list[ConsumerInfo]:
+        """List the clients that receive from a subscription: up to 1,000, those with the most in flight first.
+
+        A client is listed from its first receive until it closes, and after that while it has messages in flight.
+
+        Args:
+            name: The name of the queue.
+            subscription: The name of the subscription.
+
+        Raises:
+            InvalidArgument: The subscription does not exist.
+            QueueNotFound: The queue does not exist.
+            UnsupportedVersion: The cluster is below feature level 10.
+        """
+        request = ops.LIST_CONSUMERS(name=name, subscription=subscription)
+        ops.LIST_CONSUMERS.check(request)
+        reply = await older_clusters.call_needing(CONSUMER_LISTS, self._router, request, self._seconds)
+        return [consumer_of(row) for row in reply["consumers"]]
 
     async def largest_keys(
         self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION, limit: int = 10

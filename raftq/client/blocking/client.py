@@ -126,6 +126,11 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
         """Sends on the caller's own thread during a run of single sends, which saves two thread switches."""
 
     @property
+    def name(self) -> str:
+        """The name by which `consumers` and `why` show this client."""
+        return self._inner.name
+
+    @property
     def cluster(self) -> BlockingClusterAdmin:
         """Rebalance the cluster, and drain or remove nodes."""
         return BlockingClusterAdmin(self._bridge, self._inner.cluster)
@@ -180,6 +185,7 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
     describe_queue = blocking(AsyncClient.describe_queue)
     queue_stats = blocking(AsyncClient.queue_stats)
     why = blocking(AsyncClient.why)
+    consumers = blocking(AsyncClient.consumers)
     largest_keys = blocking(AsyncClient.largest_keys)
     message_status = blocking(AsyncClient.message_status)
     purge_queue = blocking(AsyncClient.purge_queue)

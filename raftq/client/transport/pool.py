@@ -20,6 +20,7 @@ from raftq.base.addresses import Address
 from raftq.base.env import Network
 from raftq.base.ids import ClusterId
 from raftq.base.task_groups import shielded
+from raftq.base.wire.client_names import describe_process
 from raftq.base.wire.handshake import (
     ALERTS,
     CANCELS,
@@ -76,7 +77,13 @@ class ConnectionPool(ABC):
     """Opens, chooses and closes connections. `Router` adds which node leads what."""
 
     def __init__(
-        self, outside: Outside, servers: Servers, name: str, network: Network | None, ledger: LedgerWriter | None
+        self,
+        outside: Outside,
+        servers: Servers,
+        name: str,
+        network: Network | None,
+        ledger: LedgerWriter | None,
+        client_name: str | None,
     ) -> None:
         self.outside = outside  # The clock, network and randomness, which may be simulated.
         self._network = network or network_for(outside.network, servers)
@@ -103,6 +110,7 @@ class ConnectionPool(ABC):
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop that the connections belong to; None before the first one."""
         self._servers = servers = servers.with_login()
+        process = process_of(outside)
         # The handshake. The constants name the optional protocol features that this client knows.
         self._hello = Hello(
             VERSIONS,
@@ -123,6 +131,8 @@ class ConnectionPool(ABC):
             name,
             servers.user,
             servers.act_as,
+            name=client_name,
+            serial=process.next_serial() if process else 0,
         )
         self._logins = (
             None if servers.provider is None else CredentialLogins(servers.provider, servers.user, outside.clock)
@@ -406,6 +416,14 @@ class ConnectionPool(ABC):
         if not task.cancelled():
             task.exception()  # Mark it as retrieved, in case no caller is waiting.
 
+    @property
+    def client_name(self) -> str:
+        """The name by which the nodes list this client; empty if they know only its address."""
+        process = process_of(self.outside)
+        if self._hello.name is not None or process is None:
+            return self._hello.name or ""
+        return describe_process(program=process.program(), host=process.host(), pid=process.pid())
+
     async def _log_in(self, address: Address, on_lost: Callable[[], None]) -> Connection:
         """Open a new connection. Raises: RaftqError."""
         is_new = not self._is_agreed
@@ -413,7 +431,7 @@ class ConnectionPool(ABC):
         async def connect(user: str | None, secret: str | None) -> Connection:
             hello = self._hello._replace(user=user)
             if (process := process_of(self.outside)) is not None:
-                hello = hello._replace(host=process.host(), pid=process.pid())
+                hello = hello._replace(host=process.host(), pid=process.pid(), program=process.program())
             return await open_connection(
                 self._network,
                 address,

@@ -69,8 +69,9 @@ class Router(ConnectionPool):
         *,
         network: Network | None = None,
         ledger: LedgerWriter | None = None,
+        client_name: str | None = None,
     ) -> None:
-        super().__init__(outside, servers, name, network, ledger)
+        super().__init__(outside, servers, name, network, ledger, client_name)
         self.keyring = Keyring(keys, outside.entropy)
         self._leaders = LeaderCache(self.timeouts.replaced)
         # Responses to SQS-style receives, for a retry with the same request id.

@@ -130,6 +130,12 @@ class SimProcessInfo:
     def pid(self) -> int:
         return self.start
 
+    def program(self) -> str:
+        return ""
+
+    def next_serial(self) -> int:
+        return 0
+
     def resident_bytes(self) -> int:
         return 0
 

@@ -141,6 +141,7 @@ class GroupPart(TypedDict):
     subscriptions: NotRequired[list[str]]
     erasure: NotRequired[ErasureStatus]
     consumers: NotRequired[list[ConsumerRow]]
+    connected: NotRequired[list[object] | None]
     failures: NotRequired[GroupFailures]
     full: NotRequired[FullPartition]
     lags: NotRequired[dict[str, Lag]]
@@ -153,7 +154,8 @@ class GroupPart(TypedDict):
 GROUP_DESCRIBE = Operation("group_describe", DescribeInGroup, GroupPart, "node", "group leader", linearizable=True)
 """One group's part of `describe_queue`. `only` leaves out the counts of other subscriptions, and lists
 the names of all in `subscriptions`. Without partitions, it returns the group's `erasure`, if any, and in `away`
-the queue's partitions that have left the group, are moving, or whose move to it was cancelled."""
+the queue's partitions that have left the group, are moving, or whose move to it was cancelled.
+`connected` is the leader's current entry for the subscription's consumers in the node status table."""
 
 
 class GetLetters(TypedDict):
@@ -203,10 +205,16 @@ class GetSamples(TypedDict):
     partitions: NotRequired[list[list[int]]]
 
 
-Samples = TypedDict("Samples", {"queues": list[QueueSample], "outdated": NotRequired[bool]})
+class Samples(TypedDict):
+    queues: list[QueueSample]
+    outdated: NotRequired[bool]
+    consumers: NotRequired[dict[str, list[object]]]
+
+
 GROUP_STATS = Operation("group_stats", GetSamples, Samples, "node", "group leader")
 """One group's part of `queue_stats`. It may cover only the first of the queues.
-`partitions` lists those to count for each queue, and `outdated` says that one has left the group."""
+`partitions` lists those to count for each queue, and `outdated` says that one has left the group.
+`consumers` counts those on the leader's connections, under the keys of the node status table."""
 
 GetInUse = TypedDict("GetInUse", {"group": GroupId, "after": int})
 InUse = TypedDict("InUse", {"queues": list[QueueId], "has_more": bool})

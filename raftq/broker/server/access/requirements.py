@@ -29,6 +29,7 @@ _OF_ONE_SUBSCRIPTION: Final = frozenset(
         ops.REDRIVE.name,
         ops.PURGE_DEAD.name,
         ops.WHY.name,
+        ops.LIST_CONSUMERS.name,
         ops.LARGEST_KEYS.name,
         ops.MESSAGE_STATES.name,
     }

@@ -10,11 +10,13 @@ from typing import Final
 
 from raftq.base.ids import Partition, QueueId
 from raftq.base.wire import operations as ops
+from raftq.broker.presence.facts import CONSUMERS, key
 from raftq.broker.queue.administration.queries import PartitionStats, describe_partition
 from raftq.broker.queue.config import DROP_OLDEST
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.server.admin.consumer_list import consumers_in_group
+from raftq.broker.server.admin.holders import SubscriptionHolders
 from raftq.broker.server.admin.oldest_message import oldest_message
 from raftq.broker.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.broker.server.admin.subscription_status import subscription_statuses
@@ -25,6 +27,7 @@ from raftq.broker.server.erasure import ErasureDriver
 from raftq.broker.server.handlers.receive import ReceiveHandler
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
+from raftq.broker.server.stats.consumers import facts_of
 from raftq.broker.server.stats.failures import failures_of
 from raftq.broker.server.stats.hosted import check_available, frozen, hosted
 from raftq.broker.server.stats.lag import MeasuredLag, add_lags, cursor_lags, furthest_behind
@@ -102,13 +105,14 @@ class GroupDescription:
         forwarded = self.stats.deaths.recent((group, queue, name), now)
         queue_name = self.name_of(queue) or ""
         failures = failures_of(states, name, now, forwarded, queue_name=queue_name)
-        owners = self.stats.session_owners(group)
-        receivers = [each.name for each in self.stats.receivers() if each.receives_from((group, queue, name))]
+        holders = SubscriptionHolders(self.stats, call.group, name)
+        receivers = [each for each in self.stats.receivers() if each.receives_from((group, queue, name))]
         part: ops.GroupPart = {
             "partitions": rows,
             "outlooks": statuses,
             "subscriptions": sorted(names),
-            "consumers": consumers_in_group(states, name, owners, receivers),
+            "consumers": consumers_in_group(holders.counts(states), (each.client.name for each in receivers)),
+            "connected": facts_of(receivers, [group]).get(key(CONSUMERS, group, queue, name)),
             "failures": {
                 "retrying": failures.retrying,
                 "repeating": failures.repeating,
@@ -117,7 +121,7 @@ class GroupDescription:
                 "errors": failures.errors.most_common(_ERRORS_MAX),
             },
         }
-        if oldest := oldest_message(call.group, states, name, queue_name=queue_name, owners=owners):
+        if oldest := oldest_message(call.group, states, name, queue_name=queue_name, holders=holders):
             part["oldest"] = oldest
         cursors: dict[str, MeasuredLag] = {}
         for partition in states:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration import details
 from raftq.broker.queue.administration.queries import IN_FLIGHT
-from raftq.broker.server.admin.consumer_list import unnamed_consumer
+from raftq.broker.server.admin.holders import SubscriptionHolders, unnamed_consumer
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import open_partition
@@ -44,9 +44,9 @@ class MessageDetailsOperation:
             "more": stop < partition.next_offset,
         }
         if is_single and rows[0].state == IN_FLIGHT:
-            owners = self.stats.session_owners(call.group.group)
+            holders = SubscriptionHolders(self.stats, call.group, name)
             for _, flight, _ in subscription.in_flight.overlapping(start, start + 1):
-                consumer = owners.get(flight.session) or unnamed_consumer(flight.session)
+                consumer = holders.name_of(partition, start, flight.session) or unnamed_consumer(flight.session)
                 reply["holder"] = consumer, max(flight.since - lead, 0)
         return reply
 

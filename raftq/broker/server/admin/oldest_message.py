@@ -1,6 +1,6 @@
 """Reports a subscription's oldest unfinished message in one group, for `why`. `oldest_reasons.py` words it."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Final
 
 from raftq.base.wire import operations as ops
@@ -9,6 +9,7 @@ from raftq.broker.queue.administration.waits import key_followers, key_holder, w
 from raftq.broker.queue.config import BY_KEY
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.server.admin.holders import SubscriptionHolders
 from raftq.broker.server.admin.keys import KeyReader
 from raftq.broker.server.stats import lag
 from raftq.broker.server.stats.failures import ERROR_LENGTH_MAX
@@ -19,9 +20,9 @@ _KEY_BYTES_MAX: Final = 200
 
 
 def oldest_message(
-    group: Group, partitions: Iterable[Partition], name: str, *, queue_name: str, owners: Mapping[int, str]
+    group: Group, partitions: Iterable[Partition], name: str, *, queue_name: str, holders: SubscriptionHolders
 ) -> ops.OldestMessage | None:
-    """Describe the message that determines the lag of the subscription `name`. `owners` names the sessions."""
+    """Describe the message that determines the lag of the subscription `name`."""
     candidates = [
         (lag.age_micros(group, partition, found.oldest), found.oldest, partition)
         for partition in partitions
@@ -38,7 +39,7 @@ def oldest_message(
         "partition": partition.number,
         "age_us": age_micros,
         "key": None if key is None else key[:_KEY_BYTES_MAX].decode(errors="backslashreplace"),
-        "message": _wait(group, partition, subscription, offset, owners),
+        "message": _wait(group, partition, subscription, offset, holders),
         "limit": holding_limit(subscription, group.raft.log_time()),
         "followers": followers.messages,
         "is_hot": followers.is_hot,
@@ -46,12 +47,12 @@ def oldest_message(
     if oldest["message"]["state"] == READY and (partition.config.ordering == BY_KEY or oldest["limit"]):
         holder = key_holder(partition, subscription, offset)
         if holder is not None:
-            oldest["key_holder"] = _wait(group, partition, subscription, holder, owners)
+            oldest["key_holder"] = _wait(group, partition, subscription, holder, holders)
     return oldest
 
 
 def _wait(
-    group: Group, partition: Partition, subscription: Subscription, offset: int, owners: Mapping[int, str]
+    group: Group, partition: Partition, subscription: Subscription, offset: int, holders: SubscriptionHolders
 ) -> ops.WaitingMessage:
     detail, session, since = wait_of(partition, subscription, offset)
     now = group.raft.log_time()
@@ -62,7 +63,7 @@ def _wait(
         "failures": detail.failures,
         "error": detail.error[:ERROR_LENGTH_MAX],
         "session": session,
-        "consumer": owners.get(session, ""),
+        "consumer": holders.name_of(partition, offset, session),
         "held_us": max(now - since, 0) if since else 0,
         "remaining_us": max(detail.until - now, 0),
     }

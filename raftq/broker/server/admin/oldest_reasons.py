@@ -10,7 +10,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.queries import DELAYED, IN_FLIGHT
 from raftq.broker.queue.config import BY_KEY, QueueConfig
 from raftq.broker.queue.state.throttle import MAX_IN_FLIGHT, PAUSED
-from raftq.broker.server.admin.consumer_list import unnamed_consumer
+from raftq.broker.server.admin.holders import unnamed_consumer
 
 OVERTAKEN_MICROS: Final = 5 * SECOND
 """A message that waits this long while others flow is a reason of its own."""

@@ -14,10 +14,12 @@ import msgspec
 from raftq.base.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
+from raftq.broker.presence.facts import CONSUMERS, key
 from raftq.broker.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
 from raftq.broker.server.admin.queues import visible_after
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
+from raftq.broker.server.stats.consumers import facts_of
 from raftq.broker.server.stats.failures import is_failing
 from raftq.broker.server.stats.hosted import numbers_in
 from raftq.broker.server.stats.lag import furthest_behind
@@ -56,10 +58,12 @@ class QueueStatsOperation:
                 raise Busy("a partition has moved, and this node does not know where yet")
         # A sample has one queue's counts and rates. `silent` are the groups that did not respond.
         samples, silent = {queue.queue: QueueSample() for queue in page}, set[GroupId]()
+        consumers = ConsumerCounts(self.stats.rows(), {call.context.config.name, *call.context.host.links.up()})
         for part, reply in zip(parts, replies, strict=True):
             if not isinstance(reply, dict):
                 silent.add(part["group"])
                 continue
+            consumers.add(reply.get("consumers", {}))
             ids, found = part["queues"], msgspec.convert(reply["queues"], list[QueueSample])
             for number, sample in zip(ids, found, strict=False):
                 samples[number].add(sample)
@@ -68,13 +72,16 @@ class QueueStatsOperation:
                 cursor = page[-1].queue
         kept = take_page(page, lambda q: samples[q.queue].rows, PAGE_SUBSCRIPTIONS)
         cursor = kept[-1].queue if len(kept) < len(page) else cursor
-        return {"queues": self._rows(call, kept, samples, silent), "next": cursor, **freshness}
+        return {"queues": self._rows(call, kept, samples, silent, consumers), "next": cursor, **freshness}
 
     def _rows(
-        self, call: ServerCall, page: list[Queue], samples: dict[QueueId, QueueSample], silent: set[GroupId]
+        self,
+        call: ServerCall,
+        page: list[Queue],
+        samples: dict[QueueId, QueueSample],
+        silent: set[GroupId],
+        consumers: ConsumerCounts,
     ) -> list[ops.NamedSample]:
-        up = {call.context.config.name, *call.context.host.links.up()}
-        consumers = ConsumerCounts(self.stats.rows(), up)
         rows: list[ops.NamedSample] = []
         now = call.context.environment.clock.wall()
         for queue in page:
@@ -123,7 +130,11 @@ class QueueStatsOperation:
             cost += sample.cost
             if cost >= GROUP_COST_MAX:
                 break
-        reply = ops.Samples(queues=msgspec.to_builtins(samples))
+        facts = facts_of(stats.receivers(), [group.group])
+        sampled = zip(fields["queues"], samples, strict=False)
+        keys = (key(CONSUMERS, group.group, queue, name) for queue, sample in sampled for name in sample.subscriptions)
+        consumers = {each: facts[each][:1] for each in keys if each in facts}
+        reply = ops.Samples(queues=msgspec.to_builtins(samples), consumers=consumers)
         return reply | {"outdated": True} if is_outdated else reply
 
     @serves(ops.GROUP_IN_USE)

@@ -5,7 +5,7 @@ reported as a reason instead of failing the request. Consumers, disks and slowne
 table, the reports that all nodes exchange periodically (`stats/node_stats.py`).
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from raftq.base.filters.near_misses import NearMiss
@@ -14,9 +14,9 @@ from raftq.base.queue_options import SubscriptionPolicy
 from raftq.base.wire import errors
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
-from raftq.broker.presence.facts import TROUBLE, Consumers, consumers_of, key, load_of
+from raftq.broker.presence.facts import CONSUMERS, TROUBLE, Consumers, consumers_of, key, load_of
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.server.admin.consumer_list import joined_consumers
+from raftq.broker.server.admin.consumer_list import joined_consumers, session_names
 from raftq.broker.server.admin.oldest_reasons import oldest_of
 from raftq.broker.server.admin.reasons import (
     ConnectedConsumers,
@@ -64,7 +64,9 @@ class WhyOperation:
             collector = _SituationCollector(call.context, self.stats, self.health, queue)
             parts = by_group(queue)
             replies = await call.cluster.each([ops.GROUP_DESCRIBE(**p, only=name) for p in parts])
-            situation = collector.situation(name, list(zip(parts, replies, strict=True)))
+            responses = list(zip(parts, replies, strict=True))
+            described = {part["group"]: reply for part, reply in responses if isinstance(reply, dict)}
+            situation = collector.situation(name, responses, await session_names(call, queue, name, described))
             consumers = list(situation.consumers)
             found = list(reasons(situation._replace(log=_log(replies))))
             found += retention_reasons(situation.config, _log_statuses(replies))
@@ -130,8 +132,13 @@ class _SituationCollector:
         self._rows = self._stats.rows()
         self._reachable = (*context.host.links.up(), context.config.name)
 
-    def situation(self, subscription: str, responses: list[tuple[ops.InGroup, Reply]]) -> SubscriptionSituation:
-        """Merge the replies. Raises: Busy while a partition is being opened, QueueNotFound, InvalidArgument."""
+    def situation(
+        self, subscription: str, responses: list[tuple[ops.InGroup, Reply]], holders: Mapping[tuple[int, int], str]
+    ) -> SubscriptionSituation:
+        """Merge the replies. `holders` names sessions, by group and session.
+
+        Raises: Busy while a partition is being opened, QueueNotFound, InvalidArgument.
+        """
         rows: list[ops.PartitionStatus] = []
         group_statuses: list[dict[str, ops.SubscriptionStatus]] = []
         names: set[str] = set()
@@ -157,8 +164,8 @@ class _SituationCollector:
             )
         groups = [part["group"] for part, _ in responses]
         leaders = {row["group"]: row["leader"] for row in rows}
-        connected = self._connected(subscription, groups)
-        reported = {session: each.address for session, each in connected.idle.items()}
+        connected = self._connected(subscription, groups, replies, leaders)
+        reported = {session: each.address for session, each in connected.idle.items()} | dict(holders)
         status = statuses.get(subscription)
         policy = SubscriptionPolicy(*status.get("policy", ())) if status else SubscriptionPolicy()
         return SubscriptionSituation(
@@ -222,7 +229,13 @@ class _SituationCollector:
         load = load_of(self._rows[name].facts)
         return load is not None and bool(load.is_full)
 
-    def _connected(self, subscription: str, groups: list[GroupId]) -> ConnectedConsumers:
+    def _connected(
+        self,
+        subscription: str,
+        groups: list[GroupId],
+        replies: Mapping[GroupId, ops.GroupPart],
+        leaders: Mapping[GroupId, str],
+    ) -> ConnectedConsumers:
         """Count the consumers. Each polls every group of the queue, so take the largest count."""
         unreported: list[str] = []
         unreachable: list[str] = []
@@ -232,7 +245,10 @@ class _SituationCollector:
                 (unreported if name in self._reachable else unreachable).append(name)
                 continue
             for group, found in in_group.items():
-                found.append(consumers_of(row.facts, group, self.queue.queue, subscription))
+                facts = row.facts
+                if leaders.get(group) == name and "connected" in replies[group]:  # The table may have no room for it.
+                    facts = {key(CONSUMERS, group, self.queue.queue, subscription): replies[group]["connected"]}
+                found.append(consumers_of(facts, group, self.queue.queue, subscription))
         return ConnectedConsumers(
             max(sum(each.connected for each in found) for found in in_group.values()),
             max(sum(each.waiting for each in found) for found in in_group.values()),

@@ -126,6 +126,8 @@ class LeaseOperations:
         # A client that leases for several workers states the messages per worker, so that they can be counted.
         if (share := leases.share_of(fields["request_id"])) is not None:
             self._stats.lease_activity.note_shares(command.queue, reply.leases[share::share])
+        if (client := call.request.client) is not None:
+            self._stats.lease_activity.note_holder(command.queue, reply.leases, client)
         return self._leased(call, command, reply)
 
     def _leased(self, call: ServerCall, command: TakeLeases, reply: Leased) -> ops.Leased:
@@ -176,6 +178,7 @@ class LeaseOperations:
         for (position, change), result in zip(changes.items(), reply.results, strict=True):
             results[position] = OK if result == ACKED_LATE else result
             if results[position] == OK and change.action == leases.ACK:
+                self._stats.lease_activity.note_ended(queue, change.partition, change.delivery)
                 self._stats.counts.settled(queue, Partition(change.partition), name, 1)
         return {"results": results}
 

@@ -12,6 +12,7 @@ from raftq.base.ids import GroupId
 from raftq.base.limits import KIB, MAX_ANSWER_BYTES
 from raftq.base.security.permissions import UNRESTRICTED
 from raftq.base.wire import cbor, errors
+from raftq.base.wire.client_names import ClientIdentity
 from raftq.base.wire.connection import CANCELLABLE
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.requests import Receive
@@ -42,6 +43,7 @@ class Request:
         "_body_bytes",
         "_body_memory",
         "body",
+        "client",
         "flush",
         "group",
         "has_current_metadata",
@@ -82,6 +84,8 @@ class Request:
         """It may wait for messages to be published or finished."""
         self.user_id = 0
         """The logged-in user, also after forwarding; 0 in a cluster without users."""
+        self.client: ClientIdentity | None = None
+        """Who has sent it, if that is one of this node's own clients."""
         self.principal = UNRESTRICTED
         """For filtering a response. The permission for the request has been checked already."""
         self.is_cancelled = False

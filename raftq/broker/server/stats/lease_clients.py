@@ -7,6 +7,7 @@ time of the last request.
 
 A gateway leases for several workers with one request, and gives each a share of the messages. The leader
 remembers where the shares begin. The log does not say so, and a new leader counts the request as one client.
+Likewise only the leader that has granted a lease knows the name of its client.
 """
 
 from collections import OrderedDict
@@ -16,6 +17,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.ids import Micros, QueueId
 from raftq.base.limits import SECOND
+from raftq.base.wire.client_names import ClientIdentity
 from raftq.broker.queue.consuming.leases import Lease
 from raftq.broker.queue.state.partition import Partition
 
@@ -25,10 +27,11 @@ RECENT_MICROS: Final = 30 * SECOND
 _SUBSCRIPTIONS_MAX: Final = 100_000
 _DELIVERIES_VISITED: Final = 2_000
 _SHARES_MAX: Final = 10_000
+_HOLDERS_MAX: Final = 10_000
 
 
-class _ShareStart(NamedTuple):
-    """The first lease of a share."""
+class _LeaseId(NamedTuple):
+    """Identifies a lease."""
 
     queue: int
     partition: int
@@ -41,7 +44,9 @@ class LeaseActivity:
     def __init__(self, now: Callable[[], Micros]) -> None:
         self._now = now
         self._last = OrderedDict[tuple[QueueId, str], Micros]()
-        self._shares = OrderedDict[_ShareStart, None]()
+        self._shares = OrderedDict[_LeaseId, None]()
+        """The first lease of each share."""
+        self._holders = OrderedDict[_LeaseId, ClientIdentity]()
 
     def note(self, queue: QueueId, subscription: str) -> None:
         last = self._last
@@ -53,12 +58,25 @@ class LeaseActivity:
     def note_shares(self, queue: QueueId, first_leases: Iterable[Lease]) -> None:
         """Remember the first lease of each share that follows another in its request."""
         for lease in first_leases:
-            self._shares[_ShareStart(queue, lease.partition, lease.delivery)] = None
+            self._shares[_LeaseId(queue, lease.partition, lease.delivery)] = None
         while len(self._shares) > _SHARES_MAX:
             self._shares.popitem(last=False)
 
+    def note_holder(self, queue: QueueId, leases: Iterable[Lease], client: ClientIdentity) -> None:
+        for lease in leases:
+            self._holders[_LeaseId(queue, lease.partition, lease.delivery)] = client
+        while len(self._holders) > _HOLDERS_MAX:
+            self._holders.popitem(last=False)
+
+    def note_ended(self, queue: QueueId, partition: int, delivery: int) -> None:
+        """Forget a lease's holder, so that the leases that pass quickly do not displace one that is stuck."""
+        self._holders.pop(_LeaseId(queue, partition, delivery), None)
+
+    def holder(self, partition: Partition, delivery: int) -> ClientIdentity | None:
+        return self._holders.get(_LeaseId(partition.queue, partition.number, delivery))
+
     def begins_share(self, partition: Partition, delivery: int) -> bool:
-        return _ShareStart(partition.queue, partition.number, delivery) in self._shares
+        return _LeaseId(partition.queue, partition.number, delivery) in self._shares
 
     def is_recent(self, queue: QueueId, subscription: str) -> bool:
         last = self._last.get((queue, subscription))

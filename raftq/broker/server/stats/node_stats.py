@@ -9,6 +9,7 @@ a second it also samples the node. Values are rounded, so that small changes cau
 
 from asyncio import TimerHandle
 from collections.abc import Callable, Container, Sized
+from itertools import islice
 from typing import Any, Final, Protocol, cast
 
 from raftq.base.ids import GroupId, Micros, Partition, QueueId
@@ -16,6 +17,7 @@ from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.observability.repeats import LogRateLimiter
 from raftq.base.wire import operations as ops
+from raftq.base.wire.client_names import ClientIdentity
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.presence import TICK_MICROS, StatusReplica, StatusTableRow, prepare
 from raftq.broker.presence.facts import (
@@ -52,6 +54,9 @@ FRESH_MICROS: Final = 15 * SECOND
 LATE_MICROS_MIN: Final = 5_000
 """Event loop lag below this is reported as 0."""
 
+_CONSUMER_FACTS_MAX: Final = 800
+"""More would crowd the demand of elastic queues out of the table. A leader also counts its consumers when asked."""
+
 _BUSIEST: Final = 10
 _EMPTY_ROW: Final = StatusTableRow(None, {})
 
@@ -64,7 +69,7 @@ class ClientStats(Protocol):
 
     def receivers(self) -> list[consumers.ConsumerActivity]: ...
 
-    def session_owners(self, group: int) -> dict[int, str]: ...
+    def session_owners(self, group: int) -> dict[int, ClientIdentity]: ...
 
 
 class NodeStats:
@@ -125,8 +130,8 @@ class NodeStats:
         """This node's client connections that have requested messages."""
         return self._clients.receivers() if self._clients else []
 
-    def session_owners(self, group: GroupId) -> dict[int, str]:
-        """The names of this node's clients, by their sessions in the group."""
+    def session_owners(self, group: GroupId) -> dict[int, ClientIdentity]:
+        """This node's clients, by their sessions in the group."""
         return self._clients.session_owners(group) if self._clients else {}
 
     def _tick(self) -> None:
@@ -175,7 +180,7 @@ class NodeStats:
                 self._leaderless.setdefault(group.group, now)
             else:
                 self._leaderless.pop(group.group, None)
-        self._reported = self._facts()
+        self._reported = self._facts(_CONSUMER_FACTS_MAX)
         replica.set_facts(self._reported)
         self._late = 0
 
@@ -185,7 +190,7 @@ class NodeStats:
             if isinstance(group.machine, QueueMachine):
                 self.near_misses.examine_group(group.machine, is_leading=group.leading)
 
-    def _facts(self) -> dict[str, Any]:
+    def _facts(self, consumer_facts_max: int | None = None) -> dict[str, Any]:
         """This node's row, the most important entries first."""
         context = self._context
         receivers = self.receivers()
@@ -210,7 +215,7 @@ class NodeStats:
             # A cut link: this node reaches the peer only through `via`.
             **{key(CUT, peer): via for peer, via in context.host.links.tunnelled().items()},
             **{key(TROUBLE, group): text[:TEXT_MAX] for group, text in troubles.items() if text},
-            **consumers.facts_of(receivers, led),
+            **dict(islice(consumers.facts_of(receivers, led).items(), consumer_facts_max)),
             **self.elastic.facts(),
             **{key(RATES, *partition): [rounded(value) for value in each] for partition, each in busiest},
         }

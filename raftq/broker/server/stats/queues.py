@@ -11,7 +11,7 @@ from msgspec import Struct
 from raftq.base.ids import GENERATION_OFFSETS, QueueId
 from raftq.base.limits import KIB, SECOND
 from raftq.broker.presence import StatusTableRow
-from raftq.broker.presence.facts import CONSUMERS
+from raftq.broker.presence.facts import CONSUMERS, Facts
 from raftq.broker.queue.administration import backlog
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.broker.server.context import machine_of
@@ -229,10 +229,15 @@ class ConsumerCounts:
     def __init__(self, rows: Mapping[str, StatusTableRow], up: Container[str]) -> None:
         self._counts: dict[str, int] = {}
         for node, row in rows.items():
-            for name, value in row.facts.items() if node in up else ():
-                if name.startswith(CONSUMERS):
-                    subscription = name.split("/", 2)[-1]
-                    self._counts[subscription] = max(self._counts.get(subscription, 0), value[0])
+            if node in up:
+                self.add(row.facts)
+
+    def add(self, facts: Facts) -> None:
+        """Count the consumers in a node's report."""
+        for name, value in facts.items():
+            if name.startswith(CONSUMERS):
+                subscription = name.split("/", 2)[-1]
+                self._counts[subscription] = max(self._counts.get(subscription, 0), value[0])
 
     def queues(self) -> list[QueueId]:
         """The queues with consumers."""
