@@ -1,4 +1,4 @@
-"""Creates and configures queues, and calls new operations, in a cluster that may run the last release, or be at its feature level."""
+"""Sends new options and operations to a cluster that may run the last release, or be at its feature level."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
