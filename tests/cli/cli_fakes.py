@@ -8,6 +8,7 @@ from raftq.client.message import BatchSource, Message, Target, messages_of
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
     DeadLetter,
+    Lag,
     Outlook,
     PartitionDescription,
     QueueDescription,
@@ -37,6 +38,7 @@ DESCRIPTION = QueueDescription(
         ),
     ),
     Outlook(2, 35.2, 1_700_000_000.0),
+    lags={"default": Lag(37.0, 3)},
 )
 REASONS = [
     Reason("no_credit", "3 messages are ready, and 1 consumer is connected without credit", {"ready": 3}),

@@ -1,6 +1,7 @@
 """`raftq queue list` shows depths, and says so when it does not know one."""
 
 import asyncio
+import re
 
 import pytest
 
@@ -23,7 +24,7 @@ def test_depths_are_listed(tmp_path, run, objects, monkeypatch, fetched_max):
         listed = objects("queue", "list", "--url", cluster.url)
         assert [(q["depth"], q["depth_is_partial"]) for q in listed] == [(0, False), (7, False)]
         table = run("queue", "list", "--url", cluster.url).stdout.splitlines()
-        assert [line.split()[-1] for line in table] == ["depth", "0", "7"]
+        assert [line.split()[4] for line in table] == ["depth", "0", "7"]
 
 
 @pytest.mark.cluster
@@ -51,12 +52,34 @@ def test_a_consumed_log_shows_its_size_and_lag(tmp_path, run, objects):
         reader.commit()
         listed = objects("queue", "list", "--url", cluster.url)
         assert [(q["retained_messages"], q["cursor_lag"]) for q in listed] == [(8, 7), (None, None)]
-        for command in (("queue", "list"), ("top", "--sort", "name")):
-            lines = run(*command, "--url", cluster.url).stdout.strip().splitlines()
-            header, events, jobs = (line.lower().split() for line in lines[-3:])
-            assert header[-2:] == ["retained", "lag"]
-            assert events[-2:] == ["8", "7"]
-            assert len(jobs) == len(events) - 2
+        assert [q["lag"]["messages"] for q in listed] == [7, 0]
+        header, events, _ = run("queue", "list", "--url", cluster.url).stdout.strip().splitlines()[-3:]
+        assert header.lower().split()[-3:] == ["retained", "lag", "behind"]
+        assert re.search(r" 8 +[\d.]+ m?s +7\s*$", events)
+        assert re.search(r"events/report \(cursor\) +[\d.]+ m?s +7\s", run("top", "--url", cluster.url).stdout)
+
+
+def test_the_commands_cover_every_subscription(tmp_path, run, objects):
+    with Cluster(1, data=tmp_path) as cluster, cluster.client() as client:
+        url = ("--url", cluster.url)
+        client.create_queue("orders", retain="log", partitions=1)
+        for name in ("billing", "mail"):
+            client.subscribe("orders", name)
+        client.send_many("orders", [b"x"] * 5)
+        for name, count in ("billing", 2), ("mail", 5):
+            client.nack(client.receive("orders", subscription=name, max_messages=count), reject=True)
+
+        assert re.search(r"orders/billing +3 +0 +0 +2 +[\d.]+ m?s +3 ", run("top", *url).stdout)
+        assert objects("queue", "list", *url)[0]["lag"]["messages"] == 3
+        assert re.search(r"billing: .* lag: [\d.]+ m?s, 3 messages", run("queue", "describe", "orders", *url).stdout)
+        [why] = objects("queue", "why", "orders", *url)
+        assert {each["subscription"] for each in why["reasons"]} == {"billing", "mail", None}
+        assert why["reasons"][0]["facts"]["oldest"]["offset"] == 2
+        letters = objects("dead", "list", "orders", *url)
+        assert [each["subscription"] for each in letters] == ["billing"] * 2 + ["mail"] * 5
+        assert objects("dead", "list", "orders", "-n", "3", *url) == letters[:3]
+        assert objects("dead", "list", "orders", "-s", "mail", *url) == letters[2:]
+        assert run("dead", "list", "orders", *url).stdout.lower().split()[0] == "subscription"
 
 
 def row(name, ready, unavailable=0):

@@ -86,9 +86,7 @@ def test_describe(client, objects, run):
     assert found["partitions"][0]["not_forwarded"] == {"default": "not forwarded to graveyard: no room"}
     shown = run("queue", "describe", "orders").stdout.splitlines()
     assert "3 unacknowledged for 'default'" in shown[0]
-    assert shown[1] == (
-        "2 consumers wait; the oldest ready message arrived 35 s ago; the next deadline is 2023-11-14T22:13:20.000Z"
-    )
+    assert shown[1] == ("2 consumers wait; lag: 37 s, 3 messages; the next deadline is 2023-11-14T22:13:20.000Z")
     waits = "dead letters of default, partition 0: not forwarded to graveyard: no room"
     assert waits in " ".join(shown)
 
@@ -249,7 +247,7 @@ def test_what_others_wrote_does_not_command_the_terminal(client, objects, run, m
 def test_dead_letters_are_chosen_by_the_cluster(client, run):
     shown = run("dead", "list", "--help", env={"COLUMNS": "200"}).stdout
     assert f"{', '.join(DEAD_LETTER_REASONS[:-1])} or {DEAD_LETTER_REASONS[-1]}" in shown
-    run("dead", "list", "orders", "--reason", "rejected", "-p", "2", "-n", "7")
+    run("dead", "list", "orders", "-s", "default", "--reason", "rejected", "-p", "2", "-n", "7")
     run("dead", "peek", "orders", "--partition", "1", "--offset", "17")
     chosen = {"subscription": "default", "reason": "rejected", "limit": 7, "partition": 2}
     assert client.calls[0][2] == chosen

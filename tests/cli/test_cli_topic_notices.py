@@ -61,7 +61,8 @@ def test_the_subscription_that_fills_a_queue_is_named(node, admin, option, limit
     for subscription in FILTERS:
         assert findings(admin, option, subscription)["queue_full"].facts["subscription"] == culprit
     with pytest.raises(raftq.InvalidArgument, match=f"'{culprit}' fills the queue"):
-        admin.why(option)
+        admin.why(option, subscription="default")
+    assert [each.code for each in admin.why(option)].count("queue_full") == 1
 
     def refusal():
         with pytest.raises(raftq.RaftqError) as refused, raftq.Client(node.url, timeout=0.5) as sender:

@@ -97,7 +97,9 @@ def test_administration():
             assert (described.depth, described.in_flight, described.ready) == (10, 4, 6)
             assert (described.delayed, described.dead) == (0, 0)
             assert described.outlook == raftq.Outlook(2, 10.0, 40.0)
-            assert await client.why("orders") == [raftq.Reason("empty", "done", {"dead": 0})]
+            assert await client.why("orders", subscription="default") == [
+                raftq.Reason("empty", "done", {"dead": 0}, subscription="default")
+            ]
             assert [each.leader for each in described.partitions] == ["n1", "n1", "n1"]
             assert sum(each.next_offset for each in described.partitions) == 10
             assert [queue.name for queue in await client.list_queues()] == ["orders"]

@@ -199,6 +199,9 @@ FilterOption = Annotated[
     ),
 ]
 SubscriptionOption = Annotated[str, typer.Option("--subscription", "-s", help="Name of the subscription.")]
+AnySubscriptionOption = Annotated[
+    str | None, typer.Option("--subscription", "-s", help="Only this subscription; by default all that you may read.")
+]
 
 
 def given_directory(text: str) -> Path:

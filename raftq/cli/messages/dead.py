@@ -16,12 +16,13 @@ from raftq.cli.framework.message_names import NAMES_HELP, MessageArgument, find_
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
+    AnySubscriptionOption,
     JsonOption,
     QueueArgument,
     ServerOptions,
     SubscriptionOption,
 )
-from raftq.cli.framework.output import bytes_fields, headers_map, iso, print_json, print_result, print_text
+from raftq.cli.framework.output import bytes_fields, headers_map, iso, print_json, print_note, print_result, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.cli.messages.dead_forwarded import ForwardingAdvice, find_forwarding, return_letters
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
@@ -44,7 +45,7 @@ ReasonOption = Annotated[
     typer.Option(
         "--reason",
         callback=lambda text: text and normalize_choice(text),
-        help="Only this reason: delivery_limit, rejected, expired, overflow, late or queue_deleted.",
+        help="Only this reason: delivery_limit, rejected, expired, overflow, late, skipped or queue_deleted.",
     ),
 ]
 PartitionOption = Annotated[int | None, typer.Option("--partition", "-p", min=0, help="Only this partition.")]
@@ -53,53 +54,72 @@ PartitionOption = Annotated[int | None, typer.Option("--partition", "-p", min=0,
 @app.command("list")
 def list_dead_letters(
     name: QueueArgument,
-    subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    subscription: AnySubscriptionOption = None,
     limit: Annotated[int, typer.Option("--limit", "-n", min=0, help="Maximum number to show; 0 shows all.")] = 0,
     reason: ReasonOption = None,
     partition: PartitionOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """List dead letters, without their bodies. Tasks are named. Nothing is consumed.
+    """List the dead letters of all subscriptions, without their bodies. Tasks are named. Nothing is consumed.
 
     ```
     raftq dead list orders
-    raftq dead list orders --reason delivery_limit --json
+    raftq dead list orders -s billing --reason delivery_limit --json
     ```
     """
 
-    async def read(client: AsyncClient) -> tuple[list[DeadLetter], ForwardingAdvice | None]:
-        found = await client.dead_letters(
-            name, subscription=subscription, reason=reason, limit=limit or None, partition=partition
-        )
-        if found or as_json:
-            return await with_member_errors(client, name, found), None
-        return found, await find_forwarding(client, servers, DeadLetterOrigin(name, subscription, reason))
+    async def read(client: AsyncClient) -> tuple[list[dict[str, Any]], ForwardingAdvice | None]:
+        names = await _readable_subscriptions(client, name) if subscription is None else [subscription]
+        rows: list[dict[str, Any]] = []
+        for each in names:
+            if limit and len(rows) >= limit:
+                break
+            most = limit - len(rows) if limit else None
+            found = await client.dead_letters(name, subscription=each, reason=reason, limit=most, partition=partition)
+            for letter in await with_member_errors(client, name, found):
+                rows.append(_dead_letter_map(letter, with_body=False) | {"subscription": each})
+        if rows or as_json:
+            return rows, None
+        origin = DeadLetterOrigin(name, names[0] if len(names) == 1 else "SUBSCRIPTION", reason)
+        return rows, await find_forwarding(client, servers, origin)
 
-    letters, forwarding = with_client(servers, read)
+    rows, forwarding = with_client(servers, read)
     if as_json:
-        for letter in letters:
-            print_json(_dead_letter_map(letter, with_body=False))
+        for row in rows:
+            print_json(row)
         return
-    if not letters:
+    if not rows:
         print_text(f"{name} has no dead letters")
         if forwarding:
             forwarding.show()
         return
-    rows = [_dead_letter_map(letter, with_body=False) for letter in letters]
+    reasons = Counter(row["reason"] for row in rows)
     spent = [row for row in rows if row["reason"] == REJECTED and row.get("cause") == ATTEMPTS_SPENT]
     for row in spent:
         row["reason"] = f"rejected ({ATTEMPTS_SPENT})"
     task = ["task"] if any("task" in row for row in rows) else []
-    fields = ["partition", "offset", *task, "reason", "delivery_count", "error"]
+    is_named = subscription is None and any(row["subscription"] != DEFAULT_SUBSCRIPTION for row in rows)
+    fields = [*["subscription"] * is_named, "partition", "offset", *task, "reason", "delivery_count", "error"]
     print_table(
         ["deliveries" if field == "delivery_count" else field for field in fields],
         [[row.get(field, "") for field in fields] for row in rows],
     )
-    reasons = Counter(letter.reason for letter in letters)
     print_text(", ".join(f"{name}: {count}" for name, count in sorted(reasons.items())))
     if spent:
         print_text(f"{len(spent)} of the rejected had reached their task's own delivery_limit")
+
+
+async def _readable_subscriptions(client: AsyncClient, queue: str) -> list[str]:
+    """Those from which the user may receive. If that is none, the node is left to refuse the first."""
+    names = sorted((await client.describe_queue(queue)).subscriptions)
+    if len(names) <= 1:
+        return names
+    user = await client.whoami()
+    permitted = [name for name in names if user.may("receive", queue, name)]
+    if permitted and permitted != names:
+        print_note(f"left out: {counted(len(names) - len(permitted), 'subscription')} that you may not read")
+    return permitted or names[:1]
 
 
 @app.command()

@@ -11,6 +11,7 @@ from raftq.base.limits import MAX_INDEXED_KEYS
 from raftq.base.queue_options import DEFAULTS, FILTERS_KEY
 from raftq.base.retry_defaults import spared_by_limit
 from raftq.base.text.commands import queue_command
+from raftq.base.text.durations import rounded_duration
 from raftq.base.text.parsing import exact_duration, exact_size
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
@@ -20,6 +21,7 @@ from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
     OFFSET,
+    AnySubscriptionOption,
     JsonOption,
     QueueArgument,
     ServerOptions,
@@ -49,6 +51,7 @@ from raftq.cli.queues import (
 from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given, policy_as_text
 from raftq.client.client import AsyncClient
 from raftq.client.results import (
+    Lag,
     Outlook,
     PartitionDescription,
     QueueDescription,
@@ -117,11 +120,12 @@ def update(
 
 @app.command("list")
 def list_queues(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
-    """List queues with their depths. With --json, one line per queue.
+    """List queues with their depths and lags. With --json, one line per queue.
 
-    The depth counts the unacknowledged messages of the subscription that is furthest behind. If a
-    partition is unavailable, it is a lower bound (`depth_is_partial`) or unknown (null). A log also
-    shows the messages that it retains, and its lag: those that some cursor has not passed.
+    The depth counts the unacknowledged messages of the subscription that has the most. If a
+    partition is unavailable, it is a lower bound (`depth_is_partial`) or unknown (null). The lag is the age of the
+    oldest unfinished message of any subscription or cursor, and "behind" counts it and those that follow it there.
+    A log also shows the messages that it retains.
     The table leaves out a log's subscription "default" until something receives from it.
 
     ```
@@ -139,7 +143,8 @@ def list_queues(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = 
     queues = list(zip(listed, their_depths, strict=True))
     if as_json:
         for queue, depth in queues:
-            figures = {"depth": depth.messages, "depth_is_partial": depth.is_partial}
+            figures: dict[str, object] = {"depth": depth.messages, "depth_is_partial": depth.is_partial}
+            figures["lag"] = None if depth.lag is None else asdict(depth.lag)
             log = {"retained_messages": depth.retained_messages, "cursor_lag": depth.cursor_lag}
             print_json(summary_map(queue) | figures | log)
     elif queues:
@@ -185,7 +190,8 @@ def describe(
         print_text(f"  forwarded dead letters are counted in `{queue_command('describe', target)}`")
     for other, its in sorted(found.subscriptions.items()):
         if other != found.subscription:
-            print_text(f"  subscription {other}: {its.depth} unacknowledged, {its.dead} dead")
+            lag = f"; lag: {found.lags[other]}" if found.lags.get(other) else ""
+            print_text(f"  subscription {other}: {its.depth} unacknowledged, {its.dead} dead{lag}")
     _show_filters(found)
     for other, policy in sorted(found.policies.items()):
         print_text(f"  own options of {other}: {policy_as_text(policy)}")
@@ -230,7 +236,7 @@ def _show_counts(found: QueueDescription) -> None:
         f"({counts.ready} ready, {counts.in_flight} in flight, {counts.delayed} delayed), "
         f"{counts.settled} settled, {counts.dead} dead, {counts.discarded} {dropped}"
     )
-    _show_subscription_status(found.outlook)
+    _show_subscription_status(found.outlook, found.lag)
 
 
 def _show_erasure(queue: QueueDescription) -> None:
@@ -265,7 +271,8 @@ def _listed(queue: QueueSummary, depth: depths.QueueDepth) -> dict[str, object]:
         "depth": depth,
         "delivery": _delivery(queue.config),
         "retained": depth.text(depth.retained_messages),
-        "lag": depth.text(depth.cursor_lag),
+        "lag": rounded_duration(depth.lag.seconds) if depth.lag else "",
+        "behind": depth.text(depth.lag.messages) if depth.lag else "",
     }
 
 
@@ -299,20 +306,23 @@ def _setting(name: str, value: object) -> str:
 @app.command()
 def why(
     name: QueueArgument,
-    subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
+    subscription: AnySubscriptionOption = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Explain why a queue is stuck and what to do, or show its rates if it is not.
 
+    It names each subscription's oldest unfinished message, what that waits for, and who holds it.
+
     ```
     raftq queue why orders
+    raftq queue why orders -s billing
     raftq queue why orders --json | jq -r '.reasons[0].code'
     ```
     """
     found = with_client(servers, lambda client: client.why(name, subscription=subscription))
     if as_json:
-        reasons = [{"code": each.code, "text": each.text, "facts": each.facts} for each in found]
+        reasons = [asdict(each) for each in found]
         print_json({"name": name, "subscription": subscription, "reasons": reasons})
         return
     for reason in found:
@@ -444,11 +454,11 @@ def _show_filters(found: QueueDescription) -> None:
         print_text(f"  {counted(found.unmatched, 'message')} matched no subscription")
 
 
-def _show_subscription_status(outlook: Outlook) -> None:
+def _show_subscription_status(outlook: Outlook, lag: Lag) -> None:
     """Print a subscription's status in one line."""
     known = [counted(outlook.waiting_consumers, "consumer waits", "consumers wait")]
-    if outlook.oldest_ready_age is not None:
-        known.append(f"the oldest ready message arrived {outlook.oldest_ready_age:.0f} s ago")
+    if lag:
+        known.append(f"lag: {lag}")
     if outlook.next_deadline is not None:
         known.append(f"the next deadline is {iso(outlook.next_deadline)}")
     print_text("; ".join(known))
@@ -479,6 +489,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
         "depth": found.depth,
         **_counts_map(found.counts),
         **asdict(found.outlook),
+        "lag": asdict(found.lag),
         **_filters_map(found),
         **({"policy": found.policy, "policies": dict(found.policies)} if found.policies else {}),
         "open_partitions": found.open_partitions,

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from raftq.base.wire import operations as ops
 from raftq.client.administration.stats import QueueStats, queue_stats_of, without_unused_backlog
 from raftq.client.client import AsyncClient
-from raftq.client.results import QueueSummary
+from raftq.client.results import Lag, QueueSummary
 from raftq.errors import RaftqError
 
 FETCHED_MAX: Final = 1_000
@@ -30,6 +30,8 @@ class QueueDepth(NamedTuple):
     cursor_lag: int | None = None
     awaited: int | None = None
     """The depth without a log's unused subscription "default", if that differs. The table shows this."""
+    lag: Lag | None = None
+    """That of the subscription or cursor that is furthest behind."""
 
     def __str__(self) -> str:
         return self.text(self.messages if self.awaited is None else self.awaited) or "unknown"
@@ -37,6 +39,9 @@ class QueueDepth(NamedTuple):
     def text(self, figure: int | None) -> str:
         """One of the figures, marked if it is a lower bound. Empty for None."""
         return "" if figure is None else f"{'>=' * self.is_partial}{figure}"
+
+
+_IDLE: Final = QueueDepth(0, lag=Lag())
 
 
 async def fetch(client: AsyncClient, queues: Sequence[QueueSummary], seconds: float) -> list[QueueDepth]:
@@ -51,7 +56,7 @@ async def fetch(client: AsyncClient, queues: Sequence[QueueSummary], seconds: fl
     elif queues:
         await _read(client, {}, found, seconds)
     return [
-        found.get(each.name, QueueDepth(0 if each.id <= idle_up_to and each.state == "active" else None))
+        found.get(each.name, _IDLE if each.id <= idle_up_to and each.state == "active" else QueueDepth())
         for each in queues
     ]
 
@@ -74,6 +79,6 @@ def _depth_of(stats: QueueStats) -> QueueDepth:
     is_partial = bool(stats.unavailable_partitions or stats.restoring_from)
     if is_partial and not stats.depth:
         return QueueDepth()
-    depth = QueueDepth(stats.depth, is_partial, stats.retained_messages, stats.cursor_lag)
+    depth = QueueDepth(stats.depth, is_partial, stats.retained_messages, stats.cursor_lag, lag=stats.lag)
     awaited = without_unused_backlog(stats).depth
     return depth if awaited == stats.depth else depth._replace(awaited=awaited)

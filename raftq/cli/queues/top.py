@@ -25,7 +25,7 @@ from raftq.cli.framework.tables import console
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.internal.requests import ControlRequests
-from raftq.client.results import POSSIBLY_INCOMPLETE, is_possibly_incomplete
+from raftq.client.results import POSSIBLY_INCOMPLETE, Lag, is_possibly_incomplete
 from raftq.errors import NoQuorum, RaftqError
 
 INTERVAL_SECONDS_MIN: Final = 0.1
@@ -37,6 +37,7 @@ def _highest(field: str) -> Callable[[QueueStats], float]:
 
 _SORT_KEYS: Final[dict[str, Callable[[QueueStats], float]]] = {
     "depth": _highest("depth"),
+    "lag": lambda queue: queue.lag.seconds,
     "age": _highest("oldest_age"),
     "dead": lambda queue: _highest("dead")(queue) + (queue.dead_letter_queue_depth or 0),
     "rate": lambda queue: queue.publish_rate,
@@ -73,14 +74,15 @@ def top(
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Watch nodes and queues: depth, age of the oldest message, rates and consumers.
+    """Watch nodes and queues: depth, lag, rates and consumers.
 
-    DEAD includes the messages in a queue's dead-letter queue. A log adds RETAINED, and LAG: the messages that some
-    cursor has not passed. Updates until Ctrl+C. In a pipe or with --json it prints once, unless --interval is given.
+    LAG is the age of a subscription's or cursor's oldest unfinished message, and BEHIND counts it and those that
+    follow. DEAD includes the messages in a queue's dead-letter queue. A log adds RETAINED.
+    Updates until Ctrl+C. In a pipe or with --json it prints once, unless --interval is given.
 
     ```
     raftq top
-    raftq top 'mail.*' --sort age
+    raftq top 'mail.*' --sort lag
     raftq top --json --interval 10s
     ```
     """
@@ -135,9 +137,9 @@ def render(snapshot: ClusterSnapshot, problem: str = "", height: int | None = No
     if missing := sum(each.unavailable_partitions for each in snapshot.queues):
         problem = problem or f"Unavailable partitions: {missing}. Rows marked ! are incomplete."
     rows = [row for queue in snapshot.queues for row in _queue_rows(queue)]
-    headers = "QUEUE,DEPTH,IN FLIGHT,DELAYED,DEAD,OLDEST,IN/S,ACK/S,CONS"
+    headers = "QUEUE,DEPTH,IN FLIGHT,DELAYED,DEAD,LAG,BEHIND,IN/S,ACK/S,CONS"
     if any(each.retained_messages is not None for each in snapshot.queues if not each.restoring_from):
-        headers += ",RETAINED,LAG"
+        headers += ",RETAINED"
     footer = "" if rows else "No queues to show."
     if height is not None:
         nodes = nodes[: height // 3]
@@ -181,23 +183,30 @@ def _queue_rows(queue: QueueStats) -> list[list[str]]:
     label = "!" * bool(queue.unavailable_partitions) + queue.name + " (standby)" * queue.is_standby
     if queue.restoring_from:
         return [[f"{queue.name} (restoring)"]]
-    return [
+    rows = [
         [
             (label if name == "default" else f"{label}/{name}") + _limit_label(each.held_by),
             *map(_number, (each.depth, each.in_flight, each.delayed)),
             _dead(queue, each.dead),
-            rounded_duration(each.oldest_age) if each.oldest_age else "-",
+            *_lag_cells(each.lag),
             *map(_number, (queue.publish_rate, each.settle_rate, each.consumers)),
             *_log_cells(queue),
         ]
         for name, each in queue.subscriptions.items()
     ] or [[label]]
+    return rows + [
+        [f"{label}/{name} (cursor)", "", "", "", "", *_lag_cells(lag)] for name, lag in queue.cursors.items()
+    ]
+
+
+def _lag_cells(lag: Lag) -> list[str]:
+    return [rounded_duration(lag.seconds) if lag else "-", _number(lag.messages)]
 
 
 def _log_cells(queue: QueueStats) -> list[str]:
     if queue.retained_messages is None:
         return []
-    return [_number(queue.retained_messages), _number(queue.cursor_lag or 0)]
+    return [_number(queue.retained_messages)]
 
 
 def _limit_label(option: str | None) -> str:

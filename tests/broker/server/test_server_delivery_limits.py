@@ -50,7 +50,7 @@ def test_a_pause_holds_in_every_partition_and_survives_a_declaration(world):
         await held.ack()
         assert await client.receive("paused", wait=2) == []
         [reason] = await client.why("paused")
-        assert (reason.code, reason.facts) == ("paused", {"ready": 20})
+        assert (reason.code, reason.facts["ready"], reason.facts["oldest"]["waits_for"]) == ("paused", 20, "paused")
         assert "raftq queue resume paused" in reason.text
         assert await held_by(client, "paused") == "paused"
 
@@ -127,7 +127,7 @@ def test_why_says_that_one_share_is_used_up(world):
         await asyncio.sleep(STILL_SECONDS)
         limit, _ = await client.why("shares")
         partition = receipts[0].partition
-        assert limit.facts == {"limit": 8, "ready": 7, "partitions": [partition]}
+        assert limit.facts == {"limit": 8, "ready": 7, "partitions": [partition], "oldest": limit.facts["oldest"]}
         assert f"the share of partition {partition} is used up" in limit.text
 
     world.carry_out(scenario)

@@ -35,8 +35,8 @@ def test_counts_rates_and_unavailable_partitions():
         (jobs,) = await client.queue_stats("jobs")
         assert (jobs.published, jobs.partitions, jobs.unavailable_partitions) == (30, 3, 0)
         lines = [re.sub(r"\.\d+ s", " s", line) for line in await screen(client, 24)]
-        assert "jobs 20 15 0 0 4 s 6 2 1" in lines
-        assert "jobs/audit 30 0 0 0 4 s 6 0 0" in lines
+        assert "jobs 20 15 0 0 4 s 20 6 2 1" in lines
+        assert "jobs/audit 30 0 0 0 4 s 30 6 0 0" in lines
 
     async def without_quorum(client):
         await asyncio.sleep(2)
@@ -61,7 +61,7 @@ def test_dead_letters_include_the_dead_letter_queue():
         assert (jobs.dead_letter_queue, jobs.dead_letter_queue_depth) == ("failed", 3)
         assert failed.dead_letter_sources == ("jobs",)
         assert (await client.queue_stats("jobs"))[0].dead_letter_queue_depth == 3
-        assert "jobs 0 0 0 3 - 0 0 1" in await screen(client, 24)
+        assert "jobs 0 0 0 3 - 0 0 0 1" in await screen(client, 24)
 
     with ServerCluster() as world:
         world.carry_out(scenario)
