@@ -38,6 +38,9 @@ NEWER_OPTIONS: Final = ("max_backoff", "max_backoff_us", "implicit_limit")
 RECEIVES_CREATE: Final = True
 """A client of 0.9.0 creates its subscription by a receive without the flag `existing`, or a watch without a wait."""
 
+NO_FILTERED_START: Final = "with a filter must start at 'latest'"
+"""The words with which 0.9.0 refuses any other start."""
+
 _CLIENT: Final = "raftq-python"
 
 _SENTENCES: Final[tuple[tuple[int, re.Pattern[str], Reason], ...]] = (

@@ -607,6 +607,7 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
         _light(scenario=keys_are_removed, nodes=1, groups=1, tuning=QUICK_ERASURE), "erased_before is false"
     ),
     "empty-words-skipped": Bug(_filtering(), "(a |an un)wanted message has Status"),
+    "stored-match-missed": Bug(_filtering(), "a wanted stored message has Status"),
     "growth-drops-filter": Bug(_filtering(), r"matching-\w+ was created without its filter"),
     "receive-recreates-unfiltered": Bug(_filtering(), r"matching-selector\S+ was created without its filter"),
     "letter-returns-to-all": Bug(_filtering(), r"\S+ got another's dead letter"),

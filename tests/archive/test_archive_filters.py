@@ -12,6 +12,7 @@ from support.server_world import ServerCluster
 from raftq.archive.source import Archive
 from raftq.archive.writer import IntervalSizes
 from raftq.broker.queue.producing import filtering
+from raftq.broker.server.subscriptions import stored_matches
 from raftq.past.lives import history
 from raftq.sim.backups.store import MemoryStore
 
@@ -68,3 +69,21 @@ def test_filtered_and_acknowledged_messages_stay_apart_and_none_is_lost(monkeypa
         finish(world, check_histories(Archive(store)))
     report = audit(store)
     assert (report.verdict, report.messages) == ("passed", ROUNDS * BATCH), report.finding_lines()
+
+
+def test_the_audit_matches_stored_messages_again(monkeypatch):
+    async def start_late(client):
+        await work(client, {"retain": "log"})
+        await client.subscribe("orders", "late", filter={"is_odd": 0}, start=10)
+
+    add = stored_matches.FoundMatches.add
+    monkeypatch.setattr(
+        stored_matches.FoundMatches,
+        "add",
+        lambda found, offsets, foreign: add(found, [each for each in offsets if each != 20], foreign),
+    )
+    with ServerCluster("n1", groups=2) as world:
+        world.carry_out(start_late)
+        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_micros=0))
+    [line] = [each for each in audit(store).finding_lines() if "(balance)" in each]
+    assert "1 messages were passed over among the stored ones, but match the filter" in line

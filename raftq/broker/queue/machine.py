@@ -582,7 +582,7 @@ class QueueMachine:
         count = 0
         for partition in self._state.queues.get(queue, ()):
             found = partition.subscriptions.get(subscription)
-            if found is not None and found.ready_queue.messages:  # See `Subscription.has_ready`.
+            if found is not None and found.has_ready:
                 count += found.deliverable
         return count
 

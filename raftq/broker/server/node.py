@@ -153,7 +153,6 @@ _HANDLER_MODULES = (
     standby_queues,
     filter_changes,
     policy_changes,
-    seek_survey,
     seeks,
     waking,
 )
@@ -271,6 +270,7 @@ class Node:
         upkeep = self.receive_handler.upkeep
         matches = StoredMatches(context, calls)
         add(SubscriptionCopies(upkeep.is_idle, matches))
+        add(seek_survey.SeekSurveys(matches))
         add(group_operations.GroupProposals())
         add(SubscriptionCoordinator(upkeep.renew))
         RevisionUpkeep(context, calls)

@@ -64,16 +64,16 @@ def subscribe(
     raftq queue subscribe orders debugging --start latest --expires-after 1d
     raftq queue subscribe orders refunds --filter 'type=refund.#' --filter region=eu
     raftq queue subscribe orders mails --delivery-rate 600/m --delivery-limit 8
+    raftq queue subscribe orders mailer --filter type=order.paid --start earliest
     raftq receive orders --subscription billing
     ```
     """
     wanted = parse_filter_flags(filters)
-    if start is None:
-        start = "earliest" if wanted is None else "latest"
-    first = read_start(start)
+    usual_start = "earliest" if wanted is None else "latest"
+    first = read_start(start or usual_start)
 
     async def work(client: AsyncClient) -> Filter | None:
-        has_options = wanted is None and (first != "earliest" or expires_after is not None)
+        has_options = first != usual_start or expires_after is not None
         if has_options and subscription in (await client.describe_queue(name)).subscriptions:
             text = f"{subscription} exists already, so --start and --expires-after are ignored"
             print_warning(f"{text}; unsubscribe it first to change them", as_json=as_json)

@@ -40,6 +40,7 @@ from raftq.client.administration.stats import (
     with_dead_letter_depth,
 )
 from raftq.client.administration.subscribing import (
+    naming_level_of_start,
     subscribe_request,
     warn_of_mistaken_patterns,
     warn_of_newer_filter,
@@ -568,7 +569,8 @@ class Administration:
                 expires sooner, a warning is logged.
             filter: Deliver only the messages in which each of these headers matches its value, or one
                 of a list. In text, `*` stands for one word between dots and `#` for any number.
-                It allows no other `start` than "latest", and no `expires_after`.
+                It allows no `expires_after`. With an earlier `start`, the call lasts until the stored messages
+                are matched; if it times out, that goes on.
             **options: Its own `paused`, `visibility_timeout`, `delivery_limit`, `backoff`, `max_in_flight` and
                 `delivery_rate`; the others follow the queue. If an existing one has other options, it keeps
                 them, and a warning is logged.
@@ -586,7 +588,8 @@ class Administration:
             info = await self._router.recent_queue(name, self._seconds)
             only_partition(name, len(info.groups), "start the subscription at a time, 'earliest' or 'latest'")
         mistaken = [] if filter is None else mistaken_patterns(filter)
-        reply = await (call_with_policy(self._router, request, self._seconds) if options else self._call(request))
+        with naming_level_of_start():
+            reply = await (call_with_policy(self._router, request, self._seconds) if options else self._call(request))
         if other := reply.get("other_policy"):
             warn_of_other_policy(name, subscription, public_policy(SubscriptionPolicy(*other)))
         if sooner := reply.get("sooner_expiry"):

@@ -1,8 +1,10 @@
 """Checks the arguments of `subscribe`, and turns them into a request."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
+from raftq.base import last_release, levels
 from raftq.base.filters import Filter, describe_filter, encode_filter
 from raftq.base.subscription_policy import check_policy_names
 from raftq.base.text.parsing import Duration, duration_us
@@ -11,7 +13,7 @@ from raftq.base.wire.control import check_subscription
 from raftq.base.wire.operations.queues import check_filtered
 from raftq.client.options import Start, read_queue_options, read_start
 from raftq.client.ports import SECOND_US
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, UnsupportedVersion
 
 _log = logging.getLogger("raftq.client")
 
@@ -43,6 +45,19 @@ def subscribe_request(
         check_policy_names(options)
         fields["options"] = read_queue_options(options)
     return ops.SUBSCRIBE(**fields)
+
+
+@contextmanager
+def naming_level_of_start() -> Iterator[None]:
+    """Give the last release's refusal of a filter with an earlier start the type and the remedy of this one's."""
+    try:
+        yield
+    except InvalidArgument as error:
+        if last_release.NO_FILTERED_START not in str(error):
+            raise
+        raise UnsupportedVersion(
+            f"{levels.FILTERED_STARTS.requirement}; leave out start, or upgrade every node"
+        ) from None
 
 
 def warn_of_mistaken_patterns(queue: str, subscription: str, mistaken: list[str]) -> None:

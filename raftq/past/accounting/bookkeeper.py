@@ -91,13 +91,15 @@ class Bookkeeper:
         for audit, books, account, ranges, text in step.duties:
             for part in (part for each in ranges for part in account.waiting.covered(*each)):
                 step.report(audit, books, account, *part, text)
-        if step.coming_again:
+        if step.coming_again or step.coming_if_wanted:
             seeks.check_coming_again(step)
         if step.skipped:
             chosen.check_skipped(step)
         if step.nacked:
             deliveries.check_successors(step)
         self._conclude(step, addressed, broker)
+        if step.verdicts:
+            self._note_verdicts(step, broker)
 
     def close(self, broker: Broker | None, now: int) -> tuple[list[Stretch], list[Violation]]:
         """The current stretches, and where the state disagrees. The books stay as they are, and can go on.
@@ -185,12 +187,15 @@ class Bookkeeper:
         elif change.kind == "redriven" and change.reason:
             seeks.reopen(step, books, account, change, broker)
         elif change.kind == "discarded" and administration.pass_over(account, change):
-            self._note_verdict(books, account, change.reason, change, broker)
+            step.verdicts.append((books, account, change.reason, change.start, change.stop))
+        elif change.kind == "discarded" and change.reason == endings.FILTERED and step.kind != PUBLISH:
+            seeks.drop_unwanted(step, books, account, change)
+            reasons.end(step, books, account, change)
         elif change.kind in _CHECKS:
             _CHECKS[change.kind](step, books, account, change)
         elif change.kind == WAITING:
             if account.unjoined is not None and account.unjoined.overlaps(change.start, change.stop):
-                self._note_verdict(books, account, WANTED, change, broker)
+                step.verdicts.append((books, account, WANTED, change.start, change.stop))
             administration.begin_waiting(step, books, account, change, broker)
         elif change.kind == "unsubscribed":
             self._unsubscribe(step, books, account)
@@ -198,15 +203,14 @@ class Bookkeeper:
             # While a message does not wait, the state may replace its size by an estimate, which then counts.
             books.sizes.add(broker.sizes(books.key, change.start, change.stop))
 
-    def _note_verdict(
-        self, books: PartitionBooks, account: Account, verdict: str, change: MessageChange, broker: Broker
-    ) -> None:
-        if account.stored_filter is None:
-            return
-        index, values = account.stored_filter
-        if (account, index) not in self.verdicts:
-            self.verdicts[account, index] = Verdicts(*books.key, broker.arrival(books.key), account.name, values)
-        self.verdicts[account, index].add(verdict, change.start, change.stop)
+    def _note_verdicts(self, step: Step, broker: Broker) -> None:
+        for books, account, verdict, start, stop in step.verdicts:
+            if account.stored_filter is None or not broker.has(books.key):
+                continue
+            index, values = account.stored_filter
+            if (account, index) not in self.verdicts:
+                self.verdicts[account, index] = Verdicts(*books.key, broker.arrival(books.key), account.name, values)
+            self.verdicts[account, index].add(verdict, start, stop)
 
     def _unsubscribe(self, step: Step, books: PartitionBooks, account: Account) -> None:
         is_asked = step.kind == layout.UNSUBSCRIBE or not account.can_expire

@@ -68,10 +68,13 @@ class Seeking:
     to_skip: RangeSet = field(default_factory=RangeSet)
     to_repeat: RangeSet = field(default_factory=RangeSet)
     """While it runs: what has waited below the target all along, and what has not waited from the target on."""
+    visited: tuple[int, int] = (0, 0)
+    """The range from the target on that it passes over within these books."""
 
     def begin(self, waiting: RangeSet, start: int, stop: int) -> None:
         """Note that it has yet to visit [start, stop)."""
         self.is_running = True
+        self.visited = (max(start, self.target), stop)
         self.to_skip = union(waiting.covered(start, self.target))
         self.to_repeat = union(waiting.missing(max(start, self.target), stop))
 

@@ -8,14 +8,16 @@ Rules:
    an ack. The others are skipped unless they are acknowledged. No failure counts.
 3. A message that comes again counts once more as stored, so its earlier end stays in the balance. A dead letter and
    a message that the subscription never had only move to `waiting`.
+4. What a subscription with a filter gets or loses by that filter is checked later (`stored_matches`).
 """
 
-from raftq.base.endings import SETTLED_BEFORE, SKIPPED, SOUGHT_PAST
+from raftq.base.endings import FILTERED, SETTLED_BEFORE, SKIPPED, SOUGHT_PAST
 from raftq.broker.queue.journal import AGAIN, MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import RaftqError
-from raftq.past.accounting.books import Account, Broker, PartitionBooks, Seeking
+from raftq.past.accounting.books import Account, Broker, PartitionBooks, Seeking, StoredFilter
 from raftq.past.accounting.step import BALANCE, Duty, Step, Violation
+from raftq.past.accounting.stored_matches import UNWANTED, WANTED
 
 
 def enter(step: Step, books: PartitionBooks, broker: Broker) -> None:
@@ -31,6 +33,17 @@ def enter(step: Step, books: PartitionBooks, broker: Broker) -> None:
     overtaken = {hold.delivery for _, _, hold in account.held}
     account.seek = Seeking(command.revision, target, overtaken)
     account.seek.begin(account.waiting, 0, books.next_offset)
+    if account.filter:
+        account.stored_filter = StoredFilter(step.index, account.filter)
+
+
+def drop_unwanted(step: Step, books: PartitionBooks, account: Account, change: MessageChange) -> None:
+    """Permit a seek to discard what the present filter does not match (rule 4)."""
+    seek = account.seek
+    if seek is None or not account.filter or change.start < seek.target:
+        return
+    step.permitted.setdefault((account, FILTERED), RangeSet()).include(change.start, change.stop)
+    step.verdicts.append((books, account, FILTERED, change.start, change.stop))
 
 
 def lower_start(step: Step, books: PartitionBooks, account: Account, broker: Broker, *, lowest: int) -> None:
@@ -93,13 +106,16 @@ def expect_unsettled(step: Step, books: PartitionBooks, account: Account, start:
             owed.take(low, high)
     for part in books.facts.removed.covered(start, stop):
         owed.take(*part)
-    step.coming_again.append((books, account, owed))
+    (step.coming_if_wanted if account.filter else step.coming_again).append((books, account, owed))
 
 
 def check_coming_again(step: Step) -> None:
     for books, account, owed in step.coming_again:
         for part in (part for each in owed for part in account.waiting.missing(*each)):
             step.report(BALANCE, books, account, *part, "were to come again, but do not wait")
+    for books, account, owed in step.coming_if_wanted:
+        for part in (part for each in owed for part in account.waiting.missing(*each)):
+            step.verdicts.append((books, account, UNWANTED, *part))
 
 
 def end_overtaken(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:
@@ -128,8 +144,15 @@ def follow(step: Step, books: PartitionBooks, account: Account, broker: Broker) 
             step.report(BALANCE, books, account, *part, "were sought past, but still wait")
     unwanted = union(broker.unwanted(books.key, account.name))
     for retained in (part for each in seek.to_repeat for part in broker.retained(books.key, *each)):
-        for part in () if account.filter else unwanted.missing(*retained):
-            step.report(BALANCE, books, account, *part, "are retained, but the seek did not repeat them")
+        for part in unwanted.missing(*retained):
+            if account.filter:
+                step.verdicts.append((books, account, UNWANTED, *part))
+            else:
+                step.report(BALANCE, books, account, *part, "are retained, but the seek did not repeat them")
+    start, stop = seek.visited
+    for waiting in account.waiting.covered(min(max(start, books.floor), stop), stop) if account.filter else ():
+        for part in (part for each in held.missing(*waiting) for part in account.redriven.missing(*each)):
+            step.verdicts.append((books, account, WANTED, *part))
     for part in held.missing(seek.target, books.next_offset):
         account.failures.take(*part)
         account.retries.take(*part)

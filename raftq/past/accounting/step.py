@@ -69,6 +69,10 @@ class Step:
     """Messages that must wait after the command, because of a seek or a redelivery."""
     skipped: list[tuple[PartitionBooks, Account, int]] = field(default_factory=list)
     """The offsets that must be dead letters after the command, because of a skip."""
+    coming_if_wanted: list[tuple[PartitionBooks, Account, RangeSet]] = field(default_factory=list)
+    """The same in a subscription whose filter may have changed."""
+    verdicts: list[tuple[PartitionBooks, Account, str, int, int]] = field(default_factory=list)
+    """What filtered subscriptions get of stored messages, by range (`stored_matches`)."""
     evictions: dict[PartitionKey, Eviction] = field(default_factory=dict)
     _named: dict[tuple[Any, ...], RangeSet] | None = None
     """An index of what the command or its reply names. Each kind of command has one method that builds it."""

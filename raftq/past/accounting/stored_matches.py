@@ -17,8 +17,11 @@ from raftq.past.accounting.filters import ValuesByHeader, wants
 from raftq.past.accounting.step import BALANCE, Violation
 
 WANTED: Final = "wanted"
+UNWANTED: Final = "unwanted"
+"""Not repeated by a seek, which is right for a filtered message and for a foreign one."""
 _IF_WRONG: Final = {
     WANTED: "were taken from the stored ones, but do not match the filter",
+    UNWANTED: "are retained and match the filter, but the seek did not repeat them",
     FILTERED: "were passed over among the stored ones, but match the filter",
     FOREIGN: "were passed over among the stored ones, but have not returned to another subscription",
 }
@@ -35,7 +38,7 @@ class Verdicts:
     subscription: str
     filter: ValuesByHeader
     offsets: dict[str, RangeSet] = field(default_factory=dict)
-    """By `WANTED`, "filtered" or "foreign"."""
+    """By `WANTED`, `UNWANTED`, "filtered" or "foreign"."""
 
     def add(self, verdict: str, start: int, stop: int) -> None:
         self.offsets.setdefault(verdict, RangeSet()).include(start, stop)
@@ -77,9 +80,10 @@ class Verdicts:
             headers = decode_headers(encoded)
         except ProtocolError:
             headers = {}
-        if verdict == FOREIGN:
-            marker = headers.get(RETURNED_HEADER)
-            return isinstance(marker, str) and " ".join(marker.split(" ")[1:-1]) != self.subscription
+        marker = headers.get(RETURNED_HEADER)
+        is_foreign = isinstance(marker, str) and " ".join(marker.split(" ")[1:-1]) != self.subscription
+        if verdict == FOREIGN or (verdict == UNWANTED and is_foreign):
+            return is_foreign
         return wants(self.filter, headers) == (verdict == WANTED)
 
 

@@ -9,6 +9,7 @@ Rules
    that the state machine only counts, because it has forgotten their offsets.
 3. The partition counts only the messages that some subscription still stores.
 4. A subscription remembers a fixed number of filtered ranges, and one more for each unsettled message.
+5. Of the messages that were stored before it started, it gets no unwanted one, and filters no wanted one.
 """
 
 from raftq.base.endings import FILTERED
@@ -52,3 +53,19 @@ def check_filtered(machine: QueueMachine, where: PartitionKey, model: PartitionM
         ranges = len(subscription.discarded_ranges.get(FILTERED, ()))
         if has_forgotten and ranges > 2 * filtering.KEPT_RANGES + expected.most_unsettled:
             raise ViolationError(f"{counts.name} keeps {ranges} filtered ranges of {where}")
+
+
+def check_stored(machine: QueueMachine, where: PartitionKey, model: PartitionModel) -> None:
+    """Check rule 5 for each subscription that has just got its stored messages. Raises: ViolationError."""
+    for name, expected in model.subscriptions.items():
+        partition = machine.partition_state(*where) if expected.unverified else None
+        subscription = None if partition is None else partition.subscriptions.get(name)
+        if partition is None or subscription is None or subscription.is_joining:
+            continue
+        offsets = list(expected.unverified)
+        expected.unverified = range(0)
+        for offset, status in zip(offsets, statuses(partition, subscription, offsets), strict=True):
+            is_unwanted = offset in expected.unwanted
+            if status.state in {"ready", "delayed"} if is_unwanted else status.reason == FILTERED:
+                kind = "an unwanted" if is_unwanted else "a wanted"
+                raise ViolationError(f"{kind} stored message has {status} in {name}: offset {offset} of {where}")

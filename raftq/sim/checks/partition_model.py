@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftq.base import levels
-from raftq.base.batch import Batch, Buffer, column
+from raftq.base.batch import HEADERS, Batch, Buffer, column, decode_headers
 from raftq.base.endings import FILTERED, FOREIGN
 from raftq.base.ids import Partition, QueueId
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
@@ -113,6 +113,8 @@ class SubscriptionModel:
         self.had_own_backoff = False
         self.unwanted: set[int] = set()
         """The offsets that its filter does not match. Deduplication comes first, so none is a duplicate."""
+        self.unverified = range(0)
+        """The stored offsets that the state machine has yet to match against its filter."""
         self.foreign: set[int] = set()
         """The dead letters that were redriven for another subscription. Clients skip those not `withheld`."""
         self.withheld: set[int] = set()
@@ -192,6 +194,7 @@ class PartitionModel:
         self.subscriptions: dict[str, SubscriptionModel] = {}
         self._published: list[int] = []
         """The log time of each message."""
+        self._headers: dict[int, bytes] = {}
         self._own_expiries: dict[int, int] = {}
         self._arrivals: dict[int, int] = {}
         """When the retention of an SQS queue started."""
@@ -329,6 +332,16 @@ class PartitionModel:
         self.subscriptions[name].inherited_end = self.next_offset
         if filter_text:
             self.subscriptions[name].filter = json.loads(filter_text)
+            self.match_stored(self.subscriptions[name], start)
+
+    def match_stored(self, subscription: SubscriptionModel, start: int) -> None:
+        """Apply the subscription's present filter to the stored messages from `start` on."""
+        subscription.unverified = range(start, self.next_offset)
+        for offset in subscription.unverified:
+            if not wants(subscription.filter, decode_headers(self._headers.get(offset, b""))):
+                subscription.unwanted.add(offset)
+                subscription.withheld.add(offset)
+        subscription.most_unsettled = max(subscription.most_unsettled, subscription.unsettled(self.next_offset))
 
     def set_filter(self, name: str, text: str, revision: int) -> None:
         """Replace a filter, and check that the command is not outdated. Raises: ViolationError."""
@@ -384,6 +397,8 @@ class PartitionModel:
         base = self.next_offset
         self.next_offset = base + batch.count
         self.keys += column(body, batch, "key_hash") or [0] * batch.count
+        if batch.flags & HEADERS:
+            self._headers.update(enumerate(Batch(bytes(body)).encoded_headers(), base))
         priorities = column(body, batch, "priority") or [batch.priority] * batch.count
         self.priorities += [min(each, self.config.priorities - 1) for each in priorities]
         window = self.config.dedup_window_us

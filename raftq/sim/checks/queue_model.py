@@ -55,7 +55,7 @@ from raftq.errors import Busy, RaftqError
 from raftq.log.machine import NO_LEAD, Meta
 from raftq.past.accounting.times import NEVER, StoredBatch
 from raftq.sim.checks.delivery_progress import DeliveryProgress
-from raftq.sim.checks.filtered import check_filtered
+from raftq.sim.checks.filtered import check_filtered, check_stored
 from raftq.sim.checks.lateness import LatenessCheck
 from raftq.sim.checks.offset_bounds import check_offset_bounds
 from raftq.sim.checks.partition_locations import PartitionLocations
@@ -671,6 +671,7 @@ class QueueModel:
             self._locations.limits[where].after_entry(machine, meta.log_time, next_timer=deadline)
             if partition.config.max_messages:
                 self._check_limits(where, machine.describe(*where), meta.log_time)
+            check_stored(machine, where, partition)
             if where in self._filtered_from:
                 check_filtered(machine, where, partition, first_new=self._filtered_from.pop(where))
         for key, transit in machine.transits.items():

@@ -73,6 +73,8 @@ def _awaits_requeue(status: StatusFields, model: PartitionModel, subscription: S
 def _is_possible(status: StatusFields, model: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
     if offset < subscription.start:
         return status.state == "unknown"
+    if offset in subscription.withheld and offset < subscription.inherited_end:  # It may have ended before the start.
+        return status.state in {"discarded", "unknown"}
     if offset in subscription.withheld:
         return status.reason == subscription.reason_withheld(offset) or status.state == "unknown"
     if status.reason in _UNMODELED_REASONS:

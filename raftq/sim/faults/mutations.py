@@ -49,7 +49,7 @@ from raftq.broker.server.keys.superseded import WindowSearch
 from raftq.broker.server.listener import ClientConnection
 from raftq.broker.server.metadata_view import MetadataView
 from raftq.broker.server.standby.skipped import SkippedOffsets
-from raftq.broker.server.subscriptions import coordinator, copies, plan
+from raftq.broker.server.subscriptions import coordinator, copies, plan, stored_matches
 from raftq.broker.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.client.consuming import foreign, scheduler
 from raftq.client.consuming.feed import ConsumerFeed
@@ -645,6 +645,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "upload_not_counted": [Wrap(ClientConnection, "_count_upload", _returns(None))],
     # A filter takes "order..paid" for "order.paid".
     "empty_words_skipped": [Wrap(filters, "_words", lambda split, text: [word for word in split(text) if word])],
+    # A leader that reads stored batches for a filter overlooks one match in each step.
+    "stored_match_missed": [
+        Wrap(stored_matches.FoundMatches, "add", lambda add, found, offsets, others: add(found, offsets[1:], others))
+    ],
     # A new partition gets the queue's subscriptions without their filters.
     "growth_drops_filter": [Wrap(copies, "confirmed", _without_filters)],
     # A receive creates a subscription again that has had a filter.

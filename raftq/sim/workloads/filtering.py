@@ -5,12 +5,15 @@ Filters thereby meet all the options and calls of those workloads.
 
 import asyncio
 import random
+from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
+from itertools import cycle
 from typing import Final
 
 from raftq.client.client import AsyncClient
-from raftq.errors import InvalidArgument, UnsupportedVersion
+from raftq.client.options import Start
+from raftq.errors import InvalidArgument, QueueFull, UnsupportedVersion
 from raftq.sim.checks.coverage import CHANGED_FILTERS, FILTERS
 from raftq.sim.checks.filter_model import FILTERED_PREFIX, LASTING
 from raftq.sim.deployment.cluster import SimCluster
@@ -35,13 +38,19 @@ class FilteredSubscriber(ReceivingWorker):
     produces = True
     """A new subscription adds messages to drain, so this worker stops with the producers."""
 
+    @cached_property
+    def _starts(self) -> Iterator[Start]:
+        starts: tuple[Start, ...] = ("latest", "earliest", "earliest")
+        return cycle(starts)
+
     async def work(self) -> None:
         plan = self.queue()
         name = f"{FILTERED_PREFIX}{self.payloads.run}.{self.done}"
         # It draws the subscription's filters, and checks deliveries against them.
         given = GivenFilters(plan.name, name, self.choose, self.workload.cluster.monitor.locations)
-        subscribing = self.client.subscribe(plan.name, name, filter=given.first)
-        if not await self.call_ok("subscribe filtered", subscribing, (UnsupportedVersion,)):
+        start = next(self._starts)
+        subscribing = self.client.subscribe(plan.name, name, start=start, filter=given.first)
+        if not await self.call_ok("subscribe filtered", subscribing, (UnsupportedVersion, QueueFull)):
             await asyncio.sleep(_PAUSE_SECONDS)
             return
         for _ in range(self.choose.randint(*_RECEIVES)):

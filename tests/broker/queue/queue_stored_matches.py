@@ -1,9 +1,11 @@
 """Plays the leader that matches stored messages against a subscription's filter."""
 
 import json
+from itertools import groupby
 
-from queue_filtered import partition_of
-from queue_world import QUEUE, CheckedQueue
+from queue_filtered import partition_of, send
+from queue_world import QUEUE, SECOND, CheckedQueue, Client, offsets
+from support.books import apply_commands, audited
 
 from raftq.base.batch import PUBLISH, Batch, read_stamp
 from raftq.base.limits import FEATURE_LEVEL
@@ -11,6 +13,19 @@ from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.matches import MatchStored, encode_match_stored
 from raftq.broker.queue.structures.ranges import union
 from raftq.past.accounting.filters import wants
+from raftq.past.accounting.stretches import History
+
+KINDS = (
+    {},
+    {"retain": "until_settled"},
+    {"ordering": "key"},
+    {"ordering": "key", "priorities": 3},
+    {"ordering": "key", "fair": True},
+    {"fair": True},
+    {"priorities": 3},
+    {"ordering": "timestamp", "reorder_window": 2},
+    {"max_messages": 10_000},
+)
 
 
 def log_world(**options):
@@ -35,9 +50,9 @@ def next_matches(world, name, messages=1_000):
     if matching is None or not matching.needs_leader:
         return None
     headers = stored_headers(world)
-    offsets = range(matching.cursor, min(matching.cursor + messages, matching.stop))
-    wanted = union((each, each + 1) for each in offsets if wants(json.loads(matching.filter), headers[each]))
-    return MatchStored(QUEUE, 0, name, matching.filter, offsets.start, offsets.stop, tuple(wanted))
+    span = range(matching.cursor, min(matching.cursor + messages, matching.stop))
+    wanted = union((each, each + 1) for each in span if wants(json.loads(matching.filter), headers[each]))
+    return MatchStored(QUEUE, 0, name, matching.filter, span.start, span.stop, tuple(wanted))
 
 
 def match(world, name, messages=1_000):
@@ -53,3 +68,31 @@ def catch_up(world, name):
         match(world, name)
         world.tick(0.000_01)
     raise AssertionError(f"{name} never gets its backlog")
+
+
+def drain(world, name):
+    client = Client(world)
+    got = []
+    while deliveries := client.receive(7, subscription=name):
+        for delivery in deliveries:
+            got += offsets(*delivery.ranges)
+            client.ack(delivery)
+    return got
+
+
+def audit(world, every):
+    entries = [list(entry) for _, entry in groupby(world.log, lambda command: command[0].index)]
+    findings, stretches = audited(entries, every, apply=apply_commands)
+    return findings, History(stretches).balances({})
+
+
+def send_some(world, draw):
+    types = draw.choices("abc", k=draw.choice([1, 3, 9]))
+    columns = {"keys": draw.choices([b"k", b"l", b"m"], k=len(types))}
+    if world.config.priorities > 1:
+        columns["priorities"] = draw.choices(range(3), k=len(types))
+    if world.config.ordering != "timestamp" and draw.random() < 0.3:
+        columns["due"] = draw.choices([0, world.now + 5 * SECOND], k=len(types))
+    if draw.random() < 0.2:
+        columns["dedup_hashes"] = [b"%16d" % draw.randrange(12) for _ in types]
+    send(world, types, **columns)

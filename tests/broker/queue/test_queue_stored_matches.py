@@ -1,14 +1,22 @@
 """A filtered subscription that starts before "latest" gets exactly the stored messages that match."""
 
-from itertools import groupby
 from random import Random
 
 import pytest
 from queue_filtered import filter_command, partition_of, send, standings, subscribe, topic
-from queue_stored_matches import catch_up, log_world, match, next_matches, stored_headers
+from queue_stored_matches import (
+    KINDS,
+    audit,
+    catch_up,
+    drain,
+    log_world,
+    match,
+    next_matches,
+    send_some,
+    stored_headers,
+)
 from queue_subscription_twins import seeds
-from queue_world import QUEUE, SECOND, Client, copy_of, offsets
-from support.books import apply_commands, audited
+from queue_world import QUEUE, SECOND, Client, copy_of
 
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
@@ -20,36 +28,8 @@ from raftq.broker.queue.moving.state_stream import level_for
 from raftq.broker.queue.producing import filtering
 from raftq.broker.queue.state import sweeps
 from raftq.errors import Busy, InvalidArgument, QueueFull, UnsupportedVersion
-from raftq.past.accounting.stretches import History
 
 A = {"type": "a"}
-KINDS = (
-    {},
-    {"retain": "until_settled"},
-    {"ordering": "key"},
-    {"ordering": "key", "priorities": 3},
-    {"ordering": "key", "fair": True},
-    {"fair": True},
-    {"priorities": 3},
-    {"ordering": "timestamp", "reorder_window": 2},
-    {"max_messages": 10_000},
-)
-
-
-def drain(world, name):
-    client = Client(world)
-    got = []
-    while deliveries := client.receive(7, subscription=name):
-        for delivery in deliveries:
-            got += offsets(*delivery.ranges)
-            client.ack(delivery)
-    return got
-
-
-def audit(world, every):
-    entries = [list(entry) for _, entry in groupby(world.log, lambda command: command[0].index)]
-    findings, stretches = audited(entries, every, apply=apply_commands)
-    return findings, History(stretches).balances({})
 
 
 @pytest.mark.parametrize(("start", "expected"), [("earliest", [0, 2, 3, 6]), (3, [3, 6]), (6, [6])])
@@ -141,18 +121,6 @@ def test_only_the_counted_matches_must_fit_the_limit_and_their_room_stays_free()
 def test_malformed_ranges_are_refused(wanted):
     with pytest.raises(InvalidArgument, match="must ascend"):
         decode(encode_match_stored(MatchStored(QUEUE, 0, "s", '{"h":[1]}', 2, 9, wanted)))
-
-
-def send_some(world, draw):
-    types = draw.choices("abc", k=draw.choice([1, 3, 9]))
-    columns = {"keys": draw.choices([b"k", b"l", b"m"], k=len(types))}
-    if world.config.priorities > 1:
-        columns["priorities"] = draw.choices(range(3), k=len(types))
-    if world.config.ordering != "timestamp" and draw.random() < 0.3:
-        columns["due"] = draw.choices([0, world.now + 5 * SECOND], k=len(types))
-    if draw.random() < 0.2:
-        columns["dedup_hashes"] = [b"%16d" % draw.randrange(12) for _ in types]
-    send(world, types, **columns)
 
 
 @pytest.mark.parametrize("seed", seeds(len(KINDS), soak=200))

@@ -8,6 +8,8 @@ from support.promotion_world import sync_without_commit
 from support.secured_world import SecuredWorld
 from support.server_moves import groups_of, move
 from support.standby_world import Sites, following, sync
+from support.stored_matches import matching_stalled
+from support.waiting import until_async
 
 from raftq.broker.server.subscriptions import filter_changes
 from raftq.copies.backup.create import create
@@ -92,6 +94,25 @@ def test_a_copy_has_the_filters_and_only_the_wanted_backlog(sites, copied, optio
         client = await copied(east, west)
         assert (await client.describe_queue("orders")).unmatched == 2
         await check_still_filters(client)
+
+    sites.run(scenario)
+
+
+@pytest.mark.parametrize("copied", [moved, restored, promoted, promoted_with_later_batches])
+def test_a_copy_goes_on_matching_stored_messages(sites, copied):
+    async def scenario(east, west):
+        await fill(east, retain="log", ordering="key")
+        await send(east, *"abcd")
+        with matching_stalled() as stall:
+            subscribing = asyncio.create_task(east.subscribe("orders", "late", filter=FILTER, start="earliest"))
+            await until_async(lambda: stall.has_stalled)
+            subscribing.cancel()
+            client = await copied(east, west)
+        await send(client, "e")
+        await client.subscribe("orders", "late", filter=FILTER)
+        await client.subscribe("orders", "later", filter=FILTER, start="earliest")
+        for name in "late", "later":
+            assert await drain(client, subscription=name) == [*"abcde", "eu", "us"]
 
     sites.run(scenario)
 

@@ -41,9 +41,11 @@ class SurveySeek(OfCopies):
 class SeekSurvey(SeekOutcome):
     copies: list[Annotated[tuple[int, int, int, bool], "partition, start, revision, is joining"]]
     order: NotRequired[list[Any]]
+    matches: NotRequired[list[Annotated[tuple[int, int, int, int], "partition, counted to, messages, bytes"]]]
 
 
 SURVEY_SEEK = Operation("survey_seek", SurveySeek, SeekSurvey, "node", "group leader", linearizable=True)
 """The partitions that have the subscription, each with its last seek, and the `order` that partition 0 has recorded.
 It also says what the `moves` would do, where a null offset is the end. It fails with Busy if a copy is pending or the
-queue has grown, and with `checks_range` if an offset is not retained."""
+queue has grown, and with `checks_range` if an offset is not retained. In a queue with a size limit, `matches` counts
+what a filter matches from the offset on."""

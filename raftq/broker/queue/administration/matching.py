@@ -1,6 +1,6 @@
 """Lets a filtered subscription get stored messages, whose headers the state machine does not have.
 
-The subscription files them as "settled_before", and a sweep passes over them, as for any large backlog. Ahead of
+A sweep passes over them, as it does for any large backlog of a new subscription, and in any seek. Ahead of
 that sweep, the leader reads the stored batches, and reports the matches with MATCH_STORED.
 
     sweep's cursor            `Matching.cursor`               `Matching.stop`
@@ -100,10 +100,8 @@ def step_end(subscription: Subscription, start: int, stop: int, most: int) -> in
     return stop
 
 
-def sift(
-    partition: Partition, subscription: Subscription, receivable: list[tuple[int, int]], stop: int
-) -> list[tuple[int, int]]:
-    """Return the wanted parts of a step's `receivable` ranges, and refile the others. The step ends at `stop`."""
+def sift(partition: Partition, subscription: Subscription, receivable: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Return the wanted parts of a step's `receivable` ranges, and refile the others."""
     matching = subscription.matching
     if matching is None:
         return receivable
@@ -115,14 +113,25 @@ def sift(
         foreign = [part for each in unwanted for part in matching.foreign.covered(*each)]
         _refile(partition, subscription, foreign, FOREIGN)
     _refile(partition, subscription, filtered, FILTERED)
-    messages, message_bytes = partition.backlog.measure(wanted)
-    matching.room_messages = max(matching.room_messages - messages, 0)
-    matching.room_bytes = max(matching.room_bytes - message_bytes, 0)
+    return wanted
+
+
+def end_step(partition: Partition, subscription: Subscription, stop: int) -> None:
+    """Drop the matches below `stop`, which the sweep has dealt with, and free their room."""
+    matching = subscription.matching
+    if matching is None:
+        return
+    if partition.config.is_bounded:
+        taken = matching.wanted.covered(partition.bounds.earliest, stop)
+        messages, message_bytes = partition.backlog.measure(
+            part for each in taken for part in partition.bounds.receivable(*each)
+        )
+        matching.room_messages = max(matching.room_messages - messages, 0)
+        matching.room_bytes = max(matching.room_bytes - message_bytes, 0)
     matching.wanted.forget_below(stop)
     matching.foreign.forget_below(stop)
     if stop >= matching.stop:
         subscription.matching = None
-    return wanted
 
 
 def _refile(partition: Partition, subscription: Subscription, ranges: list[tuple[int, int]], reason: str) -> None:

@@ -2,7 +2,8 @@
 
 Rules:
 1. It gets those that a new subscription would get: they are stored, and neither expired, cancelled nor removed.
-   What its filter has refused, or what has returned to another subscription, stays discarded.
+   What its filter has refused, or what has returned to another subscription, stays discarded. If a leader has
+   matched the range against the present filter, the matches are given as `wanted`, and only they count.
 2. Its dead letters come back even if the retention has passed them, as in a redrive.
 3. A message leaves the total of its former outcome, so the totals still add up to the subscription's messages.
    A truncation in flight stays valid, because it covers only messages that nobody needs.
@@ -21,7 +22,9 @@ from raftq.broker.queue.structures.spans import MessageSpan
 _Ranges = list[tuple[int, int]]
 
 
-def reopenable(partition: Partition, subscription: Subscription, start: int, stop: int) -> _Ranges:
+def reopenable(
+    partition: Partition, subscription: Subscription, start: int, stop: int, *, wanted: RangeSet | None = None
+) -> _Ranges:
     """The ascending parts of [start, stop) that `reopen` would give the subscription, also below its start."""
     bounds = partition.bounds
     stop = min(stop, partition.next_offset)
@@ -29,8 +32,11 @@ def reopenable(partition: Partition, subscription: Subscription, start: int, sto
     parts = subscription.finished_among([(first, stop)]) if first < stop else []
     if parts and first < bounds.keep_from:
         parts = _without(parts, partition.gone(first, stop))
-    for reason in FILTERED, FOREIGN:
-        parts = _without(parts, subscription.discarded_ranges.get(reason))
+    if wanted is None:
+        parts = _without(parts, subscription.discarded_ranges.get(FILTERED))
+    else:
+        parts = [match for part in parts for match in wanted.covered(*part)]
+    parts = _without(parts, subscription.discarded_ranges.get(FOREIGN))
     if subscription.dead.messages and start < first:
         dead = [(max(low, start), min(high, first)) for low, high in subscription.dead.ranges(start, first)]
         # Nothing would keep these bodies for the forwarder, and `removed` has forgotten these offsets.
@@ -54,12 +60,20 @@ def lower_start(state: QueueGroupState, partition: Partition, subscription: Subs
     state.watch_subscription(partition, subscription)  # Its timer names its start.
 
 
-def reopen(state: QueueGroupState, partition: Partition, subscription: Subscription, start: int, stop: int) -> int:
+def reopen(
+    state: QueueGroupState,
+    partition: Partition,
+    subscription: Subscription,
+    start: int,
+    stop: int,
+    *,
+    wanted: RangeSet | None = None,
+) -> int:
     """Make the `reopenable` messages ready, or scheduled, and return their number.
 
     The caller has called `state.touch`, bounds the range, and wakes the receives.
     """
-    parts = reopenable(partition, subscription, start, stop)
+    parts = reopenable(partition, subscription, start, stop, wanted=wanted)
     if parts:
         first, _ = parts[0]
         lower_start(state, partition, subscription, first)
@@ -76,7 +90,7 @@ def _reopen_range(partition: Partition, subscription: Subscription, start: int, 
         for low, high in list(discarded.covered(start, stop)):
             subscription.forget_discarded(low, high, reason)
             settled -= high - low
-    subscription.settled -= settled
+    subscription.forget_settled(settled)
     for part in new:
         partition.record("redriven", subscription, *part, SETTLED_BEFORE)
     for part in new.missing(start, stop):

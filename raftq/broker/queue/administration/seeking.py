@@ -9,13 +9,16 @@ Rules:
    the finished ones (`reopening`), and renews those that have failed.
 4. An unfinished message from the target on stays unfinished throughout, so retention cannot take it meanwhile.
 5. Deliveries in flight go on (`consuming.overtaken`).
+6. A subscription with a filter ends up with only what its present filter matches (`matching`). A dead letter that it
+   does not match stays one.
 """
 
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-from raftq.base.endings import SOUGHT_PAST
-from raftq.broker.queue.administration import reopening
+from raftq.base.endings import FILTERED, SOUGHT_PAST
+from raftq.broker.queue.administration import matching, reopening
 from raftq.broker.queue.commands.seek import OrderSeek, Seek
 from raftq.broker.queue.effects import Result
 from raftq.broker.queue.journal import WAITING
@@ -28,7 +31,7 @@ from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.seeks import REMEMBERED_REQUESTS, SeekCounts, SeekOrder, SeekPosition
 from raftq.broker.queue.state.subscription import Subscription
-from raftq.broker.queue.structures.ranges import union
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.broker.queue.structures.spans import BOUNDS, MessageSpan
 from raftq.errors import RETRY_SOON_SECONDS, Busy, RaftqError
 from raftq.log.machine import Applied, Meta
@@ -78,6 +81,7 @@ def seek(state: QueueGroupState, meta: Meta, command: Seek) -> Result[Sought]:
     subscription.seek = SeekPosition(command.revision, target, state.shared.next_delivery)
     subscription.marks = subscription.marks.after_seek(target)
     reopening.lower_start(state, partition, subscription, target)
+    matching.begin(partition, subscription, target, command.matches)
     first = first_affected(partition, subscription, target)
     ready_queue = subscription.ready_queue
     if isinstance(ready_queue, PerKeyQueue):
@@ -128,9 +132,12 @@ def step(
     target = subscription.seek.target
     start = min(subscription.first_unfinished(progress.cursor), target)
     is_skipping = start < target
+    end = target
     if not is_skipping:
         start = min(partition.first_needed(max(progress.cursor, target)), progress.stop)
-    stop = step_end(partition, subscription, start, target if is_skipping else progress.stop, most)
+        end = matching.step_end(subscription, start, progress.stop, most)
+        start = min(start, end)
+    stop = step_end(partition, subscription, start, end, most)
     ready_queue = subscription.ready_queue
     if type(ready_queue) is FifoQueue:
         stop = ready_queue.waiting.reach(start, stop, most)
@@ -139,18 +146,48 @@ def step(
     progress.cursor = stop
     if is_skipping:
         partition.discard_all(subscription, state.withdraw(partition, subscription, start, stop), SOUGHT_PAST)
-    elif start < stop:
+        return
+    if start < stop:
         repeat_part(state, partition, subscription, start, stop)
+    matching.end_step(partition, subscription, stop)
 
 
 def repeat_part(
     state: QueueGroupState, partition: Partition, subscription: Subscription, start: int, stop: int
 ) -> None:
     """Make the messages of a range new to the subscription, except those in flight."""
+    wanted = None
+    if subscription.matching is not None:
+        wanted = subscription.matching.wanted
+        _drop_unwanted(state, partition, subscription, start, stop)
     tried = map(BOUNDS, subscription.ready_queue.tried(start, stop))
     failed = union([*subscription.delayed.ranges(start, stop), *tried])
     for part in failed.covered(start, stop):
         for span in state.withdraw(partition, subscription, *part):
             partition.revive(subscription, MessageSpan(span.start, span.stop, 0, 0, ()))
             partition.record(WAITING, subscription, span.start, span.stop)
-    reopening.reopen(state, partition, subscription, start, stop)
+    reopening.reopen(state, partition, subscription, start, stop, wanted=wanted)
+
+
+def _drop_unwanted(
+    state: QueueGroupState, partition: Partition, subscription: Subscription, start: int, stop: int
+) -> None:
+    """Discard the unfinished messages that only a former filter has matched, or mark those in flight (rule 6)."""
+    found = subscription.matching
+    assert found is not None, "the subscription has a filter"
+    assert subscription.seek is not None, "a seek has started the sweep"
+    for part in unwanted_among(partition, subscription, start, stop, (found.wanted, found.foreign)):
+        partition.discard_all(subscription, state.withdraw(partition, subscription, *part), FILTERED)
+        if in_flight := tuple(subscription.finished.missing(*part)):
+            subscription.seek = subscription.seek._replace(unwanted=subscription.seek.unwanted + in_flight)
+
+
+def unwanted_among(
+    partition: Partition, subscription: Subscription, start: int, stop: int, matches: Iterable[RangeSet]
+) -> list[tuple[int, int]]:
+    """The unfinished messages in a range that are in none of `matches`, except those that no leader reads."""
+    first = min(max(start, partition.bounds.earliest, subscription.start), stop)
+    parts = list(subscription.finished.missing(first, stop))
+    for offsets in matches:
+        parts = [part for each in parts for part in offsets.missing(*each)]
+    return [part for each in parts for part in partition.bounds.receivable(*each)]

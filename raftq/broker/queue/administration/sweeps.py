@@ -248,11 +248,12 @@ class _SweepRunner:
         progress.cursor = stop
         kept = partition.gone(start, stop).missing(start, stop)
         receivable = [alive for part in kept for alive in partition.bounds.receivable(*part)]
-        for low, high in matching.sift(partition, subscription, receivable, stop):
+        for low, high in matching.sift(partition, subscription, receivable):
             subscription.forget_discarded(low, high, SETTLED_BEFORE)
             partition.backlog.reopen(subscription, low, high)
             partition.revive(subscription, MessageSpan(low, high, 0, 0, ()))
             partition.record(WAITING, subscription, low, high)
+        matching.end_step(partition, subscription, stop)
         self._effects += subscription.available
 
     def _end_of_ordered_step(self, start: int, stop: int) -> int:
@@ -330,7 +331,7 @@ def _tidy(state: QueueGroupState, partition: Partition, subscription: Subscripti
     if current is None or not any(_runs_by_ticks(partition, each) for each in subscription.sweeps):
         subscription.sweep_at = 0
         return
-    if current.action == sweeps.JOIN and matching.awaits_leader(subscription, current.cursor):
+    if current.action in {sweeps.JOIN, sweeps.SEEK} and matching.awaits_leader(subscription, current.cursor):
         subscription.sweep_at = 0  # The next MATCH_STORED sets it.
         return
     # The next step comes after every other timer that is due now.

@@ -5,6 +5,7 @@ from typing import NamedTuple
 from raftq.base.ids import Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_PARTITIONS
 from raftq.broker.queue.commands import layout
+from raftq.broker.queue.commands.core import UNCOUNTED, MatchCount
 from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, packed, packed_names, read_names, unpacked
 from raftq.errors import ProtocolError
 
@@ -34,6 +35,8 @@ class Seek(NamedTuple):
     revision: int
     expected_start: int
     target: int
+    matches: MatchCount = UNCOUNTED
+    """For a subscription with a filter, a bound on what it gets."""
 
 
 def encode_order_seek(command: OrderSeek) -> bytes:
@@ -57,15 +60,22 @@ def read_order_seek(header: bytes) -> OrderSeek:
 
 
 def encode_seek(command: Seek) -> bytes:
-    fields = (command.queue, command.partition, command.revision, command.expected_start, command.target)
+    fields = (
+        command.queue,
+        command.partition,
+        command.revision,
+        command.expected_start,
+        command.target,
+        *command.matches,
+    )
     return packed(layout.SEEK_STRUCT, layout.SEEK, FORMAT_VERSION, *fields) + packed_names(command.subscription)
 
 
 def read_seek(header: bytes) -> Seek:
     """Decode a SEEK. Raises: ProtocolError."""
-    _, _, queue, partition, revision, start, target = unpacked(layout.SEEK_STRUCT, header)
+    _, _, queue, partition, revision, start, target, *matches = unpacked(layout.SEEK_STRUCT, header)
     (_, name), end = read_names(header, layout.SEEK_STRUCT.size, 1)
     check_end(header, end)
     if target > OFFSET_MAX:
         raise ProtocolError(f"a SEEK has a target above {OFFSET_MAX}")
-    return Seek(QueueId(queue), Partition(partition), name, revision, start, target)
+    return Seek(QueueId(queue), Partition(partition), name, revision, start, target, MatchCount(*matches))

@@ -7,13 +7,15 @@ Rules:
    settled them, the subscription would get the others of their key again, but not these.
 2. A message below the target can still be acknowledged. If it comes back instead, it is skipped.
 3. What has expired or was removed meanwhile does not come again, so its ack settles it.
+4. Nor does what only a former filter has matched. If it comes back, it is discarded as filtered.
 """
 
-from raftq.base.endings import SOUGHT_PAST
+from raftq.base.endings import FILTERED, SOUGHT_PAST
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery
 from raftq.broker.queue.journal import AGAIN
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.structures.ranges import union
 from raftq.broker.queue.structures.spans import MessageSpan, cut
 
 
@@ -29,8 +31,10 @@ def ack(held: FoundDelivery, taken: list[MessageSpan]) -> list[MessageSpan]:
     subscription = held.subscription
     assert subscription.seek is not None, "a seek has overtaken the delivery"
     others = taken.copy()
+    unwanted = union(subscription.seek.unwanted)
     for span in taken:
-        for start, stop in coming_again(partition, subscription.seek.target, span.start, span.stop):
+        again = coming_again(partition, subscription.seek.target, span.start, span.stop)
+        for start, stop in [part for each in again for part in unwanted.missing(*each)]:
             cut(others, start, stop)
             attempt = (held.delivery, held.flight.session, span.delivery_count)
             partition.record("acked", subscription, start, stop, "", attempt)
@@ -48,4 +52,10 @@ def skip_or_renew(partition: Partition, subscription: Subscription, span: Messag
     if span.start < first:
         partition.discard(subscription, span.start, first, SOUGHT_PAST)
         subscription.ready_queue.end(span.start, first)  # This unblocks its key.
-    return [MessageSpan(first, span.stop, 0, 0, ())] if first < span.stop else []
+    if first >= span.stop:
+        return []
+    unwanted = union(subscription.seek.unwanted)
+    for part in unwanted.covered(first, span.stop):
+        partition.discard(subscription, *part, FILTERED)
+        subscription.ready_queue.end(*part)
+    return [MessageSpan(*part, 0, 0, ()) for part in unwanted.missing(first, span.stop)]

@@ -185,7 +185,8 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
         lambda owner, row: setattr(owner, "policy", SubscriptionPolicy(*row)),
     ),
     "seek": SnapshotField(
-        lambda owner: owner.seek and list(owner.seek), lambda owner, row: setattr(owner, "seek", SeekPosition(*row))
+        lambda owner: owner.seek and list(owner.seek),
+        lambda owner, row: setattr(owner, "seek", SeekPosition.restored(row)),
     ),
     "seek_order": SnapshotField(
         lambda owner: owner.seek_order and owner.seek_order.encoded(),

@@ -47,3 +47,10 @@ class SeekPosition(NamedTuple):
     target: int
     first_delivery: int
     """Deliveries with a lower id began before the seek, which has overtaken them (`consuming.overtaken`)."""
+    unwanted: tuple[tuple[int, int], ...] = ()
+    """Their messages from the target on that the subscription's present filter does not match."""
+
+    @classmethod
+    def restored(cls, values: list[Any]) -> "SeekPosition":
+        revision, target, first_delivery, rows = values
+        return cls(revision, target, first_delivery, tuple((start, stop) for start, stop in rows))

@@ -228,8 +228,9 @@ class Subscription:
 
         With order per key, `deliverable` also counts unscanned messages that were purged or removed. A DELIVER
         does not scan a queue without ready messages, so a leader that relied on it would propose them without end.
+        The same holds while it is joining.
         """
-        return bool(self.ready_queue.messages and self.deliverable)
+        return bool(self.ready_queue.messages and self.deliverable) and not (self.sweeps and self.is_joining)
 
     def limit(self, limits: DeliveryLimits) -> None:
         """Apply its delivery limits in this partition."""
@@ -363,6 +364,16 @@ class Subscription:
         self.discarded_ranges[reason].remove(start, stop)
         if not self.discarded_ranges[reason]:
             del self.discarded_ranges[reason]
+
+    def forget_settled(self, messages: int) -> None:
+        """Take finished messages without a record out of the totals.
+
+        Below `filtered_from`, a former filter may have refused some of them, and only the sum of both is known.
+        """
+        filtered = max(messages - self.settled, 0)
+        self.settled -= messages - filtered
+        if filtered:
+            self.discarded[FILTERED] -= filtered
 
     def outcomes(self, start: int, stop: int) -> list[tuple[str, int]]:
         """Count the messages in [start, stop) by outcome. All are finished, and all below `start` are truncated."""

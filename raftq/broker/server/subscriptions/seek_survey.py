@@ -9,16 +9,28 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import check_count, open_partition, open_partitions
 from raftq.broker.server.subscriptions.pending import token_of
-from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, OffsetOutOfRange
+from raftq.broker.server.subscriptions.stored_matches import StoredMatches
+from raftq.errors import RETRY_SOON_SECONDS, Busy, OffsetOutOfRange
 
 
-@serves(ops.SURVEY_SEEK)
-async def _survey_seek(call: ServerCall, fields: ops.SurveySeek) -> ops.SeekSurvey:
+class SeekSurveys:
+    """Serves the coordinator's queries."""
+
+    def __init__(self, matches: StoredMatches) -> None:
+        self._matches = matches
+
+    @serves(ops.SURVEY_SEEK)
+    async def _survey_seek(self, call: ServerCall, fields: ops.SurveySeek) -> ops.SeekSurvey:
+        return await _survey(call, fields, self._matches)
+
+
+async def _survey(call: ServerCall, fields: ops.SurveySeek, matches: StoredMatches) -> ops.SeekSurvey:
     name = fields["subscription"]
     check_count(call.machine, fields["queue"], fields["count"])
     reply = ops.SeekSurvey(copies=[], targets=[], repeated=0, skipped=0, dead=0, fits=True)
     moves = dict(fields.get("moves", ()))
     counters = {}
+    filtered = []
     for partition in open_partitions(call.machine, fields["queue"], fields["partitions"]):
         subscription = partition.subscriptions.get(name)
         if subscription is None:
@@ -30,14 +42,22 @@ async def _survey_seek(call: ServerCall, fields: ops.SurveySeek) -> ops.SeekSurv
         if subscription.seek_order is not None:
             reply["order"] = subscription.seek_order.encoded()
         if partition.number in moves:
-            if subscription.filter:
-                raise InvalidArgument(f"subscription {name!r} has a filter, and cannot seek")
             target = moves[partition.number]
             if target is None:
                 target = partition.next_offset
             elif fields.get("checks_range"):
                 _check_range(partition, name, target)
             counters[partition.number] = SeekCounter(target=target, stop=partition.next_offset)
+            if subscription.filter:
+                filtered.append((partition, subscription.filter))
+    for partition, text in filtered:
+        counter = counters[partition.number]
+        found = await matches.find(call.group, partition, name, text, start=counter.target, stop=counter.stop)
+        counter.wanted = found.wanted
+        counter.foreign = found.foreign
+        if partition.config.is_bounded:
+            counted = await matches.count(call.group, partition, name, text, counter.target)
+            reply.setdefault("matches", []).append((partition.number, *counted))
     for number, counter in counters.items():
         reply["fits"] &= await _count(call, fields, number, counter)
         reply["targets"].append((number, counter.target))

@@ -19,6 +19,7 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS
 from raftq.base.wire.refusals import missing_subscription, seek_refusal
 from raftq.broker.metadata import Queue
+from raftq.broker.queue.commands.core import UNCOUNTED, MatchCount
 from raftq.broker.queue.commands.seek import OrderSeek, Seek, encode_order_seek, encode_seek
 from raftq.broker.queue.state.seeks import SeekCounts, SeekOrder
 from raftq.broker.server.routing.calls import NodeCalls, whole_error
@@ -53,6 +54,8 @@ class _Survey(NamedTuple):
     targets: tuple[tuple[int, int], ...]
     counts: SeekCounts
     fits: bool
+    matches: dict[int, MatchCount]
+    """By partition, bounds on what a filter matches. Sends then need not leave room for all stored messages."""
 
     @property
     def is_at_rest(self) -> bool:
@@ -171,7 +174,8 @@ async def _finish(cluster: NodeCalls, queue: Queue, name: str, survey: _Survey) 
     for number, target in order.targets:
         copy = survey.copies.get(number)
         if copy is not None and copy.revision < order.revision:
-            command = Seek(queue.queue, Partition(number), name, order.revision, copy.start, target)
+            matches = survey.matches.get(number, UNCOUNTED)
+            command = Seek(queue.queue, Partition(number), name, order.revision, copy.start, target, matches)
             requests.append(ops.GROUP_PROPOSE(group=queue.groups[number], header=encode_seek(command)))
     await cluster.gather(requests)
     await _propose_first(cluster, queue, OrderSeek(queue.queue, Partition(0), name, order.revision))
@@ -206,4 +210,5 @@ async def _survey(
             dead=sum(reply["dead"] for reply in replies),
         ),
         fits=all(reply["fits"] for reply in replies),
+        matches={row[0]: MatchCount(*row[1:]) for reply in replies for row in reply.get("matches", ())},
     )

@@ -3,6 +3,9 @@
 The state machine has no headers of stored messages. So the leader reads them in time slices, and proposes what
 matches (`raftq.broker.queue.administration.matching`). The replicated state says where that has to go on, so any
 new leader continues: after an election, a move, a restore or a standby's promotion.
+
+A dry run and a check of the size limits need the matches beforehand. Such a scan can outlast its request, so it runs
+by itself and is kept for a while. A retry waits for it, and the commands that follow use it.
 """
 
 import asyncio
@@ -17,16 +20,16 @@ from raftq.base.batch import HEADERS, Batch, read_header
 from raftq.base.batch.returned import markers_in, may_have_markers
 from raftq.base.ids import Micros, Offset, QueueId
 from raftq.base.ids import Partition as PartitionNumber
-from raftq.base.limits import KIB
+from raftq.base.limits import KIB, SECOND
 from raftq.base.wire import operations as ops
-from raftq.base.wire.errors import WIRE_ERRORS
+from raftq.base.wire.errors import WIRE_ERRORS, WireError
 from raftq.broker.queue.commands.core import MatchCount
 from raftq.broker.queue.commands.matches import MAX_MATCHED_RANGES, MatchStored, encode_match_stored
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.batch_matcher import BatchMatcher
 from raftq.broker.queue.state.matching import Matching
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.keys.pacing import Search, run_in_turns
 from raftq.broker.server.routing.calls import NodeCalls
@@ -41,6 +44,10 @@ _READ_BYTES: Final = 64 * KIB
 _SCANNED_PER_TICK: Final = 500
 """A new leader looks at this many queues in each tick, so that thousands do not stall the node."""
 _RETRYING: Final = Backoff(first=0.05, limit=2.0)
+_POLLING: Final = Backoff(first=0.001, limit=0.02)
+_WAIT_MICROS: Final = 2 * SECOND
+"""After this long, a request is told to retry. Its sender would otherwise take the node for dead."""
+_KEPT_MICROS: Final = 30 * SECOND
 
 
 @dataclass(slots=True)
@@ -56,6 +63,13 @@ class FoundMatches:
     def add(self, offsets: list[int], foreign: set[int]) -> None:
         for offset in offsets:
             (self.foreign if offset in foreign else self.wanted).add(offset, offset + 1)
+
+    def part(self, start: int, stop: int) -> "FoundMatches":
+        """As much of the matches in [start, stop) as fits one command."""
+        stop = min(stop, self.stop)
+        for ranges in self.wanted, self.foreign:
+            stop, _ = next(islice(ranges.covered(start, stop), MAX_MATCHED_RANGES // 2, None), (stop, stop))
+        return FoundMatches(stop, union(self.wanted.covered(start, stop)), union(self.foreign.covered(start, stop)))
 
 
 class _Headers(NamedTuple):
@@ -86,9 +100,8 @@ class _MatchSearch:
         if machine_of(group).partition_state(partition.queue, partition.number) is not partition:
             raise Busy("the partition has changed; retry", retry_after=RETRY_SOON_SECONDS)
 
-    def steps(self, start: int, stop: int, *, fits_command: bool) -> Search[FoundMatches]:
-        """Match the messages in [start, stop). With `fits_command`, end where one MATCH_STORED is full."""
-        found = FoundMatches(start)
+    def steps(self, found: FoundMatches, stop: int, *, fits_command: bool) -> Search[None]:
+        """Extend `found` to `stop`. With `fits_command`, end where one MATCH_STORED is full."""
         while found.stop < stop:
             read = self._read(found.stop, stop)
             for first in range(0, len(read.offsets), _MESSAGES_PER_STEP):
@@ -97,12 +110,11 @@ class _MatchSearch:
                 masks = self._matcher.match_all(read.encoded[first : first + _MESSAGES_PER_STEP]).masks
                 found.add(list(compress(offsets, masks)), read.foreign)
                 found.examined += len(offsets)
+                found.stop = offsets[-1] + 1
                 if fits_command and _is_full(found):
-                    found.stop = offsets[-1] + 1
-                    return found
+                    return
             found.stop = read.stop
             yield
-        return found
 
     def _read(self, start: int, stop: int) -> _Headers:
         """Read the first batches with a message in [start, stop) that a subscription can still get."""
@@ -162,6 +174,22 @@ def _is_full(found: FoundMatches) -> bool:
     return found.examined >= MESSAGES_PER_COMMAND or not has_room
 
 
+@dataclass(slots=True)
+class _Scan:
+    """The matches from `start` on that requests have asked for. Times are monotonic."""
+
+    search: _MatchSearch
+    start: int
+    found: FoundMatches
+    asked_at: int = 0
+    is_running: bool = False
+    error: WireError | None = None
+
+
+_ScanKey = tuple[Partition, str, str]
+"""A partition's state, a subscription, and its filter."""
+
+
 class _MatchJob(NamedTuple):
     group: Group
     queue: QueueId
@@ -179,27 +207,54 @@ class StoredMatches:
         self._unseen: dict[Group, list[QueueId]] = {}
         """For each group that this node leads, the queues that it has not looked at since the election."""
         self._running: dict[_MatchJob, None] = {}
+        self._scans: dict[_ScanKey, _Scan] = {}
         context.events.tick.listen(self._tick)
         context.events.deposed.listen(lambda group: self._unseen.pop(group, None))
 
     async def find(
         self, group: Group, partition: Partition, subscription: str, text: str, *, start: int, stop: int
-    ) -> RangeSet:
-        """Return the offsets in [start, stop) that a subscription with this filter wants, if it can receive them.
+    ) -> FoundMatches:
+        """Return at least the filter's matches in [start, stop), for reading only.
 
-        Raises: Busy, NotLeader, ReplicaDamaged.
+        Raises: Busy if that takes long; NotLeader, ReplicaDamaged.
         """
-        search = self._search(group, partition, subscription, text)
-        found = await run_in_turns(self._allowance, search.steps(start, stop, fits_command=False), search.check)
-        return found.wanted
+        key = (partition, subscription, text)
+        scan = self._scans.get(key)
+        if scan is None or not scan.start <= start <= scan.found.stop:
+            search = self._search(group, partition, subscription, text)
+            scan = self._scans[key] = _Scan(search, start, FoundMatches(start))
+        scan.asked_at = self._context.now()
+        give_up_at = scan.asked_at + _WAIT_MICROS
+        pauses = _POLLING.pauses()
+        while scan.found.stop < stop:
+            if scan.error is not None:
+                self._scans.pop(key, None)
+                raise scan.error.with_traceback(None)
+            if self._context.now() > give_up_at:
+                doing = f"the stored messages are being matched for subscription {subscription!r}"
+                raise Busy(f"{doing}; retry to wait for that", retry_after=RETRY_SOON_SECONDS)
+            if not scan.is_running:
+                scan.is_running = True
+                self._calls.spawn(self._extend(scan, stop))
+            await asyncio.sleep(next(pauses))
+        return scan.found
+
+    async def _extend(self, scan: _Scan, stop: int) -> None:
+        steps = scan.search.steps(scan.found, stop, fits_command=False)
+        try:
+            await run_in_turns(self._allowance, steps, scan.search.check)
+        except WIRE_ERRORS as error:
+            scan.error = error
+        scan.is_running = False
+        scan.asked_at = self._context.now()
 
     async def count(self, group: Group, partition: Partition, subscription: str, text: str, start: int) -> MatchCount:
-        """Count what `find` returns from `start` on. It raises the same."""
+        """Count the receivable matches from `start` on. It raises what `find` does."""
         stop = partition.next_offset
-        wanted = await self.find(group, partition, subscription, text, start=start, stop=stop)
+        found = await self.find(group, partition, subscription, text, start=start, stop=stop)
         search = self._search(group, partition, subscription, text)
-        messages, message_bytes = await run_in_turns(self._allowance, _measured(partition, wanted), search.check)
-        return MatchCount(stop, messages, message_bytes)
+        steps = _measured(partition, found.wanted, start, stop)
+        return MatchCount(stop, *await run_in_turns(self._allowance, steps, search.check))
 
     def _search(self, group: Group, partition: Partition, subscription: str, text: str) -> _MatchSearch:
         queue_name = self._context.metadata.name_of(partition.queue)
@@ -207,7 +262,10 @@ class StoredMatches:
             raise Busy(f"queue {partition.queue} is being created", retry_after=RETRY_SOON_SECONDS)
         return _MatchSearch(group, partition, queue_name, subscription, text)
 
-    def _tick(self, _: Micros) -> None:
+    def _tick(self, now: Micros) -> None:
+        for key, scan in list(self._scans.items()):
+            if not scan.is_running and now > scan.asked_at + _KEPT_MICROS:
+                del self._scans[key]
         for group in self._context.host.groups.values():
             machine = group.machine
             if not isinstance(machine, QueueMachine):
@@ -245,8 +303,13 @@ class StoredMatches:
 
     async def _propose_next(self, job: _MatchJob, partition: Partition, matching: Matching) -> None:
         start = matching.cursor
-        search = self._search(job.group, partition, job.subscription, matching.filter)
-        found = await run_in_turns(self._allowance, search.steps(start, matching.stop, fits_command=True), search.check)
+        scan = self._scans.get((partition, job.subscription, matching.filter))
+        if scan is not None and scan.start <= start < scan.found.stop:
+            found = scan.found.part(start, matching.stop)
+        else:
+            found = FoundMatches(start)
+            search = self._search(job.group, partition, job.subscription, matching.filter)
+            await run_in_turns(self._allowance, search.steps(found, matching.stop, fits_command=True), search.check)
         command = MatchStored(
             job.queue,
             job.partition,
@@ -271,20 +334,15 @@ def _due(job: _MatchJob) -> tuple[Partition, Matching] | None:
     return (partition, subscription.matching) if subscription.matching.needs_leader else None
 
 
-def _measured(partition: Partition, offsets: RangeSet) -> Search[tuple[int, int]]:
-    """Count the receivable messages among the offsets, and their bytes."""
+def _measured(partition: Partition, offsets: RangeSet, start: int, stop: int) -> Search[tuple[int, int]]:
+    """Count the receivable messages among the offsets in [start, stop), and their bytes."""
     messages = message_bytes = 0
-    ranges = iter(offsets)
-    while some := list(islice(ranges, _MESSAGES_PER_STEP)):
-        first = partition.bounds.earliest
-        parts = [
-            part
-            for start, stop in some
-            if stop > first
-            for part in partition.bounds.receivable(max(start, first), stop)
-        ]
-        more, more_bytes = partition.backlog.measure(parts)
+    while some := list(islice(offsets.covered(max(start, partition.bounds.earliest), stop), _MESSAGES_PER_STEP)):
+        more, more_bytes = partition.backlog.measure(
+            part for each in some for part in partition.bounds.receivable(*each)
+        )
         messages += more
         message_bytes += more_bytes
+        _, start = some[-1]
         yield
     return messages, message_bytes
