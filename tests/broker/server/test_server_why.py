@@ -297,7 +297,7 @@ def test_consumers_stop_receiving_and_anybody_can_say_why(world):
             await client.send_many("q", [b"%d" % number for number in range(100)])
             async with client.consumer("q", prefetch=10) as jobs:
                 async for message in jobs:
-                    if len(handled) == 26:
+                    if len(handled) == 25:
                         await hangs.wait()
                     await message.ack()
                     handled.append(message.body)
@@ -440,6 +440,6 @@ def test_every_code_is_explained_to_operators():
     source = "".join((admin / name).read_text(encoding="utf-8") for name in ("reasons.py", "retention_reasons.py"))
     page = (root / "docs/operating/why-is-my-queue-not-moving.md").read_text(encoding="utf-8")
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
-    assert len(codes) == 25
+    assert len(codes) == 26
     slow = [code for code, _ in _SLOW.values()]
     assert {*codes, "paused", *limit_reasons._CAUSES, *slow} == set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))
