@@ -203,6 +203,12 @@ async def skipped(queue):
 
 
 @cause()
+async def sought_past(queue):
+    await queue.send_subject()
+    await queue.client.seek(queue.name, "default", to="latest", force=True)
+
+
+@cause()
 async def trimmed(queue):
     await queue.send_subject()
     await queue.client.trim(queue.name, before=WITNESS, force=True)

@@ -11,6 +11,7 @@ from random import Random
 
 from queue_chosen import chosen_command
 from queue_policies import policy_command
+from queue_seeks import seek_command
 from queue_world import QUEUE, SECOND, CheckedQueue, Client, replay
 
 from raftq.base.batch import encode
@@ -63,6 +64,7 @@ class RandomRun:
             self.open_producer: 2,
             self.replace_partition: 1,
             self.retain: 3,
+            self.seek: 2,
             self.change_chosen: 5,
             self.change_policy: 2,
         }
@@ -203,6 +205,13 @@ class RandomRun:
         chosen = dict.fromkeys(self.random.choices(range(max(end - 25, 0), end), k=4))
         request, skips = self.world.index, self.random.random() < 0.5
         self.world.apply(chosen_command(partition, where["subscription"], chosen, request, skips=skips))
+
+    def seek(self):
+        """Below its feature level, this is refused."""
+        where = self.where()
+        partition = self.world.machine.partition_state(QUEUE, where["partition"])
+        target = self.random.choice([0, self.random.randrange(partition.next_offset + 2)])
+        self.world.apply(seek_command(partition, where["subscription"], target))
 
     def operate(self):
         where = self.where()

@@ -9,6 +9,7 @@ from random import Random
 from queue_chosen import chosen_command
 from queue_groups import Clock, Group, Transfer
 from queue_random import KINDS
+from queue_seeks import seek_command
 from queue_site import Site
 from queue_world import SECOND
 from xxhash import xxh3_64_intdigest
@@ -113,6 +114,7 @@ class Twins:
             self.reconnect: 4,
             self.subscribe: 3,
             self.sweep: 5,
+            self.seek: 3,
             self.forward: 2,
             self.change_chosen: 4,
             self.mark: 3,
@@ -349,6 +351,11 @@ class Twins:
             return reply
 
         self.both(request)
+
+    def seek(self):
+        queue, name = self._where()
+        target = self.draw.choice((0, self._offset(queue)))
+        self.both(lambda site: site.send(seek_command(site.partition(queue), name, target)))
 
     def forward(self):
         self.shipped += self.draw.randrange(2)

@@ -52,6 +52,7 @@ from raftq.broker.queue.commands.retention import (
     encode_expire,
     encode_release_history,
 )
+from raftq.broker.queue.commands.seek import OrderSeek, Seek, encode_order_seek, encode_seek
 from raftq.broker.queue.commands.set_filter import FilterPrecondition, SetFilter, encode_set_filter
 from raftq.broker.queue.commands.set_policy import SetPolicy, encode_set_policy, with_policy
 from raftq.broker.queue.commands.sweep import Sweep, encode_sweep
@@ -102,6 +103,8 @@ POLICY = SubscriptionPolicy(2, '{"paused":true}')
 SET_POLICY = SetPolicy(7, 3, "a", 2**40, SubscriptionPolicy(1, '{"backoff_us":5}'), POLICY)
 SKIP = Skip(7, 3, "billing", 2**61, (2**40, 5))
 REDELIVER = Redeliver(*SKIP, Matches(2**41, 2**31, (5,), (2**40, 5)))
+SEEK = Seek(7, 3, "billing", 2, 5, 2**40)
+ORDER_SEEK = OrderSeek(7, 0, "billing", 2, 5, 2**61, (9, 8, 1), ((0, 4), (3, 2**40)))
 HEADERS = {
     "tick": commands.encode_tick(),
     "configure": commands.encode_configure(7, 3, 2**33, LIMITED),
@@ -156,6 +159,8 @@ HEADERS = {
     ),
     "skip": encode_skip(SKIP),
     "redeliver": encode_redeliver(REDELIVER),
+    "seek": encode_seek(SEEK),
+    "order_seek": encode_order_seek(ORDER_SEEK),
     "wake": encode_wake(Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1)))),
     "set_erasure": removal.encode_set_erasure(2**40),
     "clean_up": encode_clean_up(CleanUp(((2, 9),))),
@@ -222,6 +227,8 @@ MEANINGS = {
     "subscribe_with_policy": commands.Subscribe(commands.SESSIONLESS, 7, 3, "a", "earliest", policy=POLICY),
     "skip": SKIP,
     "redeliver": REDELIVER,
+    "seek": SEEK,
+    "order_seek": ORDER_SEEK,
     "wake": Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1))),
     "set_erasure": removal.SetErasure(2**40),
     "clean_up": CleanUp(((2, 9),)),

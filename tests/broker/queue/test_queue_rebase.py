@@ -43,7 +43,7 @@ FIELDS = {
     "Subscription": (
         "check_at dead delayed in_flight lease_requests ready_queue sweep_at sweeps throttle used",
         (
-            "available config policy "
+            "available config policy seek seek_order "
             "delayed_messages discarded discarded_ranges expires_us filter filtered_from finished "
             "folded in_flight_messages name released settled slot spared start "
             "chosen_requests marks filter_periods filter_revision filter_since former_filters"
@@ -132,6 +132,8 @@ def digest(partition):
     for producer in partition.producers.values():
         producer.max_time = None
         producer.window[4::5] = array("Q", [0] * (len(producer.window) // 5))
+    for throttle in filter(None, (each.throttle for each in partition.subscriptions.values())):
+        throttle.full_at = max(throttle.full_at, throttle.now)  # It does not matter since when a bucket is full.
     return finish(encoding.capture(partition, 3).digest())
 
 

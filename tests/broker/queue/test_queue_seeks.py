@@ -17,7 +17,7 @@ from raftq.broker.queue.commands.retention import encode_age_out
 from raftq.broker.queue.commands.seek import OrderSeek, encode_order_seek
 from raftq.broker.queue.consuming import overtaken
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.moving import state_stream
+from raftq.broker.queue.moving import backups, state_stream
 from raftq.broker.queue.replies import Sought
 from raftq.errors import Busy, UnsupportedVersion
 from raftq.log.machine import RetentionBound
@@ -209,13 +209,26 @@ def test_partition_0_takes_one_order_at_a_time_and_each_request_once():
     assert order(2, 12) == Sought()
 
 
-def test_a_seek_needs_level_10_and_so_does_its_copy():
+def exported(world):
+    captures = world.machine.captures()
+    captures.add(state_of(world), world.now)
+    return list(captures.stream(state_of(world)))
+
+
+def test_a_seek_needs_level_10_and_so_does_a_copy_until_its_overtaken_deliveries_end():
     world = log(level=9)
     assert isinstance(world.apply(seek_command(state_of(world), DEFAULT, 0)), UnsupportedVersion)
     world.apply(encode_activate_level(10))
-    assert state_stream.level_for(state_of(world)) < 10
+    world.publish(2)
+    client = Client(world)
+    held = client.take()
     seek(world, 0)
-    assert state_stream.level_for(state_of(world)) == 10
+    assert state_stream.needed_level(exported(world)) == 10
+    assert backups.decoded(exported(world)).partition.has_sought
+    client.ack(held)
+    client.take()
+    assert state_stream.needed_level(exported(world)) < 10
+    assert not backups.decoded(exported(world)).partition.has_sought
 
 
 def test_the_steps_grow_with_the_ranges_and_not_with_the_messages(monkeypatch):

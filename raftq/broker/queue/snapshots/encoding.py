@@ -217,6 +217,7 @@ def export_values(export: DetachedPartition, *, is_external: bool = False) -> li
     if is_external:
         subscriptions = list(map(portable.without_empty_policy, subscriptions))
         subscriptions = list(map(portable.without_requests, subscriptions))
+        subscriptions = list(map(portable.without_past_seek, subscriptions))
     values = _partition(partition, added, subscriptions)
     if is_external:
         # Another cluster may run the last release, and replaces the configuration with that of its own queue.

@@ -36,6 +36,7 @@ from raftq.broker.queue.state import empties
 from raftq.broker.queue.state.backlog import Backlog
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.filters import NO_FILTERS, PartitionFilters
+from raftq.broker.queue.state.in_seek import is_in_seek
 from raftq.broker.queue.state.key_versions import KeyVersions
 from raftq.broker.queue.state.offset_bounds import OffsetBounds
 from raftq.broker.queue.state.origins import NO_ORIGINS, PublishOrigins
@@ -285,14 +286,14 @@ class Partition:
 
     @property
     def has_sought(self) -> bool:
-        """Whether one of its subscriptions has had a seek. Its state then needs `levels.SEEKS`."""
+        """Whether one of its subscriptions has the records of a seek. Its state then needs `levels.SEEKS`."""
         return any(each.seek or each.seek_order for each in self.subscriptions.values())
 
     @property
     def needs_level_10(self) -> bool:
         """Whether one of its subscriptions has state that only a group at feature level 10 can import."""
         is_changing = any(each.matching or each.has_marks for each in self.subscriptions.values())
-        return self.has_policy or self.has_sought or is_changing
+        return self.has_policy or is_changing or any(map(is_in_seek, self.subscriptions.values()))
 
     @property
     def unasked_default(self) -> Subscription | None:

@@ -11,6 +11,7 @@ from raftq.base.endings import FAILOVER
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import NO_POLICY, SubscriptionSpec
 from raftq.base.reserved_names import STAND_IN_SUBSCRIPTION
+from raftq.broker.queue.state.in_seek import is_in_seek
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.ranges import union
@@ -90,3 +91,12 @@ def _deliverable_in_flight(partition: Partition, subscription: Subscription, sta
         for _, _, span in subscription.in_flight.overlapping(start, bounds.floor)
         for part in bounds.receivable(max(span.start, start), bounds.expired_end(span.stop))
     ]
+
+
+def without_past_seek(subscription: Subscription) -> Subscription:
+    """Leave out the records of a seek that has ended. Else one seek would keep all later copies from level 9."""
+    if not (subscription.seek or subscription.seek_order) or is_in_seek(subscription):
+        return subscription
+    exported = copy(subscription)
+    exported.seek = exported.seek_order = None
+    return exported
