@@ -10,6 +10,7 @@ from raftq.version import VERSION as __version__  # noqa: N811 - the name that P
 
 if TYPE_CHECKING:
     from raftq.base.security.permissions import Grant, User
+    from raftq.client.administration.chosen_messages import ChangedMessages
     from raftq.client.administration.consumer_list import ConsumerInfo
     from raftq.client.administration.stats import QueueStats, SubscriptionStats
     from raftq.client.administration.users import AccessKey, Quota, SigningKey, Token
@@ -118,6 +119,7 @@ __all__ = [
     "BlockingTransaction",
     "Busy",
     "CertificateExpired",
+    "ChangedMessages",
     "Client",
     "ClusterMismatch",
     "Conflict",
@@ -208,6 +210,7 @@ __all__ = [
 
 _MODULES = {
     "client.administration.stats": "QueueStats SubscriptionStats",
+    "client.administration.chosen_messages": "ChangedMessages",
     "client.administration.users": "AccessKey Quota SigningKey Token",
     "client.administration.consumer_list": "ConsumerInfo",
     "client.api": "QueueClient QueueConsumer QueueProducer",

@@ -12,6 +12,7 @@ from typing import Protocol, Self, TypedDict, Unpack
 from raftq.base.batch import Headers
 from raftq.base.filters import Filter
 from raftq.base.text.parsing import Duration, Size
+from raftq.client.administration.chosen_messages import ChangedMessages
 from raftq.client.administration.consumer_list import ConsumerInfo
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
@@ -254,6 +255,14 @@ class QueueClient(AsyncBlock, Protocol[Message_co]):
     async def cancel(
         self, name: str, receipts: Receipt | Iterable[Receipt | tuple[int, int]], *, ready: bool = ...
     ) -> int: ...
+
+    async def skip(
+        self, name: str, receipts: Receipt | Iterable[Receipt | tuple[int, int]], *, subscription: str = ...
+    ) -> ChangedMessages: ...
+
+    async def redeliver(
+        self, name: str, receipts: Receipt | Iterable[Receipt | tuple[int, int]], *, subscription: str = ...
+    ) -> ChangedMessages: ...
 
     async def redrive(
         self,

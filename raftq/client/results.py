@@ -372,7 +372,7 @@ class DeadLetter:
     """A dead-lettered message. It has the fields of a `Message`, and these.
 
     Attributes:
-        reason: "delivery_limit", "rejected", "expired", "overflow", "late" or "queue_deleted".
+        reason: "delivery_limit", "rejected", "expired", "overflow", "late", "skipped" or "queue_deleted".
         error: The last reason that a consumer gave in a nack.
         died_at: When it was dead-lettered, in seconds since 1970.
         history: `attempts` as plain lists, with times in microseconds.

@@ -95,6 +95,8 @@ class FederatedClient(BaseBlockingClient[BaseFederatedClient[BlockingFederatedMe
     dead_letters = blocking(AsyncFederatedClient.dead_letters)
     cancel = blocking(AsyncFederatedClient.cancel)
     redrive = blocking(AsyncFederatedClient.redrive)
+    skip = blocking(AsyncFederatedClient.skip)
+    redeliver = blocking(AsyncFederatedClient.redeliver)
     purge_dead = blocking(AsyncFederatedClient.purge_dead)
     add_cluster = blocking(AsyncFederatedClient.add_cluster)
     drain_cluster = blocking(AsyncFederatedClient.drain_cluster)

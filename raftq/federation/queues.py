@@ -21,6 +21,7 @@ from raftq.base.queue_options import FILTERS_KEY, exported_options
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
+from raftq.client.administration.chosen_messages import ChangedMessages
 from raftq.client.administration.consumer_list import ConsumerInfo
 from raftq.client.administration.deleting import check_nothing_retained
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
@@ -41,6 +42,7 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
 )
+from raftq.federation.chosen_messages import Change, change_in_parts
 from raftq.federation.clusters.health import least_utilized
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_copy, create_part
@@ -659,6 +661,40 @@ class QueueAdministration:
             with after_effect(has_effect=cancelled > 0):
                 cancelled += await part.cancel(name, chosen[part.name], ready=ready)
         return cancelled
+
+    async def skip(
+        self,
+        name: str,
+        receipts: Receipt | Iterable[Receipt | tuple[int, int]],
+        *,
+        subscription: str = DEFAULT_SUBSCRIPTION,
+        cluster: str | None = None,
+    ) -> ChangedMessages:
+        """Make messages dead letters of one subscription, each in its cluster. `cluster` is as in `cancel`."""
+        return await self._change_chosen(
+            name, receipts, cluster, lambda part, own: part.skip(name, own, subscription=subscription)
+        )
+
+    async def redeliver(
+        self,
+        name: str,
+        receipts: Receipt | Iterable[Receipt | tuple[int, int]],
+        *,
+        subscription: str = DEFAULT_SUBSCRIPTION,
+        cluster: str | None = None,
+    ) -> ChangedMessages:
+        """Give one subscription messages again, each in its cluster. `cluster` is as in `cancel`."""
+        return await self._change_chosen(
+            name, receipts, cluster, lambda part, own: part.redeliver(name, own, subscription=subscription)
+        )
+
+    async def _change_chosen(
+        self, name: str, receipts: Receipt | Iterable[Receipt | tuple[int, int]], cluster: str | None, change: Change
+    ) -> ChangedMessages:
+        positions = _own_positions([receipts] if isinstance(receipts, Receipt) else receipts)
+        parts = await self._parts(name, cluster)
+        chosen = _by_cluster(name, parts, positions, argument="receipts", cluster=cluster)
+        return await change_in_parts(parts, positions, chosen, change)
 
     async def redrive(
         self,

@@ -50,6 +50,9 @@ FEDERATION_ARGUMENTS = {
     "dead_letters": {"cluster"},
     "redrive": {"cluster"},
     "cancel": {"cluster"},
+    "seek": {"cluster"},
+    "skip": {"cluster"},
+    "redeliver": {"cluster"},
 }
 FEDERATION_REFUSES = {"dead_letter_queue": "other", "ledger": "ledger"}
 """Constructor arguments. A federated client also refuses `producer(name=)`."""

@@ -26,6 +26,7 @@ from raftq.broker.queue.effects import Available, DeadLettered, Effect, Ended, E
 from raftq.broker.server.access.control import AccessControl
 from raftq.broker.server.access.forwarding import ForwardingAccess
 from raftq.broker.server.admin import (
+    chosen_messages,
     cluster,
     damage_check,
     departures,
@@ -136,6 +137,7 @@ from raftq.log.host.transport.link import Link
 _log = logger("raftq.server")
 
 _HANDLER_MODULES = (
+    chosen_messages,
     cluster,
     damage_check,
     departures,

@@ -37,6 +37,7 @@ from raftq.cli.framework.output import (
 )
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues import (
+    chosen_messages,
     deletion,
     deliveries,
     depths,
@@ -545,4 +546,6 @@ app.command()(seek.seek)
 app.command()(subscriptions.unsubscribe)
 app.command()(message_status.status)
 app.command()(subscriptions.cancel)
+app.command()(chosen_messages.skip)
+app.command()(chosen_messages.redeliver)
 app.command()(subscriptions.cursors)

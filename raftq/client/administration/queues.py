@@ -24,6 +24,7 @@ from raftq.base.wire.control import LETTERS_MAX, check_cursor, check_queue_name,
 from raftq.base.wire.operations import Status
 from raftq.client.administration import diagnosis, older_clusters
 from raftq.client.administration.cancelling import Cancellation
+from raftq.client.administration.chosen_messages import ChosenMessages
 from raftq.client.administration.cluster import ClusterAdmin
 from raftq.client.administration.consumer_list import ConsumerInfo, consumer_of
 from raftq.client.administration.deleting import check_nothing_retained, delete_subscription
@@ -91,7 +92,7 @@ Place = tuple[int, int]
 _log = logging.getLogger("raftq.client")
 
 
-class Administration:
+class Administration(ChosenMessages):
     """The queue and cluster administration methods of `AsyncClient`."""
 
     def __init__(self, router: Router, seconds: float) -> None:

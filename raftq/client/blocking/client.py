@@ -197,6 +197,8 @@ class Client(BaseBlockingClient[BaseClient[BlockingMessage]]):
     drop_cursor = blocking(AsyncClient.drop_cursor)
     dead_letters = blocking(AsyncClient.dead_letters)
     redrive = blocking(AsyncClient.redrive)
+    skip = blocking(AsyncClient.skip)
+    redeliver = blocking(AsyncClient.redeliver)
     purge_dead = blocking(AsyncClient.purge_dead)
     replace_node = blocking(AsyncClient.replace_node)
     status = blocking(AsyncClient.status)

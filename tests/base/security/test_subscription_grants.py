@@ -20,7 +20,7 @@ from raftq.broker.server.access.guard import CHECKS
 VERDICTS = {
     ("receive", "own"): "subscribe lease settle_leases pass_letters dead_letters why largest_keys message_states",
     ("manage", "own"): """seek
-        update_policy update_subscription unsubscribe purge_leases purge_queue purge_dead redrive""",
+        update_policy update_subscription unsubscribe purge_leases purge_queue purge_dead redrive skip redeliver""",
     ("receive", "any"): "dead_letter_sources release_imported",
     ("manage", "any"): "holds_batch",
     ("either", "any"): """metadata status node_memory node_usage federation federation_names

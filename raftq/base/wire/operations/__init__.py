@@ -6,6 +6,7 @@
     policies      reading and changing the options that a subscription has of its own
     seeks         moving a subscription back or forth
     consumers     who receives from a subscription, and holds its messages
+    chosen        skipping and redelivering chosen messages
     sessions      consumer sessions, producers and leases
     cluster       routes, status and membership
     facts         what `raftq cluster check` examines
@@ -34,6 +35,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from raftq.base.wire.operations.backups import *
+from raftq.base.wire.operations.chosen import *
 from raftq.base.wire.operations.cluster import *
 from raftq.base.wire.operations.consumers import *
 from raftq.base.wire.operations.declaration import *

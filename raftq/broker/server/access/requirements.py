@@ -27,6 +27,8 @@ _OF_ONE_SUBSCRIPTION: Final = frozenset(
         ops.PURGE_QUEUE.name,
         ops.DEAD_LETTERS.name,
         ops.REDRIVE.name,
+        ops.SKIP.name,
+        ops.REDELIVER.name,
         ops.PURGE_DEAD.name,
         ops.WHY.name,
         ops.LIST_CONSUMERS.name,

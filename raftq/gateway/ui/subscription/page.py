@@ -4,7 +4,7 @@ from typing import Final
 
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.pages import queue_context
-from raftq.gateway.ui.subscription import figures, policy
+from raftq.gateway.ui.subscription import chosen, figures, policy
 from raftq.gateway.ui.subscription.section import SubscriptionSection
 from raftq.gateway.ui.visit import Context, Params, Visit
 
@@ -13,6 +13,7 @@ SECTIONS: Final[tuple[SubscriptionSection, ...]] = (
     # What it holds.
     policy.SECTION,
     # What changes its messages.
+    chosen.SECTION,
 )
 ACTIONS: Final = {path: action for section in SECTIONS for path, action in section.actions.items()}
 CONFIRMATIONS: Final = {name: text for section in SECTIONS for name, text in section.confirmations.items()}
