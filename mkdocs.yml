@@ -131,6 +131,7 @@ nav:
       - Check a cluster: operating/check.md
       - Monitor a cluster: operating/monitoring.md
       - Dashboard: operating/dashboard.md
+      - Operate one service: operating/subscriptions.md
       - Why is my queue not moving?: operating/why-is-my-queue-not-moving.md
       - Grow and shrink a cluster: operating/scaling.md
       - Use more cores: operating/cores.md

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.security.permissions import Grant, User
@@ -12,7 +12,6 @@ from raftq.client.administration.listings import list_stats
 from raftq.client.administration.stats import without_unused_backlog
 from raftq.client.results import Reason
 
-_Reply = TypeVar("_Reply")
 _AT_ONCE: Final = 4
 _URGENT: Final = frozenset(
     {"deleting", "standby", "restoring", "no_leader", "partition_moving", "replica_damaged", "disk_full", "queue_full"}
@@ -27,7 +26,7 @@ _HEALTHY: Final = frozenset({"moving", "handing_out", "empty", "delayed"})
 class Caller(Protocol):
     """Sends any request."""
 
-    async def __call__(self, request: ops.Call[_Reply], /) -> _Reply: ...
+    async def __call__(self, request: ops.Call[ops.Reply], /) -> ops.Reply: ...
 
 
 class PermittedSubscriptions(NamedTuple):

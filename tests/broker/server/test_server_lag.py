@@ -6,9 +6,10 @@ Method: one whole node on a simulated machine, with the real client.
 import asyncio
 
 import pytest
+from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
-from raftq import Lag
+from raftq import AccessDenied, Lag
 
 HOUR = 3_600
 
@@ -175,3 +176,37 @@ def test_why_covers_all_subscriptions_with_the_troubled_first(world):
         assert [each.subscription for each in await client.why("q")] == ["billing", "audit"]
 
     world.carry_out(scenario)
+
+
+def test_a_seek_makes_a_subscription_lag_and_its_pause_is_named(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, retain="log")
+        await client.subscribe("q", "billing")
+        await client.send_many("q", [b"x"] * 3)
+        await client.send("q", b"later", delay=HOUR)
+        await client.ack(await client.receive("q", subscription="billing", max_messages=3))
+        await asyncio.sleep(37)
+        assert await lag(client, "billing") == (0, 0)
+        await client.pause_queue("q", subscription="billing")
+        await client.seek("q", "billing", to=1)
+        assert await lag(client, "billing") == (37, 2)
+        reason, *_ = await client.why("q")
+        facts = reason.facts["oldest"]
+        assert (reason.subscription, facts["offset"], facts["waits_for"]) == ("billing", 1, "paused")
+
+    world.carry_out(scenario)
+
+
+def test_why_covers_only_the_subscriptions_that_the_user_may_read():
+    async def prepare(admin):
+        await admin.create_queue("q")
+        for name in ("billing", "mail"):
+            await admin.subscribe("q", name)
+
+    with SecuredWorld(groups=1) as world:
+        world.call(prepare)
+        world.add_user("biller", receive="q~billing")
+        world.add_user("sender", send="q")
+        assert [each.subscription for each in world.call(lambda client: client.why("q"), "biller")] == ["billing"]
+        with pytest.raises(AccessDenied):
+            world.call(lambda client: client.why("q"), "sender")

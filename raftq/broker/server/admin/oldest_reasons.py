@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from raftq.base.ids import GroupId
 from raftq.base.limits import SECOND
 from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import counted
@@ -26,7 +27,9 @@ class OldestWait(NamedTuple):
     """Whether it waits for something that the flow of the others will not end."""
 
 
-def oldest_of(parts: Mapping[int, ops.GroupPart], reported: Mapping[tuple[int, int], str]) -> ops.OldestMessage | None:
+def oldest_of(
+    parts: Mapping[GroupId, ops.GroupPart], reported: Mapping[tuple[int, int], str]
+) -> ops.OldestMessage | None:
     """Return the oldest of the groups' messages. `reported` names the sessions that reach a leader indirectly."""
     found = [(group, part["oldest"]) for group, part in parts.items() if "oldest" in part]
     if not found:
