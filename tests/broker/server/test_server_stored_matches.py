@@ -88,7 +88,7 @@ def test_it_gets_no_duplicate_cancelled_deleted_or_foreign_message(world):
         await client.send("q", b"4", headers=PAID | marker, timestamp=1e9)
         await client.send("q", b"5", headers=PAID, delay=5)
         await client.subscribe("q", "s", filter=PAID, start="earliest")
-        assert (await client.describe_queue("q", subscription="s")).depth == 1
+        assert (await client.describe_queue("q", subscription="s")).depth == 2
         assert await drain(client) == [0]
         await asyncio.sleep(5)
         assert await drain(client) == [5]

@@ -35,6 +35,7 @@ from raftq.broker.queue.commands.core import encode_renew_subscription
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.sweeps import JOIN
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.eager import EagerSignal
@@ -150,8 +151,9 @@ class SubscriptionUpkeep:
         work: Work | None = None
         for partition in machine_of(group).partitions_of(queue):
             subscription = partition.subscriptions.get(name)
-            # A joining copy is still getting its backlog.
-            if subscription is None or subscription.is_joining:
+            # A new copy may still be getting its backlog. In a seek, receives wait as for any message. If they
+            # were refused, their retries would hold up the other consumers that share their session.
+            if subscription is None or (subscription.sweeps and subscription.is_running(JOIN)):
                 return "create"
             # Most partitions have no cursors, so no marker either, and testing that saves a call.
             if partition.cursors and token_of(partition, name):
