@@ -66,6 +66,7 @@ ROUTES = {
         /ui/jobs/run /ui/jobs/job/run /ui/jobs/job/abort
         /ui/jobs/job/retry /ui/jobs/job/cancel /ui/users USER/delete USER/grant USER/revoke
         USER/password USER/tokens USER/tokens/revoke USER/keys USER/keys/delete""",
+    ("POST", 400, 403, 403): "QUEUE/subscription/seek QUEUE/subscription/seek/preview",
     ("POST", 400, 400, 400): "QUEUE/move QUEUE/move/cancel",
 }
 """By method, and by the status for the user's subscription, for another, and for none."""

@@ -4,7 +4,7 @@ from typing import Final
 
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.pages import queue_context
-from raftq.gateway.ui.subscription import chosen, figures, policy
+from raftq.gateway.ui.subscription import chosen, figures, policy, seek
 from raftq.gateway.ui.subscription.section import SubscriptionSection
 from raftq.gateway.ui.visit import Context, Params, Visit
 
@@ -14,6 +14,7 @@ SECTIONS: Final[tuple[SubscriptionSection, ...]] = (
     policy.SECTION,
     # What changes its messages.
     chosen.SECTION,
+    seek.SECTION,
 )
 ACTIONS: Final = {path: action for section in SECTIONS for path, action in section.actions.items()}
 CONFIRMATIONS: Final = {name: text for section in SECTIONS for name, text in section.confirmations.items()}
