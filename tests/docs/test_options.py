@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.retry_defaults import with_defaults
 from raftq.broker.queue.config import QueueConfig
 from raftq.client.options import MessageOptions, QueueOptions
 from raftq.client.producing.producer import DEFAULT_WINDOW, WINDOW_MAX
@@ -35,7 +37,8 @@ def test_every_option_of_a_queue_is_there():
 
 @pytest.mark.parametrize(("name", "default"), documented_defaults().items())
 def test_the_defaults_are_true(name, default):
-    assert QueueConfig.from_user({name: ast.literal_eval(default)}) == QueueConfig()
+    new = with_defaults({}, FEATURE_LEVEL)
+    assert QueueConfig.from_user(new | {name: ast.literal_eval(default)}) == QueueConfig.from_user(new)
 
 
 def test_the_window_of_a_producer_is_true():
