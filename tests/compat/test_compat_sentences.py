@@ -18,9 +18,10 @@ from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound
 
 
 def texts_with(reason):
-    """The literal parts of each error that the source makes with this reason."""
+    """The literal parts of each error that the source makes with this reason, unless no node can forward it."""
     keyword = f'reason="{reason}"'
-    for source in (path.read_text() for path in (CURRENT / "raftq").rglob("*.py")):
+    paths = [path for path in (CURRENT / "raftq").rglob("*.py") if not path.is_relative_to(CURRENT / "raftq/client")]
+    for source in (path.read_text() for path in paths):
         for call in ast.walk(ast.parse(source)) if keyword in source else ():
             if isinstance(call, ast.Call) and f"reason={reason!r}" in map(ast.unparse, call.keywords) and call.args:
                 parts = [each.value for each in ast.walk(call.args[0]) if isinstance(each, ast.Constant)]
