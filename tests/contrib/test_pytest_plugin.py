@@ -21,6 +21,7 @@ def test_advance_moves_delays_timeouts_and_ttls(raftq_cluster, raftq_client):
     assert raftq_client.describe_queue("q").ready == 1
     assert raftq_client.receive("q")[0].delivery_count == 1
     raftq_cluster.advance("31s")
+    raftq_cluster.advance(1)  # The backoff begins when the timeout takes effect.
     assert raftq_client.receive("q")[0].delivery_count == 2
     raftq_cluster.advance(timedelta(hours=2))
     assert raftq_client.receive("q") == []

@@ -72,6 +72,6 @@ def test_a_mirror_that_does_not_check_keys_stops_at_a_foreign_one_and_loses_noth
             for key in own:
                 assert bodies((await b.read_key("q", key)).messages) == [key]
             with pytest.raises(raftq.QueueNotEmpty, match="mirror"):
-                await a.trim("q", before=len(own) + 1)
+                await a.trim("q", before=len(own) + 1, partition=0)
 
     simulate(scenario, members="", outsiders="ab")

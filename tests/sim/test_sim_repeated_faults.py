@@ -23,7 +23,7 @@ def sending(clients=1):
 
     async def send():
         client = AsyncClient(cluster.url, outside=environment)
-        await client.create_queue("jobs")
+        await client.create_queue("jobs", backoff=None)
         while True:
             began = loop.time()
             await client.send("jobs", b"x")
