@@ -10,12 +10,13 @@ from raftq.sim.checks.replication import ViolationError
 
 SETTLED, READY = Record(0, 0, b"k", b"settled"), Record(0, 1, b"k", b"ready")
 LOG = {"retain": "log"}
+DEFAULTS = {"backoff_us": 500_000, "delivery_limit": 70, "implicit_limit": True, "max_backoff_us": 60_000_000}
 
 
 @pytest.mark.parametrize(
     ("options", "expected", "problem"),
     [
-        ({}, CopyExpectations(owed={READY}, settled={SETTLED}, least_ends={0: 2}, configs=[{}]), None),
+        ({}, CopyExpectations(owed={READY}, settled={SETTLED}, least_ends={0: 2}, configs=[DEFAULTS]), None),
         ({}, CopyExpectations(configs=[{"fair": True}]), "has the options"),
         ({}, CopyExpectations(least_ends={0: 3}), "ends at offset 2"),
         ({}, CopyExpectations(least_ends={0: 0}, most_ends={0: 1}), "ends at offset 2"),

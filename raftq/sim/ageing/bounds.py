@@ -39,7 +39,6 @@ _BOUNDS: Final[dict[str, object]] = {
     "broker.server.access.ownership._UNOPENED_MAX": 8,
     "broker.server.access.recent_logins.LOGINS_MAX": 4,
     "broker.server.access.securing._SYSTEM_QUEUE": {"retain": "log", "retain_seconds": 1, "audit_retention": 0},
-    "broker.server.handlers.receive.ENDED_KEPT": 4,
     "broker.server.metadata_view.DELETED_NAMES_MAX": 4,
     "broker.server.stats.consumers.SUBSCRIPTIONS_MAX": 6,
     "broker.server.stats.lease_clients.RECENT_MICROS": 3 * SECOND,
