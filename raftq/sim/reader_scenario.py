@@ -30,7 +30,7 @@ async def _read_beside_cut(driver: ScenarioDriver, outside: Environment) -> None
     async with connect(driver.cluster.url) as near:
         await near.create_queue(_LOG, retain="log")
         group = GroupId((await near.describe_queue(_LOG)).partitions[0].group)
-        reader = await near.reader(_LOG, start="latest", follow=False).open()
+        reader = await near.reader(_LOG, partition=0, start="latest", follow=False).open()
         old = await driver.leader(group)
         driver.reset(old, driver.others(old))
         driver.cut(old, driver.others(old))
