@@ -64,8 +64,8 @@ async def urgent_message_leads_its_key(driver: ScenarioDriver) -> None:
 
     async def steps(client: AsyncClient) -> None:
         await client.create_queue(_QUEUE, partitions=1, ordering="key", priorities=2)
-        await client.send(_QUEUE, b"urgent", key=b"a", priority=1)
-        await client.send_many(_QUEUE, _BODIES, keys=b"a")
+        # Separate sends would be scanned one by one, and never form one span.
+        await client.send_many(_QUEUE, [b"urgent", *_BODIES], keys=b"a", priority=[1] + [0] * len(_BODIES))
         await client.send(_QUEUE, b"urgent", key=b"b", priority=1)
         await driver.pause(1.0, 1.5)
         await client.receive(_QUEUE, max_messages=4)
