@@ -226,8 +226,8 @@ BUGS = (
     Bug(
         name="short_delay_is_ignored",
         file="broker/queue/producing/delivery_options.py",
-        right="for run in dues if run[0] > now]",
-        wrong="for run in dues if run[0] > now + 5_000_000]",
+        right="for run in dues if run[0] > ready_until]",
+        wrong="for run in dues if run[0] > ready_until + 5_000_000]",
         chosen_by=Chooser.INFORMED,
         breaks=Rule.DUE_TIMES,
         scenario=scenarios.send_with_a_short_delay,

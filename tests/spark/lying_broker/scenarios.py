@@ -125,7 +125,7 @@ async def redrive_after_a_move(client):
 
 async def ack_out_of_order(client):
     """Return what comes back when only the middle of a delivery is acknowledged."""
-    await client.create_queue(QUEUE, visibility_timeout=2)
+    await client.create_queue(QUEUE, visibility_timeout=2, backoff=0)
     await client.send_many(QUEUE, [b"slow", b"done", b"last"])
     _, done, _ = await take(client)
     await client.ack(done)
