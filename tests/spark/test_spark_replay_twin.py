@@ -5,6 +5,7 @@ The intended differences are these:
 - Settlement is not replayed. A message that was cancelled, purged, dropped, late or expired in the
   source is delivered by the target.
 - A message's own delay is not replayed, so it does not change the order in the target.
+- A message that missed the reorder window is replayed where it arrived, as a consumer that keeps up gets it.
 """
 
 import json
@@ -92,7 +93,7 @@ class Twin:
         self.name = cluster.queue(**self.options)
         self.label = f"seed {seed}: {self.options}"
         self.numbers, self.accepted, self.scheduled, self.duplicates = count(), [], set(), 0
-        self.delivered = []
+        self.delivered, self.overdue = [], set()
 
     def operate(self):
         for _ in range(10):
@@ -115,6 +116,9 @@ class Twin:
         if self.options.get("overflow") or self.has_room():
             receipt = self.client.send(self.name, body, **options)
             self.duplicates += receipt.duplicate
+            # It was stored before this moment, and the shortest window decides.
+            if self.options["ordering"] == "timestamp" and options["timestamp"] < time.time() - WINDOW:
+                self.overdue.add(body)
             if not receipt.duplicate:
                 self.accepted.append(body)
                 if options.get("delay") == 3600:
@@ -142,7 +146,7 @@ class Twin:
         for each in messages:
             if each.body in bodies:
                 key = (each.key or each.body) if self.options["ordering"] == "key" else None
-                lane = each.body if each.body in self.scheduled else (each.partition, key)
+                lane = each.body if each.body in self.scheduled | self.overdue else (each.partition, key)
                 found[lane].append((each.body, each.key, each.headers, each.timestamp))
         return found
 
@@ -170,7 +174,6 @@ def test_twins(cluster, tmp_path, seeds):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"ordering": "timestamp"}, "dead-lettered 10 replayed messages without delivering them"),
         ({"max_messages": 4, "overflow": "dead_letter"}, "(overflow)"),
         ({"max_messages": 4, "overflow": "drop_oldest"}, "up to 6 replayed messages"),
         ({"message_ttl": 60, "delay": 60}, "message_ttl ends before"),
@@ -184,6 +187,17 @@ def test_a_target_that_will_not_deliver_is_not_verified(cluster, options, text):
     report = copy(cluster, [name])
     assert report.verified is False
     assert text in report.mismatches[0]
+
+
+def test_a_target_that_has_delivered_a_later_timestamp_is_not_verified(cluster):
+    name, client = cluster.queue(), cluster.client
+    client.send_many(name, [b"old"] * 10, timestamp=5.0)
+    client.create_queue(f"copy-{name}", ordering="timestamp")
+    client.send(f"copy-{name}", b"newer", timestamp=6.0)
+    client.ack(client.receive(f"copy-{name}", wait=30))
+    report = copy(cluster, [name])
+    assert report.verified is False
+    assert "dead-lettered 10 replayed messages without delivering them" in report.mismatches[0]
 
 
 def test_ids_that_the_target_already_knows_are_not_verified(cluster):

@@ -371,7 +371,7 @@ def _target_options(queue: RecordedQueue, not_copied: frozenset[str]) -> dict[st
     copied = {name: value for name, value in queue.config.items() if name not in not_copied}
     options = options_of({"partitions": queue.partitions} | copied)
     if options.get("ordering") == "timestamp":
-        # Every recorded timestamp would be too late. The messages are published in that order.
+        # Every recorded timestamp would miss the window. The messages are published in that order.
         del options["ordering"], options["reorder_window"]
     return options
 
