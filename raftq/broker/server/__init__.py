@@ -33,6 +33,7 @@ The layers, highest first. Each component gets the `NodeContext` and the lower c
     metadata_view.py     cached metadata for the data path
     standby_reports.py   keeps the mirrors' reports of the queues that have no standby here
     skip_notices.py      makes a purge wait for the messages of a hot key that workers have set aside
+    time_slices.py       runs a search through stored messages a little at a time
     connection_limit.py  the limit on client connections
 
 Invariants:

@@ -82,7 +82,7 @@ class Seeking:
 class StoredFilter(NamedTuple):
     """The filter with which a subscription is getting stored messages, and the entry since which that is known."""
 
-    index: int
+    entry: int
     filter: ValuesByHeader
 
 

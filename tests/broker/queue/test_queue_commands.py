@@ -20,6 +20,7 @@ from raftq.broker.queue.commands.chosen import Matches, Redeliver, Skip, encode_
 from raftq.broker.queue.commands.claim import Claim, encode_claim
 from raftq.broker.queue.commands.cleanup import CleanUp, encode_clean_up
 from raftq.broker.queue.commands.commit import Commit, encode_commit
+from raftq.broker.queue.commands.core import MatchCount
 from raftq.broker.queue.commands.forward import (
     DeadLetterShipment,
     Forward,
@@ -30,6 +31,7 @@ from raftq.broker.queue.commands.forward import (
 from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
 from raftq.broker.queue.commands.lead import SetLead, encode_set_lead
 from raftq.broker.queue.commands.losses import DiscardLost, encode_discard_lost
+from raftq.broker.queue.commands.matches import MatchStored, encode_match_stored
 from raftq.broker.queue.commands.move import Move, OpenGuest, encode_move, encode_open_guest
 from raftq.broker.queue.commands.offsets import (
     Cancel,
@@ -103,6 +105,8 @@ POLICY = SubscriptionPolicy(2, '{"paused":true}')
 SET_POLICY = SetPolicy(7, 3, "a", 2**40, SubscriptionPolicy(1, '{"backoff_us":5}'), POLICY)
 SKIP = Skip(7, 3, "billing", 2**61, (2**40, 5))
 REDELIVER = Redeliver(*SKIP, Matches(2**41, 2**31, (5,), (2**40, 5)))
+COUNTED = MatchCount(2**40, 6, 600)
+MATCH_STORED = MatchStored(7, 3, "a", '{"h":[1]}', 5, 2**40, ((5, 7), (9, 10)), ((7, 8),))
 SEEK = Seek(7, 3, "billing", 2, 5, 2**40)
 ORDER_SEEK = OrderSeek(7, 0, "billing", 2, 5, 2**61, (9, 8, 1), ((0, 4), (3, 2**40)))
 HEADERS = {
@@ -161,6 +165,10 @@ HEADERS = {
     "redeliver": encode_redeliver(REDELIVER),
     "seek": encode_seek(SEEK),
     "order_seek": encode_order_seek(ORDER_SEEK),
+    "subscribe_stored": commands.encode_subscribe(
+        BY, queue=7, partition=3, subscription="a", start=5, filter='{"h":[1]}', matches=COUNTED
+    ),
+    "match_stored": encode_match_stored(MATCH_STORED),
     "wake": encode_wake(Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1)))),
     "set_erasure": removal.encode_set_erasure(2**40),
     "clean_up": encode_clean_up(CleanUp(((2, 9),))),
@@ -229,6 +237,8 @@ MEANINGS = {
     "redeliver": REDELIVER,
     "seek": SEEK,
     "order_seek": ORDER_SEEK,
+    "subscribe_stored": commands.Subscribe(BY, 7, 3, "a", 5, 0, '{"h":[1]}', matches=COUNTED),
+    "match_stored": MATCH_STORED,
     "wake": Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1))),
     "set_erasure": removal.SetErasure(2**40),
     "clean_up": CleanUp(((2, 9),)),

@@ -88,7 +88,8 @@ Session commands start with:
     WAKE           kind, version, count u16 | queue u32 | partition u32 | delivery count u64
                    | subscription (a name) | count ranges
     SEEK           kind, version, two zeros | queue u32 | partition u32 | revision u64 | expected start u64
-                   | target u64 | counted to u64 | messages u64 | bytes u64 | subscription (a name)
+                   | target u64 | subscription (a name)
+                   last, if a filter's matches were counted: counted to u64 | messages u64 | bytes u64
     ORDER_SEEK     kind, version, count u16 | queue u32 | partition u32 | revision u64 | expected start u64
                    | request u64 | repeated u64 | skipped u64 | dead u64 | subscription (a name)
                    | count x (partition u32 | target u64)
@@ -263,7 +264,7 @@ REMOVE_MESSAGES_STRUCT: Final = Struct("<BBBxIIIIIQQ")
 FORGET_KEYS_STRUCT: Final = Struct("<BB2xIIII")
 KEY_VERSION_STRUCT: Final = Struct("<QQ")
 SET_ERASURE_STRUCT: Final = Struct("<BB6xQ")
-SEEK_STRUCT: Final = Struct("<BB2xIIQQQQQQ")
+SEEK_STRUCT: Final = Struct("<BB2xIIQQQ")
 ORDER_SEEK_STRUCT: Final = Struct("<BBHIIQQQQQQ")
 SEEK_TARGET_STRUCT: Final = Struct("<IQ")
 WAKE_STRUCT: Final = Struct("<BBHIIQ")

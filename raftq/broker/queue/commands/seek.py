@@ -60,22 +60,21 @@ def read_order_seek(header: bytes) -> OrderSeek:
 
 
 def encode_seek(command: Seek) -> bytes:
-    fields = (
-        command.queue,
-        command.partition,
-        command.revision,
-        command.expected_start,
-        command.target,
-        *command.matches,
-    )
-    return packed(layout.SEEK_STRUCT, layout.SEEK, FORMAT_VERSION, *fields) + packed_names(command.subscription)
+    fields = (command.queue, command.partition, command.revision, command.expected_start, command.target)
+    head = packed(layout.SEEK_STRUCT, layout.SEEK, FORMAT_VERSION, *fields)
+    count = b"" if command.matches == UNCOUNTED else packed(layout.MATCH_COUNT_STRUCT, *command.matches)
+    return head + packed_names(command.subscription) + count
 
 
 def read_seek(header: bytes) -> Seek:
     """Decode a SEEK. Raises: ProtocolError."""
-    _, _, queue, partition, revision, start, target, *matches = unpacked(layout.SEEK_STRUCT, header)
+    _, _, queue, partition, revision, start, target = unpacked(layout.SEEK_STRUCT, header)
     (_, name), end = read_names(header, layout.SEEK_STRUCT.size, 1)
+    matches = UNCOUNTED
+    if end < len(header):
+        matches = MatchCount(*unpacked(layout.MATCH_COUNT_STRUCT, header, end))
+        end += layout.MATCH_COUNT_STRUCT.size
     check_end(header, end)
     if target > OFFSET_MAX:
         raise ProtocolError(f"a SEEK has a target above {OFFSET_MAX}")
-    return Seek(QueueId(queue), Partition(partition), name, revision, start, target, MatchCount(*matches))
+    return Seek(QueueId(queue), Partition(partition), name, revision, start, target, matches)

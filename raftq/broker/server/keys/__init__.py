@@ -12,5 +12,4 @@ superseded   finds the messages that `keep_last` removes
 forgetting   finds the keys that `forget_keys` forgets
 lookup       finds a key's retained offsets, and the keys at given offsets
 proposing    turns what was found into commands
-pacing       runs those searches a little at a time
 """

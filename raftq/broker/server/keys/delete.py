@@ -26,11 +26,11 @@ from raftq.broker.queue.administration.leftovers import LeftoverOffsets, has_dea
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.handlers.standbys import check_in_service
 from raftq.broker.server.keys.lookup import KeyLookup, KeyScanResult
-from raftq.broker.server.keys.pacing import Search
 from raftq.broker.server.keys.proposing import KeyRemoval, KeyRemovalFactory
 from raftq.broker.server.keys.read import indexed_partition
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
+from raftq.broker.server.time_slices import Search
 from raftq.errors import Corrupted, ReplicaDamaged
 from raftq.log.host import Group
 

@@ -14,7 +14,7 @@ Rules:
 from typing import Final, NamedTuple
 
 from raftq.broker.server.keys.lookup import KeyLookup
-from raftq.broker.server.keys.pacing import Search
+from raftq.broker.server.time_slices import Search
 from raftq.log.storage.keys.runs import Rows
 
 _CANDIDATES_MAX: Final = 20_000

@@ -27,7 +27,7 @@ from raftq.broker.queue.administration.unsettled import is_duplicate
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.server.keys.indexer import ReplicaIndexes, rebuild
-from raftq.broker.server.keys.pacing import Search
+from raftq.broker.server.time_slices import Search
 from raftq.errors import Corrupted, ProtocolError
 from raftq.log.storage.keys.index import KeyIndex
 from raftq.log.storage.keys.runs import DamagedRun, Rows

@@ -13,7 +13,7 @@ Rules:
    message that a failed command has left would stay for ever.
 4. An entry has few commands unless a writer is busy, because its apply delays the sends behind it. With a busy
    writer it has more, or removal would be limited by the time of a commit, and fall ever further behind.
-5. Each entry of `keep_last` uses up a time slice for background work (`pacing.py`). Otherwise a send would
+5. Each entry of `keep_last` uses up a time slice for background work (`time_slices.py`). Otherwise a send would
    wait for the sync of one such entry, and for the applies of two.
 """
 
@@ -40,10 +40,10 @@ from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.keys.indexer import KeyIndexer
 from raftq.broker.server.keys.lookup import KeyLookup
-from raftq.broker.server.keys.pacing import Result, Search, reserve_turn, run_in_turns
 from raftq.broker.server.keys.superseded import ExaminedWindow
 from raftq.broker.server.routing.eager import EagerSignal
 from raftq.broker.server.subscriptions.cancels import with_matches
+from raftq.broker.server.time_slices import Result, Search, reserve_turn, run_in_turns
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument
 from raftq.log.host import Group
 from raftq.log.host.background import BackgroundAllowance

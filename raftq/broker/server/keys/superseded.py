@@ -35,7 +35,7 @@ from raftq.base.limits import MIB
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.server.keys import lookup
 from raftq.broker.server.keys.lookup import KeyLookup, StoredKeys
-from raftq.broker.server.keys.pacing import Search
+from raftq.broker.server.time_slices import Search
 from raftq.log.storage.keys.runs import Rows
 
 WINDOW_MESSAGES = 4_000_000

@@ -31,8 +31,8 @@ from raftq.broker.queue.state.matching import Matching
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.keys.pacing import Search, run_in_turns
 from raftq.broker.server.routing.calls import NodeCalls
+from raftq.broker.server.time_slices import Search, run_in_turns
 from raftq.errors import RETRY_SOON_SECONDS, Busy, Corrupted, ProtocolError, ReplicaDamaged
 from raftq.log.host import Group
 from raftq.log.storage.reading import StoredBatch

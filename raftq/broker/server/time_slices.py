@@ -1,4 +1,4 @@
-"""Runs a search for removable messages in short time slices, so that it does not delay the node's requests.
+"""Runs a search through stored messages in short time slices, so that it does not delay the node's requests.
 
 A search is a generator that yields after each step, which takes about a millisecond at most. The slices come
 from a `BackgroundAllowance`, which limits the share of the event loop's time that background work gets.
