@@ -60,7 +60,7 @@ ROUTES = {
         QUEUE/delete /ui/jobs /ui/jobs/list /ui/jobs/job /ui/users USER""",
     ("GET", 404, 404, 404): "/ui/{path:path}",
     ("POST", 303, 403, 403): """QUEUE/subscription/options QUEUE/subscription/pause QUEUE/subscription/resume
-        QUEUE/redrive QUEUE/purge""",
+        QUEUE/subscription/skip QUEUE/subscription/redeliver QUEUE/redrive QUEUE/purge""",
     ("POST", 403, 403, 403): """/ui/create QUEUE/edit QUEUE/pause QUEUE/resume QUEUE/promote
         QUEUE/delete QUEUE/send QUEUE/cancel QUEUE/move/one /ui/jobs/retry /ui/jobs/cancel
         /ui/jobs/run /ui/jobs/job/run /ui/jobs/job/abort
@@ -167,7 +167,7 @@ def test_every_dashboard_route_has_its_verdict(site, topic):
     form = {
         "queue": topic.name, "partition": 0, "offset": 0, "body": "x", "id": f"{topic.name}/0/0",
         "user": "new", "receive": "on", "permission": "send", "queues": "q", "task": "t",
-        "password": LOGIN["password"], "visibility_timeout": "77",
+        "password": LOGIN["password"], "visibility_timeout": "77", "message": "0/1",
     }  # fmt: skip
     special = {
         "/ui/create": {"queue": "new"},

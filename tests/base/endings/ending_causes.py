@@ -83,6 +83,11 @@ async def dead_failed(queue):
 
 
 @cause()
+async def dead_skipped(queue):
+    await queue.client.skip(queue.name, await queue.send_subject())
+
+
+@cause()
 async def dead_purged(queue):
     await dead(queue)
     await queue.client.purge_dead(queue.name)
@@ -192,7 +197,7 @@ async def _resubscribe(queue, *, start, **options):
 
 
 @cause(first_node="primary")
-async def skipped(queue):
+async def failover(queue):
     primary, standby = queue.clients["primary"], queue.clients["main"]
     await sync(primary, standby, queue.name)
     await queue.send_subject()

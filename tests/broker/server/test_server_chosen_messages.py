@@ -13,7 +13,7 @@ from raftq import ChangedMessages
 from raftq.base.limits import MAX_CHOSEN_MESSAGES
 from raftq.broker.queue.producing import filtering
 from raftq.client.transport.routing import Router
-from raftq.errors import AccessDenied, InvalidArgument, QueueFull, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, QueueFull, RaftqError, UnsupportedVersion
 
 
 @pytest.fixture
@@ -43,6 +43,17 @@ async def check_changed(client):
     letters = [(each.body, each.reason) for each in await client.dead_letters("q")]
     assert letters == [(b"1", "rejected"), (b"2", "skipped"), (b"4", "skipped")]
     assert (await client.redrive("q", reason="skipped")).count == 2
+
+
+@pytest.mark.parametrize("method", ["skip", "redeliver"])
+def test_level_9_refuses_with_the_remedy(method):
+    async def scenario(client):
+        await fill(client)
+        with pytest.raises(UnsupportedVersion, match="feature level 10; `raftq cluster status`"):
+            await getattr(client, method)("q", [(0, 1)])
+
+    with ServerCluster("n1", max_feature_level=9) as world:
+        world.carry_out(scenario)
 
 
 def test_both_outlast_a_move(world):

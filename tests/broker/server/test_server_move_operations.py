@@ -91,6 +91,8 @@ OPERATIONS = {
     "purge": lambda client, name, _: client.purge_queue(name),
     "purge-dead": lambda client, name, _: client.purge_dead(name),
     "redrive": lambda client, name, _: client.redrive(name),
+    "skip": lambda client, name, delayed: client.skip(name, list(delayed)),
+    "redeliver": lambda client, name, _: client.redeliver(name, [(0, 0), (1, 0)]),
     "cursors": lambda client, name, _: client.cursors(name),
     "drop-cursor": lambda client, name, _: client.drop_cursor(name, "c"),
     "offsets-at": lambda client, name, _: call(client, ops.OFFSETS_AT(name=name, time=1)),

@@ -371,6 +371,8 @@ async def use_filters(client):
     async with client.consumer("topic", subscription="billing"):
         await client.describe_queue("topic")
     await client.update_queue("topic", retain="log")
+    await client.skip("topic", [(0, 0)])
+    await client.redeliver("topic", [(0, 0)])
     await client.seek("topic", "default", to="1h")
     await client.delete_queue("topic")
 

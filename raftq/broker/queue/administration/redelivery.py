@@ -123,11 +123,11 @@ def _lift_former_filter(subscription: Subscription, offset: int, *, was_filtered
 
 
 def _is_only_counted_as_filtered(subscription: Subscription, offset: int, *, was_filtered: bool) -> bool:
-    """Decide which total has a message that is too old to be on record as filtered. Neither may fall below zero."""
-    if not subscription.start <= offset < subscription.filtered_from:
+    """Whether a message is in the total of the filtered ones, but too old to be on their record."""
+    if not was_filtered or not subscription.start <= offset < subscription.filtered_from:
         return False
     if any(_is_discarded(subscription, offset, reason) for reason in subscription.discarded_ranges):
         return False
     recorded = subscription.discarded_ranges.get(FILTERED)
     unrecorded = subscription.discarded.get(FILTERED, 0) - (recorded.count() if recorded else 0)
-    return unrecorded > 0 and (was_filtered or not subscription.settled)
+    return unrecorded > 0
