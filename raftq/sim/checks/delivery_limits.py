@@ -119,6 +119,13 @@ class LimitModel:
                 usage.indebted_keys[key] = RateWindows(pace)
                 usage.indebted_keys[key].add(now, pace.burst)
 
+    def sought(self, name: str) -> None:
+        """Note a seek, after which settled messages are unsettled again."""
+        usage = self._usages[name]
+        usage.unsettled = {}
+        usage.seen = usage.subscription.start
+        self._is_listed = False
+
     def published(self, base: int) -> None:
         """Note a new batch. A standard SQS queue is fair from the first batch with a key."""
         if self._partition.config.is_sqs and any(self._partition.keys[base:]):

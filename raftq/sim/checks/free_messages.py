@@ -62,6 +62,8 @@ def _is_ready(partition: PartitionModel, subscription: SubscriptionModel, offset
 
 def has_certainly_got(partition: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
     """Whether the message is newer than the subscription, or the default one has yet to finish it."""
+    if offset < subscription.seek_target:
+        return False
     if offset >= subscription.inherited_end:
         return True
     default = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)

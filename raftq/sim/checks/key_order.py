@@ -56,6 +56,10 @@ class KeyOrder:
         delivered.append((first, offset))
         unacked[offset] = delivery
 
+    def forget_delivered(self) -> None:
+        """Let every key begin anew. Those in flight stay blocked."""
+        self._delivered.clear()
+
     def end(self, key: int, offset: int) -> None:
         """Record that the message is no longer in flight."""
         self._unacked[key].pop(offset, None)

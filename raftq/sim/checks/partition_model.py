@@ -54,7 +54,7 @@ def ends_messages(config: QueueConfig) -> bool:
 class MessageState:
     """A message's state in one subscription, from its first delivery on."""
 
-    __slots__ = ("count", "delivery", "due", "ended", "ended_at", "is_unacked", "prefetched")
+    __slots__ = ("count", "delivery", "due", "ended", "ended_at", "is_overtaken", "is_unacked", "prefetched")
 
     def __init__(self, due: int) -> None:
         self.due = due
@@ -62,6 +62,8 @@ class MessageState:
         self.delivery = 0
         """The latest delivery of the message."""
         self.is_unacked = False
+        self.is_overtaken = False
+        """Whether a seek has come since its latest delivery began (`seeks.py`)."""
         self.ended = ""
         """"settled", "rejected", "late" (for timestamp ordering), or ""."""
         self.ended_at = 0
@@ -127,7 +129,22 @@ class SubscriptionModel:
         """The next offset at its creation. It lacks the earlier messages that all others had finished."""
         self.may_be_deleted = bool(expires)
         """Whether it may be gone, or be in the process of being emptied, without the model's knowledge."""
+        self.seek_revision = 0
+        self.seek_target = 0
+        self.settled_earlier: set[int] = set()
+        """The acknowledged messages that a seek was to repeat."""
         self._settled_end = start
+
+    def note_seek(self, revision: int, target: int, *, end: int) -> None:
+        """Begin anew at `target` in a partition whose next offset is `end`."""
+        self.seek_revision = revision
+        self.seek_target = min(target, end)
+        self.start = min(self.start, target)
+        self.inherited_end = end
+        self.time_order = TimestampOrder(self.start)
+        self._settled_end = self.start
+        if self.order is not None:
+            self.order.forget_delivered()
 
     def reason_withheld(self, offset: int) -> str:
         return FILTERED if offset in self.unwanted else FOREIGN
@@ -494,6 +511,8 @@ class PartitionModel:
             return f"{due - now} us too early"
         if offset in subscription.redriven or offset in self.reinstated:
             return ""
+        if offset < subscription.seek_target:
+            return "although a seek has passed it"
         if offset in self.undeliverable:
             return f"although it is {self.undeliverable[offset]}"
         if self.expiries.get(offset, NEVER) <= self.ticked:
@@ -555,6 +574,7 @@ class PartitionModel:
         return (
             offset in self.undeliverable
             or offset in subscription.withheld
+            or offset < subscription.seek_target
             or offset in self.maybe_cancelled
             or self.may_have_expired(offset)
             or config.overflow != REJECT

@@ -24,6 +24,7 @@ Rules
     checks the removal itself).
 12. A filtered subscription gets and counts only the messages that match (`filtered.py`).
 13. Deliverable messages are delivered at any depth, the highest priorities first (`delivery_progress.py`).
+14. After a seek, the messages from its target on are new to the subscription (`seeks.py`).
 """
 
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -43,6 +44,7 @@ from raftq.broker.queue.commands.offsets import Cancel, SetCursor
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.commands.removal import RemoveMessages
 from raftq.broker.queue.commands.retention import AgeOut, DiscardUnasked, Expire
+from raftq.broker.queue.commands.seek import Seek
 from raftq.broker.queue.commands.set_filter import SetFilter
 from raftq.broker.queue.commands.set_policy import SetPolicy
 from raftq.broker.queue.commands.wake import Wake
@@ -54,6 +56,7 @@ from raftq.broker.queue.state.transit import FENCED, OPEN, VERIFIED
 from raftq.errors import Busy, RaftqError
 from raftq.log.machine import NO_LEAD, Meta
 from raftq.past.accounting.times import NEVER, StoredBatch
+from raftq.sim.checks import seeks
 from raftq.sim.checks.delivery_progress import DeliveryProgress
 from raftq.sim.checks.filtered import check_filtered, check_stored
 from raftq.sim.checks.lateness import LatenessCheck
@@ -132,6 +135,7 @@ class QueueModel:
             leases.SettleLeases: self._settle_leases,
             Cancel: self._cancel,
             Wake: self._wake,
+            Seek: self._seek,
             SetCursor: self._set_cursor,
             SetFilter: self._set_filter,
             SetPolicy: self._set_policy,
@@ -258,6 +262,12 @@ class QueueModel:
         self.partitions[where].set_policy(command.subscription, command.policy)
         self._locations.limits[where].configure(meta.log_time)
 
+    def _seek(self, _: Meta, command: Seek, _reply: object) -> None:
+        partition = self.partitions[command.queue, command.partition]
+        subscription = partition.subscriptions[command.subscription]
+        seeks.apply_seek(partition, subscription, revision=command.revision, target=command.target)
+        self._locations.limits[command.queue, command.partition].sought(command.subscription)
+
     def _unsubscribe(self, meta: Meta, command: commands.Unsubscribe, _reply: object) -> None:
         where = (command.queue, command.partition)
         self.partitions[where].subscriptions.pop(command.subscription, None)
@@ -337,7 +347,7 @@ class QueueModel:
                 if message.is_unacked:
                     self._end_delivery(partition, subscription, change.offset)
                 message.due = 0
-                if change.action == leases.ACK:
+                if change.action == leases.ACK and not seeks.comes_again(subscription, change.offset):
                     message.ended, message.ended_at = "settled", self.now
                     subscription.settled += result == OK
 
@@ -372,6 +382,8 @@ class QueueModel:
                 message = subscription.messages.setdefault(offset, MessageState(0))
                 if message.is_unacked and partition.is_live(message.delivery):
                     problem = f"while delivery {message.delivery} holds it"
+                if message.is_overtaken:
+                    seeks.renew(message)
                 if count != message.count + 1 and (message.count or not subscription.expires):
                     problem = problem or f"with delivery count {count} after {message.count}"
                 if not partition.maybe_cancelled.deliver(offset):
@@ -444,8 +456,9 @@ class QueueModel:
         for partition, subscription, _state, offsets in self._affected(command.items, reply):
             for offset in offsets:
                 message = self._end_delivery(partition, subscription, offset)
-                message.ended, message.ended_at = "settled", self.now
-            subscription.settled += len(offsets)
+                if not seeks.comes_again(subscription, offset):
+                    message.ended, message.ended_at = "settled", self.now
+                    subscription.settled += 1
 
     def _commit(self, meta: Meta, command: Commit, _reply: object) -> None:
         """Check a transaction's acks. Its publishes follow as ordinary commands."""
@@ -459,6 +472,8 @@ class QueueModel:
             partition, subscription, state, offsets = affected
             for offset in offsets:
                 message = self._end_delivery(partition, subscription, offset)
+                if message.is_overtaken:
+                    continue
                 message.due = due
                 if command.counts:
                     message.prefetched.discard(message.delivery)
@@ -672,6 +687,7 @@ class QueueModel:
             if partition.config.max_messages:
                 self._check_limits(where, machine.describe(*where), meta.log_time)
             check_stored(machine, where, partition)
+            seeks.check_settled(machine, where, partition)
             if where in self._filtered_from:
                 check_filtered(machine, where, partition, first_new=self._filtered_from.pop(where))
         for key, transit in machine.transits.items():
@@ -721,7 +737,7 @@ class QueueModel:
             ended = found.settled + found.dead + found.discarded
             if ended != stats.next_offset - found.start:
                 raise ViolationError(f"{where} ends at {stats.next_offset}, and has {found}")
-            if found.settled != subscription.settled:
+            if found.settled != subscription.settled and not subscription.seek_revision:
                 raise ViolationError(f"{where}: {subscription.settled} were settled, not {found}")
             for offset in range(found.start, stats.next_offset):
                 message = subscription.messages.get(offset)

@@ -11,6 +11,7 @@ from raftq.broker.queue.administration.statuses import StatusFields, statuses
 from raftq.broker.queue.machine import QueueMachine
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel, SubscriptionModel
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.seeks import may_stay_settled
 
 _EVERY_ENTRIES: Final = 8
 _SAMPLE: Final = 4
@@ -84,6 +85,8 @@ def _is_possible(status: StatusFields, model: PartitionModel, subscription: Subs
     message = subscription.messages.get(offset)
     if message is not None and message.ended == "settled":
         return status.state in {"acked", "unknown"}
+    if status.state == "acked" and may_stay_settled(model, subscription, offset):
+        return True
     if model.undeliverable.get(offset) == "cancelled":
         return status.state in {"discarded", "dead", "unknown"} and status.reason != "repeated"
     if status.state == "in_flight":
