@@ -48,6 +48,7 @@ from raftq.sim.deployment.users import Grants
 from raftq.sim.environment.entropy import SimEntropy, generator
 from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.appending import CRASH_IN_BURSTS, CRASHES, AppendLoad
+from raftq.sim.workloads.choosing import ChosenLoad
 from raftq.sim.workloads.deep import DeepLoad
 from raftq.sim.workloads.filtering import FilteredSampleLoad
 from raftq.sim.workloads.pipeline import PACE, PipelineLoad
@@ -71,6 +72,7 @@ ERASURE_TURNS: Final = (False, True, True)
 FILTER_TURNS: Final = (*(False, True) * 6, False)
 """Whether a run has filters. The other runs test the code that only partitions without filters use."""
 WAKES_ONE_IN: Final = 3
+CHOSEN_ONE_IN: Final = 3
 PLAIN_ONE_IN: Final = 2
 FILTER_CHANGE_TURNS: Final = (*(False, True) * 4, *(False,) * 5)
 """These are some of `FILTER_TURNS`."""
@@ -106,6 +108,8 @@ class FeatureMix(NamedTuple):
     """Whether the state machine's thresholds are shrunk (`bounds.py`), and queues are added that exceed them."""
     has_wakes: bool = False
     """Whether delayed messages of all queues are woken early."""
+    has_chosen_messages: bool = False
+    """Whether messages of the samples are skipped and redelivered."""
     has_plain_programs: bool = False
     """Whether programs with default options go through outages and absences."""
 
@@ -124,6 +128,7 @@ def draw_feature_mix(seed: int) -> FeatureMix:
         changes_filters=FILTER_CHANGE_TURNS[seed % len(FILTER_CHANGE_TURNS)],
         is_deep=is_deep(seed),
         has_wakes=generator(seed, "has wakes").randrange(WAKES_ONE_IN) == 0,
+        has_chosen_messages=generator(seed, "has chosen messages").randrange(CHOSEN_ONE_IN) == 0,
         has_plain_programs=generator(seed, "has plain programs").randrange(PLAIN_ONE_IN) == 0,
     )
 
@@ -142,6 +147,7 @@ def draw_focused_feature_mix(seed: int, workload: str) -> FeatureMix:
         changes_filters=False,
         is_deep=False,
         has_wakes=False,
+        has_chosen_messages=False,
         has_plain_programs=False,
     )
     if workload == REMOVAL and _erases(seed):
@@ -249,6 +255,8 @@ class FeatureMixRunner:
         if mix.has_wakes:
             names = [*workloads, *own]
             self._loads.append(WakeLoad(cluster, generator(seed, "wakes"), names, self.history.queues))
+        if mix.has_chosen_messages:
+            self._loads.append(ChosenLoad(cluster, generator(seed, "chosen"), self.history.queues))
         sites = SiteFactory(cluster, seed, tuning)
         effects = ChainMap(*(load.effects for load in self._loads))
         # `LINKED` is a sample queue without consumers.

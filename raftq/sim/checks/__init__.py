@@ -18,5 +18,6 @@ copies.py           a restored, promoted or recovered queue, against a committed
 plain_results.py    what programs with default options have processed
 queue_model.py      the reference model of the queue state machine, which uses
                     partition_model.py, key_order.py, time_order.py, lateness.py and delivery_limits.py
+chosen.py           skips and redeliveries, for that model
 allowances.py       a partition's share of the delivery limits, and a check of rates
 """

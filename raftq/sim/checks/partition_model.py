@@ -13,7 +13,7 @@ have happened, or that it certainly has.
 import json
 from collections import deque
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftq.base import levels
 from raftq.base.batch import HEADERS, Batch, Buffer, column, decode_headers
@@ -33,6 +33,8 @@ from raftq.sim.checks.replication import ViolationError
 from raftq.sim.checks.time_order import TimestampOrder
 
 PartitionKey = tuple[QueueId, Partition]
+NEVER_HAD: Final = "passed over"
+"""How a message has ended that lies between a redelivered one and its subscription's former start."""
 
 
 class Removal(NamedTuple):
@@ -54,18 +56,30 @@ def ends_messages(config: QueueConfig) -> bool:
 class MessageState:
     """A message's state in one subscription, from its first delivery on."""
 
-    __slots__ = ("count", "delivery", "due", "ended", "ended_at", "is_overtaken", "is_unacked", "prefetched")
+    __slots__ = (
+        "count",
+        "delivery",
+        "due",
+        "ended",
+        "ended_at",
+        "is_overtaken",
+        "is_unacked",
+        "may_count_anew",
+        "prefetched",
+    )
 
     def __init__(self, due: int) -> None:
         self.due = due
         self.count = 0
+        self.may_count_anew = False
+        """Whether it was redelivered since its last delivery, so that the next may count as its first."""
         self.delivery = 0
         """The latest delivery of the message."""
         self.is_unacked = False
         self.is_overtaken = False
         """Whether a seek has come since its latest delivery began (`seeks.py`)."""
         self.ended = ""
-        """"settled", "rejected", "late" (for timestamp ordering), or ""."""
+        """"settled", "rejected", "late" (for timestamp ordering), `NEVER_HAD`, or ""."""
         self.ended_at = 0
         """The virtual time of its last ack or nack."""
         self.prefetched: set[int] = set()
@@ -123,6 +137,10 @@ class SubscriptionModel:
         """The offsets that are discarded as they are published: the unwanted ones, and foreign ones that are marked."""
         self.redriven: set[int] = set()
         """Its own redriven dead letters, which no earlier expiry or removal ends."""
+        self.marks: dict[int, str] = {}
+        """The messages that were skipped or redelivered in flight, until their delivery ends (`chosen.py`)."""
+        self.requests: dict[int, tuple[str, ...]] = {}
+        """The outcomes of each skip and redelivery."""
         self.most_unsettled = 0
         """The peak of `unsettled` while the partition has had filters."""
         self.inherited_end = 0
@@ -157,6 +175,10 @@ class SubscriptionModel:
             if not is_settled and self._settled_end not in self.withheld:
                 return self._settled_end
             self._settled_end += 1
+
+    def reopen(self, offset: int) -> None:
+        """Note that a message is unsettled again."""
+        self._settled_end = min(self._settled_end, offset)
 
     def unsettled(self, next_offset: int) -> int:
         """The number of wanted messages that no consumer has settled."""
@@ -527,9 +549,12 @@ class PartitionModel:
     def _has_left_log(self, offset: int) -> bool:
         return offset < self.trimmed or offset in self.removed
 
+    def is_certainly_retained(self, offset: int) -> bool:
+        return self._was_always_log and not self._has_left_log(offset)
+
     def is_certainly_needed(self, offset: int) -> bool:
         """Whether a log retains the message, or the default subscription has it unfinished or rejected."""
-        if self._was_always_log and not self._has_left_log(offset):
+        if self.is_certainly_retained(offset):
             return True
         subscription = self.subscriptions.get(DEFAULT_SUBSCRIPTION)
         if subscription is None or subscription.expires or offset < subscription.start:
@@ -578,6 +603,6 @@ class PartitionModel:
             or offset in self.maybe_cancelled
             or self.may_have_expired(offset)
             or config.overflow != REJECT
-            or (message is not None and message.ended in {"late", "rejected"})
+            or (message is not None and message.ended in {"late", "rejected", NEVER_HAD})
             or (message is not None and is_exhausted(message.count - len(message.prefetched), limit))
         )

@@ -38,6 +38,7 @@ from raftq.broker.queue import commands
 from raftq.broker.queue.administration.queries import PartitionStats
 from raftq.broker.queue.commands import leases, move, sweep
 from raftq.broker.queue.commands.activate import ActivateLevel
+from raftq.broker.queue.commands.chosen import Redeliver, Skip
 from raftq.broker.queue.commands.commit import Commit
 from raftq.broker.queue.commands.lead import SetLead
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor
@@ -56,7 +57,7 @@ from raftq.broker.queue.state.transit import FENCED, OPEN, VERIFIED
 from raftq.errors import Busy, RaftqError
 from raftq.log.machine import NO_LEAD, Meta
 from raftq.past.accounting.times import NEVER, StoredBatch
-from raftq.sim.checks import seeks
+from raftq.sim.checks import chosen, seeks
 from raftq.sim.checks.delivery_progress import DeliveryProgress
 from raftq.sim.checks.filtered import check_filtered, check_stored
 from raftq.sim.checks.lateness import LatenessCheck
@@ -135,6 +136,8 @@ class QueueModel:
             leases.SettleLeases: self._settle_leases,
             Cancel: self._cancel,
             Wake: self._wake,
+            Skip: self._change_chosen,
+            Redeliver: self._change_chosen,
             Seek: self._seek,
             SetCursor: self._set_cursor,
             SetFilter: self._set_filter,
@@ -378,12 +381,16 @@ class QueueModel:
         state = partition.deliveries[number] = DeliveryState((where, name), taker.session, deadline)
         for start, stop, count in ranges:
             for offset in range(start, stop):
+                chosen.end_mark(partition, subscription, offset, self.now)
                 problem = partition.problem(subscription, offset, now=now)
                 message = subscription.messages.setdefault(offset, MessageState(0))
                 if message.is_unacked and partition.is_live(message.delivery):
                     problem = f"while delivery {message.delivery} holds it"
                 if message.is_overtaken:
                     seeks.renew(message)
+                if message.may_count_anew and count == 1:
+                    message.count = 0
+                message.may_count_anew = False
                 if count != message.count + 1 and (message.count or not subscription.expires):
                     problem = problem or f"with delivery count {count} after {message.count}"
                 if not partition.maybe_cancelled.deliver(offset):
@@ -599,6 +606,10 @@ class QueueModel:
     def _wake(self, _: Meta, command: Wake, reply: Any) -> None:
         apply_wake(self.partitions[command.queue, command.partition], command, reply)
 
+    def _change_chosen(self, _: Meta, command: Skip | Redeliver, reply: Any) -> None:
+        partition = self.partitions[command.queue, command.partition]
+        chosen.apply_chosen(partition, command, reply, self._end_delivery, self.now)
+
     def _expire(self, _: Meta, command: Expire | AgeOut | DiscardUnasked, _reply: object) -> None:
         for queue, number, offset in command.bounds:
             if (partition := self.partitions.get((queue, number))) is not None:
@@ -682,6 +693,7 @@ class QueueModel:
         for where, partition in self.partitions.items():
             if (state := machine.partition_state(*where)) is not None:
                 check_offset_bounds(state)
+                chosen.end_marks(partition, state, self._end_delivery, self.now)
             partition.note_next_timer(deadline)
             self._locations.limits[where].after_entry(machine, meta.log_time, next_timer=deadline)
             if partition.config.max_messages:
