@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from support.kept_files import TUNING
 from support.server_moves import groups_of
 from support.server_world import ServerCluster
 from support.stored_matches import matching_stalled
@@ -195,3 +196,22 @@ def test_a_count_that_outlasts_its_requests_goes_on(world, monkeypatch):
     monkeypatch.setattr(stored_matches, "_MESSAGES_PER_STEP", 1)
     monkeypatch.setattr(stored_matches, "_WAIT_MICROS", 1_000)
     world.carry_out(scenario)
+
+
+def test_it_reads_what_is_left_of_a_compacted_log():
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, index_keys=True, keep_last=1)
+        await client.unsubscribe("q", "default")
+        for number in range(300):
+            keys = [b"%d" % number if number % 50 == 0 else b"hot", b"hot", b"hot"]
+            await client.send_many("q", [b"%3000d" % number] * 3, keys=keys, headers=PAID)
+        await asyncio.sleep(60)
+        [group] = await groups_of(client, "q")
+        assert world.group("n1", group).machine.passing is not None
+        await client.subscribe("q", "s", filter=PAID, start="earliest")
+        assert await drain(client) == [*range(0, 300, 50), 299]
+        await client.seek("q", "s", to="earliest")
+        assert await drain(client) == [*range(0, 300, 50), 299]
+
+    with ServerCluster("n1", tuning=TUNING) as world:
+        world.carry_out(scenario)
