@@ -209,7 +209,7 @@ def worker(
     # With --app, the worker must see whether `on_start` is async, and imports the application anyway.
     start_hook = function if app is None else partial(function, is_needed_here=True)
     work = function(handler) if app is None else _load_app(app, servers, context)
-    options: dict[str, Any] = dict(  # noqa: C408 - they are keyword arguments.
+    options: dict[str, Any] = dict(
         processes=processes, max_tasks=max_tasks, max_memory=max_memory, concurrency=concurrency,
         subscription=subscription, backoff=backoff, max_backoff=max_backoff,
         shutdown_timeout=shutdown_timeout, max_handling_time=max_handling_time,
@@ -219,10 +219,8 @@ def worker(
         on_start=None if on_start is None else start_hook(on_start),
         on_stop=None if on_stop is None else function(on_stop),
         schedules=[each for text in schedule or () for each in _usage(parse_schedules, text)],
-        admin_listen=admin_listen, filter=parse_filter_flags(filters),
+        admin_listen=admin_listen, filter=parse_filter_flags(filters), **({} if name is None else {"name": name}),
     )  # fmt: skip
-    if name is not None:  # Otherwise the application's own applies.
-        options["name"] = name
     if app is None:
         note_default_cluster(servers)
         _run(Worker(work, names, **client_options(servers), **options), service, as_json=json)

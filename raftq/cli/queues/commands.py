@@ -38,6 +38,7 @@ from raftq.cli.framework.output import (
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues import (
     chosen_messages,
+    consumers,
     deletion,
     deliveries,
     depths,
@@ -65,6 +66,7 @@ app.command("at")(past.at)
 app.command("history")(past.history)
 app.command()(deliveries.pause)
 app.command()(deliveries.resume)
+app.command()(consumers.consumers)
 app.command()(deliveries.keys)
 app.command()(moves.move)
 app.command()(moves.moves)

@@ -10,5 +10,6 @@ inspection        status, racks, cluster_facts, trial, describe, moved_erasure, 
 of messages       message_details, message_states, message_status, forgotten_outcomes
 of Raft logs      log_export, log_lease_operations
 `queue why`       why, reasons, limit_reasons, topic_reasons, oldest_message, oldest_reasons
-in one group      group_operations, group_description, subscription_status, consumer_list
+in one group      group_operations, group_description, subscription_status
+consumers         consumer_list, holders
 """

@@ -4,13 +4,13 @@ from typing import Final
 
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.gateway.ui.pages import queue_context
-from raftq.gateway.ui.subscription import chosen, figures, policy, seek
+from raftq.gateway.ui.subscription import chosen, consumers, figures, policy, seek
 from raftq.gateway.ui.subscription.section import SubscriptionSection
 from raftq.gateway.ui.visit import Context, Params, Visit
 
 SECTIONS: Final[tuple[SubscriptionSection, ...]] = (
     figures.SECTION,
-    # What it holds.
+    consumers.SECTION,
     policy.SECTION,
     # What changes its messages.
     chosen.SECTION,
