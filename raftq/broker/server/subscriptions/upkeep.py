@@ -9,8 +9,9 @@ it is to record a use in the group's log.
 
 Rules:
 
-1. Use is recorded at most once in each renewal interval. A receive that finds an older record waits
+1. Use is recorded about once in each renewal interval. A receive that finds an older record waits
    for a new one. So any leader knows that the last use was at most one interval after the record.
+   A queue's subscriptions are renewed together, some of them early, so that they share a log entry.
 2. Expiry may be late, but never early. The leader that served the last use knows its exact time. After
    an election or a move, the new one assumes the latest time that rule 1 allows.
 3. No receive is served at a pending copy, because the change may end in its deletion.
@@ -21,7 +22,7 @@ Rules:
    subscription's time ran out do not count, or a steady flow of expiring messages would keep it for ever.
 """
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
@@ -83,6 +84,8 @@ class _SubscriptionUse:
     """From then on, this group agrees to an expiry."""
     may_be_in_use: bool = False
     """Whether it was in use at the last look, or a receive has come since. The next look then raises `idle_at`."""
+    has_skipped_looks: bool = False
+    """Whether the latest look left out the partitions, so that a new record may have been there for some time."""
     retry_at: int = 0
     """When to ask the other groups again whether it may expire."""
 
@@ -90,6 +93,10 @@ class _SubscriptionUse:
     def interval(self) -> int:
         """The renewal interval. A shorter one costs more commands, and a longer one delays expiry (rule 2)."""
         return min(max(self.expires_micros // 4, _RENEWAL_MICROS_MIN), _RENEWAL_MICROS_MAX)
+
+    def needs_record(self, now: int, *, is_renewing: bool) -> bool:
+        """Whether a use must be recorded, or had better be because others of its queue are (`is_renewing`)."""
+        return now >= self.renew_at - (self.interval // 2 if is_renewing else 0)
 
     def keep_until(self, time: int) -> None:
         self.idle_at = max(self.idle_at, time)
@@ -287,6 +294,9 @@ class SubscriptionUpkeep:
             # Times count from when this leader sees a new record, so that a slow commit uses none of them.
             use.keep_until(now + expires_micros)
             use.renew_at = now + use.interval
+            if use.has_skipped_looks:
+                use.renew_at -= max(group.raft.log_time() - recorded, 0)
+        use.has_skipped_looks = False
         use.recorded = recorded
         use.partitions = partitions
         return use
@@ -313,29 +323,27 @@ class SubscriptionUpkeep:
             due = [queue for queue, watched in leadership.queues.items() if watched.visit_at <= now]
             unseen = leadership.unseen[-_SCANNED_PER_TICK:]
             del leadership.unseen[-_SCANNED_PER_TICK:]
+            unknown = {*changed, *unseen}
             for queue in dict.fromkeys([*changed, *due, *unseen]):
-                self._visit(group, leadership, queue, now)
+                self._visit(group, leadership, queue, now, has_changed=queue in unknown)
 
-    def _visit(self, group: Group, leadership: _LeaderState, queue: QueueId, now: int) -> None:
+    def _visit(self, group: Group, leadership: _LeaderState, queue: QueueId, now: int, *, has_changed: bool) -> None:
         """Start whatever is due for a queue's subscriptions, and set the time of the next visit."""
-        expiring: dict[str, None] = {}
-        unfinished: dict[str, Work] = {}
-        for partition in machine_of(group).partitions_of(queue):
-            for name, subscription in partition.subscriptions.items():
-                if subscription.expires_us:
-                    expiring[name] = None
-                if token_of(partition, name):
-                    unfinished[name] = "recover"
-            if partition.cursors and orphaned_markers(partition):
-                # A marker without a copy uses up one of the partition's cursors. Its name is a hash,
-                # so its subscription is unknown, and the job runs under the empty name.
-                unfinished[""] = "tidy"
+        partitions = machine_of(group).partitions_of(queue)
+        unfinished = _unfinished_changes(partitions)
+        # Without a change, the uses name all that expire.
+        expiring = _expiring(partitions) if has_changed else dict.fromkeys(leadership.queues[queue].uses)
         if not (expiring or unfinished):
             leadership.queues.pop(queue, None)
             return
         watched = leadership.queues.setdefault(queue, _WatchedQueue())
         watched.uses = {name: use for name, use in watched.uses.items() if name in expiring}
-        visit_times = [self._renew_or_expire(group, queue, name, now) for name in expiring]
+        is_renewing = any(use.may_be_in_use and now >= use.renew_at for use in watched.uses.values())
+        visit_times = [
+            self._note_waiting(group, queue, name, now, is_renewing=is_renewing)
+            or self._renew_or_expire(group, queue, name, now, is_renewing=is_renewing)
+            for name in expiring
+        ]
         if unfinished:
             self._recover_if_due(group, queue, watched, unfinished, now)
             visit_times.append(watched.recover_at)
@@ -356,7 +364,18 @@ class SubscriptionUpkeep:
                 self.start(work, group, queue, name)
         watched.recover_at = now + _RECOVERY_MICROS
 
-    def _renew_or_expire(self, group: Group, queue: QueueId, name: str, now: int) -> int:
+    def _note_waiting(self, group: Group, queue: QueueId, name: str, now: int, *, is_renewing: bool) -> int | None:
+        """If a receive waits and no record is due, return when to look again. This visits no partition."""
+        use = self._leaderships[group].queues[queue].uses.get(name)
+        if use is None or not use.may_be_in_use or use.needs_record(now, is_renewing=is_renewing):
+            return None
+        if not self._waiters(group.group, queue, name):
+            return None
+        use.has_skipped_looks = True
+        use.keep_until(now + use.expires_micros)
+        return min(now + use.interval // _LOOKS_PER_INTERVAL, use.renew_at)
+
+    def _renew_or_expire(self, group: Group, queue: QueueId, name: str, now: int, *, is_renewing: bool) -> int:
         """Renew or expire the subscription if that is due. Return when to look again."""
         copies = _with_copy(group, queue, name)
         use = self._use(group, queue, name)
@@ -366,7 +385,7 @@ class SubscriptionUpkeep:
             # A use that has ended since the last look may have lasted until just now.
             use.keep_until(now + use.expires_micros)
         use.may_be_in_use = is_in_use
-        if has_old_timer or (is_in_use and now >= use.renew_at):
+        if has_old_timer or (is_in_use and use.needs_record(now, is_renewing=is_renewing)):
             self.start("renew", group, queue, name)
             return now
         if is_in_use:
@@ -378,6 +397,26 @@ class SubscriptionUpkeep:
             if all(len(each.subscriptions) > 1 or may_be_bare(level, each.config) for each in copies):
                 self.start("expire", group, queue, name)
         return max(use.idle_at, use.retry_at)
+
+
+def _expiring(partitions: Sequence[Partition]) -> dict[str, None]:
+    return {name: None for each in partitions for name, copy in each.subscriptions.items() if copy.expires_us}
+
+
+def _unfinished_changes(partitions: Sequence[Partition]) -> dict[str, Work]:
+    """Return the work that pending copies need, by subscription."""
+    unfinished: dict[str, Work] = {}
+    for partition in partitions:
+        if not partition.cursors:
+            continue
+        for name in partition.subscriptions:
+            if token_of(partition, name):
+                unfinished[name] = "recover"
+        if orphaned_markers(partition):
+            # A marker without a copy uses up one of the partition's cursors. Its name is a hash,
+            # so its subscription is unknown, and the job runs under the empty name.
+            unfinished[""] = "tidy"
+    return unfinished
 
 
 def _has_old_timer(partition: Partition, name: str) -> bool:
