@@ -217,6 +217,8 @@ OVERTAKEN_ONLY: Final = Rule(10, "delivering an overdue message in timestamp ord
 """A message that has missed the reorder window is late only if one with a later timestamp has been delivered."""
 SUBSCRIPTION_POLICIES: Final = Rule(10, "a subscription's own options", is_plural=True)
 """A subscription can have its own pause, visibility timeout, retries and delivery limits."""
+JOINT_EXPIRY: Final = Rule(10, "expiring messages jointly")
+"""With many subscriptions, a tick expires many messages at once, and a receive those that no tick has reached."""
 CONSUMER_LISTS: Final = Rule(10, "listing consumers")
 """Nodes ask each other who holds a subscription's messages. No state changes."""
 SEEKS: Final = Rule(10, "seeking")

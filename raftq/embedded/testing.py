@@ -11,6 +11,7 @@ from raftq.base.env.network import RealNetwork
 from raftq.base.ids import GroupId, Micros
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration, parse_duration
+from raftq.broker.queue.machine import QueueMachine
 from raftq.client.blocking import Client
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.ports import RealOutside
@@ -106,7 +107,8 @@ class ControlledCluster:
         for node in self._cluster.nodes.values():
             for group in node.server.host.groups.values():
                 if node.is_running and group.leading:
-                    due = group.machine.next_deadline()
+                    machine = group.machine
+                    due = machine.first_timer() if isinstance(machine, QueueMachine) else machine.next_deadline()
                     # Log time, the timestamp of new entries, is the state machine's only clock.
                     if group.raft.log_time() < target or (due is not None and due <= target):
                         behind.append(f"group {group.group} has not reached the new time")

@@ -277,8 +277,12 @@ class QueueMachine:
         return QueueAdmission(self._state, self._queue_names)
 
     def next_deadline(self) -> Micros | None:
-        first = 0 if self._state.has_pending_scan() else self._state.deadlines.first()
+        first = 0 if self._state.has_pending_scan() else self._state.next_tick()
         return None if first is None else Micros(first)
+
+    def first_timer(self) -> int | None:
+        """When the earliest timer is due. `next_deadline` may be later, so that expiries gather."""
+        return 0 if self._state.has_pending_scan() else self._state.deadlines.first()
 
     def is_only_tidying_due(self, log_time: Micros) -> bool:
         """Whether all that is due is to reduce the records of finished messages to totals."""

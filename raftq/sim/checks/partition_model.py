@@ -192,6 +192,10 @@ class PartitionModel:
         self.config = config
         self.ticked = ticked
         """The log time of the last tick while it was in service."""
+        self.expires_jointly = False
+        """Whether a receive expires messages by itself, because their tick may be late."""
+        self._received_at = 0
+        """The log time of the last receive that may have done so."""
         self._fired = ticked
         """The log time of the last tick that left no timer due."""
         self._moved_behind = 0
@@ -278,6 +282,7 @@ class PartitionModel:
         if self._fired < self.ticked:
             self._moved_behind = shifted(max(self._moved_behind, self.ticked))
         self.ticked = min(shifted(self.ticked), now)
+        self._received_at = self._received_at and shifted(self._received_at)
         self._fired = 0 if self._moved_behind else self.ticked
 
     def note_next_timer(self, deadline: int | None) -> None:
@@ -516,7 +521,11 @@ class PartitionModel:
         return max(self.dues.get(offset, 0) - self._published[offset], 0)
 
     def may_have_expired(self, offset: int) -> bool:
-        return self.expiries.get(offset, NEVER) <= self.ticked or offset in self._unknown_expiry
+        return self.expiries.get(offset, NEVER) <= max(self.ticked, self._received_at) or offset in self._unknown_expiry
+
+    def note_receive(self, now: int) -> None:
+        if self.expires_jointly:
+            self._received_at = now
 
     def forget_dedup_ids(self) -> None:
         self._dedup.originals.clear()
@@ -539,6 +548,8 @@ class PartitionModel:
             return f"although it is {self.undeliverable[offset]}"
         if self.expiries.get(offset, NEVER) <= self.ticked:
             return "after a tick expired it"
+        if self.expires_jointly and self.expiries.get(offset, NEVER) <= now and offset not in self._unknown_expiry:
+            return "after its time to live"
         return "although its subscription starts after it" if offset < subscription.start else ""
 
     def remove(self, offset: int, *, at: int) -> None:

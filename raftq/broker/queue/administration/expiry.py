@@ -7,10 +7,12 @@ from itertools import islice
 from typing import Final
 
 from raftq.base import levels
+from raftq.broker.queue.administration import joint_expiry
 from raftq.broker.queue.consuming.bulk_expiry import OFFSETS_PER_WORK, block_around, expire_ranges
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery
 from raftq.broker.queue.consuming.requeueing import DELIVERY_WORK, expire, requeue_rest
 from raftq.broker.queue.effects import Effect
+from raftq.broker.queue.state.expiry_slack import expiry_slack_micros
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.structures.ranges import RangeSet, union
@@ -26,6 +28,8 @@ def end_lifetimes(state: QueueGroupState, meta: Meta, partition: Partition, most
     Adjacent batches are merged first, so that each range is withdrawn once.
     """
     state.touch(partition)
+    if expiry_slack_micros(state.level, partition):
+        return most, _end_jointly(state, meta, partition, most)
     if block := _overdue_block(state, partition, most):
         work, effects = _end_block(state, meta, partition, *block)
         state.watch_schedules(partition)
@@ -36,6 +40,17 @@ def end_lifetimes(state: QueueGroupState, meta: Meta, partition: Partition, most
         schedule.forget_some(partition.is_gone, most // _EXPIRY_WORK + 1)
     state.watch_schedules(partition)
     return work + pieces, [*effects, *partition.freed]
+
+
+def _end_jointly(state: QueueGroupState, meta: Meta, partition: Partition, most: int) -> list[Effect]:
+    ended = joint_expiry.pop_due(partition, meta.log_time, most)
+    effects = joint_expiry.expire_jointly(state, partition, ended, meta.log_time)
+    for part in ended:
+        partition.annul(*part)
+    partition.trim()
+    partition.timers.lifetimes.forget_some(partition.is_gone, most // len(partition.subscriptions) + 1)
+    state.watch_schedules(partition)
+    return [*effects, *partition.freed]
 
 
 def _overdue_block(state: QueueGroupState, partition: Partition, most: int) -> tuple[int, int] | None:

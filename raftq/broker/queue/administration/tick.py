@@ -75,6 +75,7 @@ _TimerGroup = tuple[int, bool]
 
 def tick(state: QueueGroupState, meta: Meta) -> Result[Ticked]:
     """Fire the due timers within one tick's budget of work."""
+    state.has_expired_early = False
     firing = _TickRunner(state, meta)
     if state.shared.unfinished_tick and (timer_group := _first_group(state, meta)) is not None:
         firing.run(timer_group)

@@ -32,6 +32,7 @@ from raftq.broker.queue.ordering.priorities import PriorityQueue
 from raftq.broker.queue.replies import Delivered, Delivery, Range, Received, TakerResult
 from raftq.broker.queue.state import deliveries as in_flight
 from raftq.broker.queue.state.deliveries import InFlight
+from raftq.broker.queue.state.expiry_slack import has_gathered_expiries
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.key_scans import pending_scan
 from raftq.broker.queue.state.partition import Partition
@@ -128,7 +129,7 @@ def _pick(
         wanted = messages
         is_fragmented = subscription.ready_queue.encoding_cost > 1
         held: list[MessageSpan] | ScatteredRanges
-        scattered = _take_scattered(state, partition, subscription, messages, message_bytes)
+        scattered = _take_scattered(state, partition, subscription, meta.log_time, messages, message_bytes)
         if scattered:
             held, messages, message_bytes = scattered
         else:
@@ -177,7 +178,12 @@ def _pick(
 
 
 def _take_scattered(
-    state: QueueGroupState, partition: Partition, subscription: Subscription, messages: int, message_bytes: int
+    state: QueueGroupState,
+    partition: Partition,
+    subscription: Subscription,
+    now: int,
+    messages: int,
+    message_bytes: int,
 ) -> tuple[ScatteredRanges, int, int] | None:
     """A faster `take_messages` for many new messages with priorities; None if it does not apply.
 
@@ -194,6 +200,8 @@ def _take_scattered(
     is_full = subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES
     if is_full or state.shared.unfinished_tick or subscription.is_joining:
         return None  # This would bypass the rules of `overdue`.
+    if has_gathered_expiries(state.level, partition, now):
+        return None
     found = ready_queue.take_new(partition.sizes, messages=count, message_bytes=message_bytes)
     if found is None:
         return None

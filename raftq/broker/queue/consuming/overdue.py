@@ -5,6 +5,7 @@ queue that follows these rules.
 
 Rules:
 1. A message whose expiry a tick has postponed is not delivered: the receive that reaches it expires it.
+   The same goes for one whose tick the leader may postpone (`state/expiry_slack.py`).
 2. A queue ordered by timestamp delivers nothing while messages are waiting to be requeued, since they may be older.
    The same applies during a redrive, which goes by offset.
 3. A subscription with `MAX_IN_FLIGHT_MESSAGES` in flight delivers no more, which bounds its state.
@@ -24,6 +25,7 @@ from raftq.broker.queue.consuming.receive_limit import receivable
 from raftq.broker.queue.consuming.requeueing import expire
 from raftq.broker.queue.effects import Effect
 from raftq.broker.queue.ordering.ready_queue import SpanSource
+from raftq.broker.queue.state.expiry_slack import has_gathered_expiries
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
@@ -54,12 +56,14 @@ def source_for(
         effects += subscription.available  # This wakes the waiting receives, to try again.
         return None
     # `requeueing` has the disconnected sessions whose deliveries are still being requeued.
-    if not (ticked or state.requeueing):
-        return source
     # Only a queue ordered by timestamp has `times`.
-    if partition.traits.times is not None and _awaits_requeue(state, subscription):
+    if (ticked or state.requeueing) and partition.traits.times is not None and _awaits_requeue(state, subscription):
         effects += subscription.available
         return None
+    if has_gathered_expiries(state.level, partition, now):
+        ticked = now
+    elif not (ticked or state.requeueing):
+        return source
     expiry = partition.timers.next_expiry()
     if expiry is not None:
         expires_at, _, _ = expiry
@@ -111,7 +115,7 @@ class _UnexpiredSource(CheckedSource):
 
     state: QueueGroupState
     ticked: int
-    """The log time of the tick that left timers due."""
+    """The log time of the tick that left timers due, or that of the receive if expiries gather."""
 
     def head(self) -> MessageSpan | None:
         subscription = self.subscription
@@ -127,6 +131,7 @@ class _UnexpiredSource(CheckedSource):
                     stop, _ = later
                 return head._replace(stop=stop)
             _, expired_stop = expired
+            self.state.has_expired_early = True
             if self.state.has(levels.BULK_EXPIRY):
                 self._expire_with_block(head.start, min(head.stop, expired_stop))
             else:

@@ -17,6 +17,7 @@ from raftq.broker.queue.consuming.numbering import is_new_command
 from raftq.broker.queue.ordering.priorities import PriorityQueue
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.broker.queue.replies import Delivered, Delivery, Range, Settled, TakerResult
+from raftq.broker.queue.state.expiry_slack import has_gathered_expiries
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
@@ -62,6 +63,8 @@ def predict_deliver(
         key = (taker.queue, taker.subscription)
         rotation.setdefault(key, state.shared.rotation.get(key, 0))
         hosted = in_rotation(state, taker, state.sessions[taker.session], rotation)
+        if any(has_gathered_expiries(state.level, partition, meta.log_time) for partition in hosted):
+            return None
         picked = _predict_pick(taker, hosted, arrivals, taken)
         if not picked:
             return None

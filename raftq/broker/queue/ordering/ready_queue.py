@@ -18,6 +18,7 @@ from typing import Any, Final, Protocol
 from raftq.broker.queue.ordering.waiting import WaitingSpans
 from raftq.broker.queue.structures.chunks import Steps
 from raftq.broker.queue.structures.message_bytes import MessageBytes
+from raftq.broker.queue.structures.packed_rows import Row
 from raftq.broker.queue.structures.spans import BOUNDS, ROWS_PER_SPAN, START, MessageSpan, SpanFields, as_spans
 
 OFFSETS_END: Final = 1 << 64
@@ -308,9 +309,12 @@ class FifoQueue:
         self.messages -= sum([span.stop - span.start for span in found])
         return self.withdraw_waiting(start, stop) + found
 
-    def withdraw_ranges(self, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
-        """Withdraw disjoint ascending ranges in one pass. Returns only the offsets, not the spans."""
-        found = self.waiting.withdraw_ranges(ranges)
+    def withdraw_ranges(self, ranges: list[tuple[int, int]], touched: list[Row] | None = None) -> list[tuple[int, int]]:
+        """Withdraw disjoint ascending ranges in one pass. Returns only the offsets, not the spans.
+
+        `touched` gets the rows of the `waiting` spans that had some of them.
+        """
+        found = self.waiting.withdraw_ranges(ranges, touched)
         passed: list[tuple[int, int]] = []
         for start, stop in ranges:
             low = max(start, self.first)

@@ -101,9 +101,9 @@ class WaitingSpans:
         _, inside, _ = self._rows.cut(start, stop)
         return list(_spans(inside))
 
-    def withdraw_ranges(self, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    def withdraw_ranges(self, ranges: list[tuple[int, int]], touched: list[Row] | None) -> list[tuple[int, int]]:
         """Remove the messages in disjoint ascending ranges, and return their ranges."""
-        return self._rows.cut_ranges(ranges)
+        return self._rows.cut_ranges(ranges, touched)
 
     @property
     def stored_bytes(self) -> int:

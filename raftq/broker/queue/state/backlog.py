@@ -6,6 +6,7 @@ class. The totals would otherwise drift, and a queue with a limit would stay ful
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 from raftq.broker.queue.state import empties
@@ -14,7 +15,7 @@ from raftq.broker.queue.state.offset_bounds import OffsetBounds
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.chunks import Steps, batches
 from raftq.broker.queue.structures.message_bytes import MessageBytes
-from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.queue.structures.ranges import RangeSet, union
 
 _FEW_SUBSCRIPTIONS: Final = 4
 """Visiting up to this many subscriptions costs less than caching the slowest ones (`Laggards`)."""
@@ -115,6 +116,19 @@ class Backlog:
             return sum(stops) - sum(starts)
         subscription.finished.add_all(starts, stops)
         return self.uncount(starts, stops)
+
+    def finish_jointly(self, ranges: Mapping[Subscription, list[tuple[int, int]]]) -> None:
+        """Finish disjoint ascending ranges in each of these subscriptions, and update the totals once."""
+        for subscription, own in ranges.items():
+            subscription.finished.add_all([start for start, _ in own], [stop for _, stop in own])
+        anywhere = union(set(chain.from_iterable(ranges.values())))
+        parts = list(anywhere)
+        for other in self._subscriptions.values():
+            has_all = sum([stop - start for start, stop in ranges.get(other, ())]) == anywhere.count()
+            if parts and not has_all:
+                parts = other.finished_among(parts)
+        for start, stop in parts:
+            self._discount(start, stop)
 
     def _uncount_finished(self, subscription: Subscription, starts: list[int], stops: list[int]) -> None:
         """Uncount the parts of these ranges that the other subscriptions have finished too.

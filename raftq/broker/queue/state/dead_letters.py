@@ -7,6 +7,7 @@ arrived.
 """
 
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -48,6 +49,12 @@ def _row(span: DeadSpan) -> Row:
     return span_row((start, stop, delivery_count, 0, history), died_at, reason, error)
 
 
+@lru_cache(maxsize=1)
+def _untried_rows(ranges: tuple[tuple[int, int], ...], reason: str, died_at: int) -> tuple[Row, ...]:
+    """One subscription after another asks for the same rows."""
+    return tuple([span_row((start, stop, 0, 0, ()), died_at, reason) for start, stop in ranges])
+
+
 def _spans(rows: Iterable[Row]) -> Iterator[DeadSpan]:
     for (start, stop, delivery_count, _, history), died_at, reason, error in map(read_row, rows):
         yield DeadSpan(start, stop, reason, error, delivery_count, died_at, history)
@@ -81,6 +88,12 @@ class DeadLetters:
 
     def add(self, span: DeadSpan) -> None:
         self._rows.add([_row(span)])
+        self.messages = self._rows.messages
+        self.revision += 1
+
+    def add_untried(self, ranges: tuple[tuple[int, int], ...], reason: str, died_at: int) -> None:
+        """Add ranges of messages that were never delivered."""
+        self._rows.add(_untried_rows(ranges, reason, died_at))
         self.messages = self._rows.messages
         self.revision += 1
 

@@ -27,6 +27,7 @@ from raftq.broker.queue.ordering.by_time import TimestampQueue
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.state import stranded
 from raftq.broker.queue.state.activity import PartitionActivity
+from raftq.broker.queue.state.expiry_slack import expiry_slack_micros
 from raftq.broker.queue.state.in_flight import InFlight
 from raftq.broker.queue.state.key_scans import KeyScans
 from raftq.broker.queue.state.partition import Partition
@@ -132,6 +133,7 @@ class QueueGroupState:
         "crowded",
         "deadlines",
         "guests",
+        "has_expired_early",
         "journal",
         "open_snapshots",
         "partitions",
@@ -179,6 +181,9 @@ class QueueGroupState:
             lambda key: self.partitions[key[:2]].producers[key[2]].used
         )
         """The owners of the producers that are never evicted."""
+        self.has_expired_early = False
+        """Whether a receive has expired a message since the last tick. It only hurries the next, so that the message
+        is not still in the schedule when it is redriven, and is in no snapshot."""
         self.deadlines = Deadlines(self._is_live)
         self._slots: dict[int, tuple[Partition, Subscription]] = {}
         """Subscriptions by `Subscription.slot`, the integer with which a session's table refers to them."""
@@ -568,6 +573,17 @@ class QueueGroupState:
         ):
             if first is not None:
                 self.deadlines.push(Deadline(first[0], kind, first[1], *where))
+
+    def next_tick(self) -> int | None:
+        """When the leader should propose a tick. Expiries may gather, unless some have been acted on."""
+        if self.shared.unfinished_tick or self.has_expired_early:
+            return self.deadlines.first()
+        return self.deadlines.first_with_slack(self._slack_of)
+
+    def _slack_of(self, entry: Deadline) -> int:
+        if entry.kind != LIFETIME:
+            return 0
+        return expiry_slack_micros(self.level, self.partitions[entry.queue, entry.partition])
 
     def _is_live(self, entry: Deadline) -> bool:
         if entry.kind == REQUEUEING:

@@ -34,6 +34,8 @@ _CLEARED_MIN: Final = 1_024
 _MOVED_PER_PUSH: Final = 4
 _FOLDING_MAX: Final = 64
 """The most entries that `is_only_folding_due` looks past."""
+_PASSED_MAX: Final = 64
+"""Likewise for `first_with_slack`."""
 
 
 class Deadline(NamedTuple):
@@ -103,6 +105,23 @@ class Deadlines:
         """The time of the earliest live entry."""
         heap = self._earliest()
         return heap[0].time if heap else None
+
+    def first_with_slack(self, slack_of: Callable[[Deadline], int]) -> int | None:
+        """The earliest time by which a live entry must fire, if each may be late by its slack."""
+        heap = self._earliest()
+        if not heap or not slack_of(heap[0]):
+            return heap[0].time if heap else None
+        passed: list[Deadline] = []
+        latest = heap[0].time + slack_of(heap[0])
+        while (entry := self.pop_until(latest)) is not None:
+            if entry not in passed[-1:]:  # It was pushed several times.
+                passed.append(entry)
+            latest = min(latest, entry.time + (slack_of(entry) if len(passed) < _PASSED_MAX else 0))
+            if latest == entry.time:
+                break
+        for entry in passed:
+            heappush(self._heap, entry)
+        return latest
 
     def is_only_folding_due(self, time: int) -> bool:
         """Whether a few FOLDING timers are due at `time`, and no timer of another kind."""

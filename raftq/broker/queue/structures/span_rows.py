@@ -29,6 +29,7 @@ _KEY: Final = Struct(">Q")  # start
 _BOUNDS: Final = Struct(">QQ")  # start, length
 _HEAD: Final = Struct(">QQqQQ")  # start, length, time, delivery count, failures
 _ATTEMPT: Final = Struct(">QQqq")  # delivery, session, delivered at, duration
+_NEVER_DELIVERED: Final = bytes(_HEAD.size - _BOUNDS.size)
 _LENGTH: Final = 1
 """The position of the length in what `_BOUNDS` unpacks."""
 _START: Final = 0
@@ -97,6 +98,12 @@ def fresh_rows(ranges: Iterable[tuple[int, int]]) -> list[Row]:
     """The rows of messages that were never delivered."""
     pack = _HEAD.pack
     return [(pack(start, stop - start, 0, 0, 0), b"") for start, stop in ranges]
+
+
+def is_fresh(row: Row) -> bool:
+    """Whether `fresh_rows` could have made it."""
+    numbers, text = row
+    return not text and numbers.endswith(_NEVER_DELIVERED)
 
 
 def read_span(row: Row) -> SpanFields:
@@ -261,10 +268,11 @@ class SpanRows(PackedRows):
             self.add(outside)
         return whole, inside, outside
 
-    def cut_ranges(self, ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    def cut_ranges(self, ranges: list[tuple[int, int]], touched: list[Row] | None = None) -> list[tuple[int, int]]:
         """Remove disjoint ascending ranges, and return their parts that were in a span.
 
         The result is that of a `cut` for each, but the rows are changed once, and near ranges share a search.
+        `touched` gets the rows from which those parts were cut.
         """
         whole: list[Row] = []
         outside: list[Row] = []
@@ -298,6 +306,8 @@ class SpanRows(PackedRows):
                 break
         self.discard(whole)
         self.add(outside)
+        if touched is not None:
+            touched += whole
         return inside
 
     def cut_all(self, ranges: list[tuple[int, int]]) -> None:
