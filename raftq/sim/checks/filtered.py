@@ -43,7 +43,8 @@ def check_filtered(machine: QueueMachine, where: PartitionKey, model: PartitionM
         unwanted = len(expected.withheld)
         unsettled = expected.unsettled(model.next_offset)
         held = counts.ready + counts.in_flight + counts.delayed + counts.dead
-        if held > unsettled or counts.discarded < unwanted or counts.settled != expected.settled:
+        is_miscounted = counts.settled != expected.settled and not expected.seek_revision  # See `seeks.py`.
+        if held > unsettled or counts.discarded < unwanted or is_miscounted:
             raise ViolationError(
                 f"wrong counts: {where} has {counts}, but {unwanted} messages are unwanted "
                 f"and {expected.settled} settled"

@@ -11,6 +11,8 @@ from raftq.sim.checks.partition_model import PartitionModel, SubscriptionModel
 
 def free_offsets(partition: PartitionModel, subscription: SubscriptionModel, now: int) -> list[int]:
     """Return the offsets of the free messages, ascending. Limits and pauses are not considered."""
+    if subscription.unverified:  # It waits for its leader to match them, and no tick is due meanwhile.
+        return []
     offsets = range(subscription.first_unsettled(), partition.next_offset)
     candidates = [each for each in offsets if not _has_ended(partition, subscription, each)]
     if partition.config.ordering == BY_KEY:

@@ -19,6 +19,8 @@ def apply_seek(partition: PartitionModel, subscription: SubscriptionModel, *, re
     if revision <= subscription.seek_revision:
         return
     subscription.note_seek(revision, target, end=partition.next_offset)
+    if subscription.filter:  # No workload changes the filter of a subscription that seeks.
+        partition.match_stored(subscription, target)
     for offset, message in subscription.messages.items():
         message.is_overtaken = message.is_unacked
         if offset < target:
