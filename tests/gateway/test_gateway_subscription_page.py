@@ -26,4 +26,5 @@ def test_a_queue_links_to_the_page_of_each_subscription(site):
     assert f'href="{path}"' in site.visitor.get("/ui/queues/linked").text
     assert "Ready 3 In flight 0" in site.visitor.read(path)
     assert re.search(r"The oldest message, \d+/0, is .* Lag [\d.]+ m?s 3 messages", site.visitor.read(path))
+    assert "Pause deliveries" not in site.visitor.read(path)
     assert site.visitor.get(path + "s").status == 400

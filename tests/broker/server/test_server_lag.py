@@ -114,6 +114,7 @@ def test_why_names_a_stuck_message_while_others_flow(world, waits_for, options):
         assert "pid 1" in facts["consumer"]
         assert facts["consumer"] in oldest.text
         assert ("the database is down" in oldest.text) == (waits_for == "retry")
+        assert ("`raftq queue update q --delivery-limit N`" in oldest.text) == (waits_for == "retry")
 
     world.carry_out(scenario)
 

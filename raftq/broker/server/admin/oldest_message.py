@@ -7,6 +7,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.queries import READY
 from raftq.broker.queue.administration.waits import key_followers, key_holder, wait_of
 from raftq.broker.queue.config import BY_KEY
+from raftq.broker.queue.ordering.fair import MAX_IN_FLIGHT_PER_KEY
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.server.admin.holders import SubscriptionHolders
@@ -44,7 +45,8 @@ def oldest_message(
         "followers": followers.messages,
         "is_hot": followers.is_hot,
     }
-    if oldest["message"]["state"] == READY and (partition.config.ordering == BY_KEY or oldest["limit"]):
+    can_wait_for_key = partition.config.ordering == BY_KEY or oldest["limit"] == MAX_IN_FLIGHT_PER_KEY
+    if oldest["message"]["state"] == READY and can_wait_for_key:
         holder = key_holder(partition, subscription, offset)
         if holder is not None:
             oldest["key_holder"] = _wait(group, partition, subscription, holder, holders)

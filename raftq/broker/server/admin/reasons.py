@@ -400,7 +400,10 @@ def _endless_retries(state: SubscriptionSituation) -> str:
     """Return a sentence on the retries of keyed messages, if the queue's default limit spares those; else ""."""
     if not (state.config.is_limit_unasked and state.config.ordering == BY_KEY):
         return ""
-    command = raftq_command("queue update", state.queue, "--delivery-limit", "N")
+    limit = ["--delivery-limit", "N"]
+    command = queue_command("update", state.queue, *limit)
+    if state.subscription != DEFAULT_SUBSCRIPTION:
+        command = raftq_command("queue update-subscription", state.queue, state.subscription, options=limit)
     return f". A message with a key is retried until it succeeds, and its key waits; `{command}` sets a limit"
 
 

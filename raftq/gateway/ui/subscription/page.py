@@ -12,7 +12,6 @@ SECTIONS: Final[tuple[SubscriptionSection, ...]] = (
     figures.SECTION,
     consumers.SECTION,
     policy.SECTION,
-    # What changes its messages.
     chosen.SECTION,
     seek.SECTION,
 )
