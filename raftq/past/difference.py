@@ -146,6 +146,8 @@ def _new_state(before: Standing, after: Standing, now: Event) -> Iterator[Event]
         yield now._replace(what=DELAYED, until=Micros(after.until))
     elif after.state in {READY, DELAYED} and before.state in {DEAD, DISCARDED, SETTLED}:
         yield now._replace(what=REDRIVEN)
+    elif before.state == IN_FLIGHT and after.state == READY and not after.delivery_count:
+        yield now._replace(what=REDRIVEN)  # A seek or a redelivery has made it new, however its delivery ended.
     elif after.state == READY and before.state == DELAYED:
         yield now._replace(what=READY)
 
