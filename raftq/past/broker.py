@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from raftq.base.endings import FOREIGN, SETTLED_BEFORE, SKIPPED
 from raftq.base.ids import Partition as PartitionNumber
-from raftq.base.ids import QueueId
+from raftq.base.ids import QueueId, SessionId
 from raftq.broker.queue.journal import AGAIN
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state import sweeps
@@ -168,6 +168,15 @@ class MachineBroker:
     def queued(self, key: PartitionKey, name: str) -> int:
         subscription = self._subscription(key, name)
         return 0 if subscription is None else subscription.unfinished
+
+    def is_ending(self, key: PartitionKey, name: str, delivery: int) -> bool:
+        subscription = self._subscription(key, name)
+        flight = None if subscription is None else subscription.in_flight.peek(delivery, 0, 0)
+        if flight is None:
+            return False
+        session = self._machine.session(SessionId(flight.session))
+        requeueing = None if session is None else session.requeueing
+        return not flight.deadline or (requeueing is not None and delivery < requeueing.before)
 
     def awaits_retry(self, key: PartitionKey, name: str, offset: int) -> bool:
         subscription = self._subscription(key, name)

@@ -34,6 +34,7 @@ from raftq.sim.checks.coverage import (
     REMOVAL,
     RESTORE,
     SCALING,
+    SEEKS,
     WAKES,
     WAKING,
     WITH_FILTERS,
@@ -55,6 +56,7 @@ from raftq.sim.workloads.pipeline import PACE, PipelineLoad
 from raftq.sim.workloads.plain import PlainLoad
 from raftq.sim.workloads.removing import SIZE_LIMITS, RemovalLoad
 from raftq.sim.workloads.samples import LINKED, SampleLoad
+from raftq.sim.workloads.seeking import SeekLoad
 from raftq.sim.workloads.side_load import SideLoad, watched
 from raftq.sim.workloads.topic import TopicLoad
 from raftq.sim.workloads.waking import WakeLoad
@@ -74,6 +76,7 @@ FILTER_TURNS: Final = (*(False, True) * 6, False)
 WAKES_ONE_IN: Final = 3
 CHOSEN_ONE_IN: Final = 3
 PLAIN_ONE_IN: Final = 2
+SEEKS_ONE_IN: Final = 3
 FILTER_CHANGE_TURNS: Final = (*(False, True) * 4, *(False,) * 5)
 """These are some of `FILTER_TURNS`."""
 ERASE_SECONDS: Final = 12
@@ -112,6 +115,8 @@ class FeatureMix(NamedTuple):
     """Whether messages of the samples are skipped and redelivered."""
     has_plain_programs: bool = False
     """Whether programs with default options go through outages and absences."""
+    has_seeks: bool = False
+    """Whether a subscription of a log moves back and forth."""
 
 
 def draw_feature_mix(seed: int) -> FeatureMix:
@@ -130,6 +135,7 @@ def draw_feature_mix(seed: int) -> FeatureMix:
         has_wakes=generator(seed, "has wakes").randrange(WAKES_ONE_IN) == 0,
         has_chosen_messages=generator(seed, "has chosen messages").randrange(CHOSEN_ONE_IN) == 0,
         has_plain_programs=generator(seed, "has plain programs").randrange(PLAIN_ONE_IN) == 0,
+        has_seeks=generator(seed, "has seeks").randrange(SEEKS_ONE_IN) == 0,
     )
 
 
@@ -149,6 +155,7 @@ def draw_focused_feature_mix(seed: int, workload: str) -> FeatureMix:
         has_wakes=False,
         has_chosen_messages=False,
         has_plain_programs=False,
+        has_seeks=False,
     )
     if workload == REMOVAL and _erases(seed):
         return mix._replace(erase_within=FOCUSED_ERASE_SECONDS)
@@ -177,7 +184,7 @@ def _allows(seed: int, pair: CoveragePair) -> bool:
         return False
     if pair.subject == DEEP and not mix.is_deep:
         return False
-    if pair.subject == PLAIN and not mix.has_plain_programs:
+    if not {PLAIN: mix.has_plain_programs, SEEKS: mix.has_seeks}.get(pair.subject, True):
         return False
     if pair.subject == GRANTS and not draw_setup(seed).has_users:
         return False
@@ -236,6 +243,8 @@ class FeatureMixRunner:
             self._loads.append(DeepLoad(cluster, generator(seed, "deep"), pace=mix.pace))
         if mix.has_plain_programs:
             self._loads.append(PlainLoad(cluster, generator(seed, "plain")))
+        if mix.has_seeks:
+            self._loads.append(SeekLoad(cluster, generator(seed, "seeks")))
         key_logs = KeyLogs()
         cluster.monitor.on_commit.append(key_logs.committed)
         pipeline_model = None

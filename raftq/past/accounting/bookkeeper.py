@@ -230,7 +230,7 @@ class Bookkeeper:
         command = step.command
         if isinstance(step.reply, Settled | Committed):
             if step.kind in {layout.ACK, layout.COMMIT, layout.NACK}:
-                self._check_settled(step)
+                self._check_settled(step, broker)
             return
         if isinstance(step.reply, RaftqError) and addressed is None:
             return
@@ -261,10 +261,11 @@ class Bookkeeper:
             if books is not None and row.subscription in books.accounts:
                 yield row, books, books.accounts[row.subscription]
 
-    def _check_settled(self, step: Step) -> None:
+    def _check_settled(self, step: Step, broker: Broker) -> None:
         for item, books, account in self._accounts(step.command.items):
             for start, stop, hold in account.held.within(item.start, item.stop):
-                if hold.delivery == item.delivery:
+                # It is too late for a delivery that is ending. Its messages are checked as they are requeued.
+                if hold.delivery == item.delivery and not broker.is_ending(books.key, account.name, hold.delivery):
                     text = "were settled by their consumer, but are still in flight"
                     step.report(BALANCE, books, account, start, stop, text)
 

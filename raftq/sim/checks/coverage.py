@@ -37,6 +37,7 @@ LIMITS: Final = "limits"
 REMOVAL: Final = "removal"
 DEEP: Final = "deep"
 PLAIN: Final = "plain"
+SEEKS: Final = "seeks"
 
 SPLITTING: Final = "split batches"
 SUPERSEDING: Final = "superseded messages"
@@ -70,6 +71,7 @@ WORKLOADS: Final = (
     REMOVAL,
     DEEP,
     PLAIN,
+    SEEKS,
     *EFFECTS,
     *WITH_FILTERS,
     CHANGED_FILTERS,

@@ -23,6 +23,7 @@ from raftq.broker.metadata.records import PartitionMove
 from raftq.broker.partition_copy import PartitionCopy
 from raftq.broker.queue.administration import retention, tick
 from raftq.broker.queue.commands.move import UNFENCE, Move, encode_move
+from raftq.broker.queue.consuming import overtaken
 from raftq.broker.queue.moving import loading
 from raftq.broker.queue.ordering import per_key
 from raftq.broker.queue.ordering.fair import FairQueue
@@ -49,7 +50,7 @@ from raftq.broker.server.keys.superseded import WindowSearch
 from raftq.broker.server.listener import ClientConnection
 from raftq.broker.server.metadata_view import MetadataView
 from raftq.broker.server.standby.skipped import SkippedOffsets
-from raftq.broker.server.subscriptions import coordinator, copies, plan, stored_matches
+from raftq.broker.server.subscriptions import coordinator, copies, plan, seeks, stored_matches
 from raftq.broker.server.subscriptions.upkeep import SubscriptionUpkeep
 from raftq.client.consuming import foreign, scheduler
 from raftq.client.consuming.feed import ConsumerFeed
@@ -677,6 +678,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # The ordinary messages that directly follow an urgent one of their key are delivered with it.
     "priority_covers_run": [Wrap(PerKeyQueue, "_deliverable_part", _ignore_change_of_priority)],
+    # An ack from before a seek settles a message that was to come again.
+    "old_ack_settles": [Wrap(overtaken, "coming_again", _returns([]))],
+    # A seek moves only the first partition.
+    "seek_misses_partitions": [Wrap(seeks, "encode_seek", lambda encode, it: encode(it._replace(partition=0)))],
     # Log truncation also drops messages that are still needed.
     "truncation_unchecked": [Wrap(retention, "_refused", _returns(None))],
 }

@@ -12,6 +12,7 @@ Further workloads have clients, queues and checks of their own:
 side_load.py  their base class, used by appending.py, deep.py, pipeline.py, removing.py, topic.py and others
 plain.py      programs with default options, through outages and absences
 choosing.py   skips and redelivers messages of the sample queues
+seeking.py    moves a subscription of a log back and forth
 hogs.py       clients that stall or read slowly, over a `raw_connection.py`
 probes.py     calls that must end in time during faults
 """

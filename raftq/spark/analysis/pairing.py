@@ -28,8 +28,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.base.endings import DELIVERY_LIMIT, FILTERED, FOREIGN, REPEATED
-from raftq.broker.queue.journal import REMOVED, WAITING
+from raftq.base.endings import DELIVERY_LIMIT, FILTERED, FOREIGN, REPEATED, SETTLED_BEFORE
+from raftq.broker.queue.journal import AGAIN, REMOVED, WAITING
 from raftq.past.events import HELD
 from raftq.past.waits import BACKLOG
 from raftq.spark.analysis import columns
@@ -325,7 +325,9 @@ class _PeriodColumns:
             ranges.take("event", last, is_last_row & ~is_unfinished),
             pc.if_else(is_unfinished, pc.if_else(is_unseen, "unchecked", "waiting"), None),
         )
-        is_stored = ranges.is_a(WAITING)[first] & (ranges.time[first] >= since)
+        # A message that a seek or a redelivery has reopened counts as stored again, as in the audit.
+        is_reopened = ranges.is_a("redriven") & (ranges.has_reason(AGAIN) | ranges.has_reason(SETTLED_BEFORE))
+        is_stored = (ranges.is_a(WAITING) | is_reopened)[first] & (ranges.time[first] >= since)
         return {"fate": fate, "is_stored": is_stored}
 
     def is_dropped(self, since: int) -> np.ndarray:

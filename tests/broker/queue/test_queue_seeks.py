@@ -241,6 +241,18 @@ def test_the_steps_grow_with_the_ranges_and_not_with_the_messages(monkeypatch):
     assert seek(world, 0) >= 10
 
 
+def test_the_books_accept_an_ack_that_comes_while_its_delivery_is_requeued_in_steps(monkeypatch):
+    use_small_steps(monkeypatch)
+    world = log(ordering="key")
+    world.publish(40, keys=[b"%d" % n for n in range(40)])
+    client = Client(world)
+    held = client.take(40)
+    world.tick(31)
+    assert world.stats().in_flight
+    assert client.ack(held).stale
+    assert audit(world)[0] == []
+
+
 def log_with_seeks(seed, steps):
     run = RandomRun(seed)
     world, draw = run.world, run.random
@@ -279,7 +291,7 @@ def test_random_seeks_add_up_and_survive_snapshots(seeds, monkeypatch):
     ("module", "name", "bug", "finding"),
     [
         (overtaken, "coming_again", lambda *_: [], "were to come again, but do not wait"),
-        (reopening, "reopenable", lambda *_: [], "the seek did not repeat them"),
+        (reopening, "reopenable", lambda *_, **__: [], "the seek did not repeat them"),
         (seeking, "first_affected", lambda *_: 8, "the seek did not repeat them"),
         (overtaken, "skip_or_renew", lambda _partition, _subscription, span: [span], "sought past, but wait again"),
     ],

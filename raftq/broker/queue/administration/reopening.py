@@ -13,6 +13,7 @@ from collections.abc import Iterable
 
 from raftq.base.endings import FILTERED, FOREIGN, SETTLED_BEFORE
 from raftq.broker.queue.journal import AGAIN
+from raftq.broker.queue.ordering.priorities import PriorityQueue
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
@@ -96,7 +97,15 @@ def _reopen_range(partition: Partition, subscription: Subscription, start: int, 
     for part in new.missing(start, stop):
         partition.record("redriven", subscription, *part, AGAIN)
     partition.backlog.reopen(subscription, start, stop)
-    partition.revive(subscription, MessageSpan(start, stop, 0, 0, ()))
+    _enqueue(partition, subscription, start, stop)
+
+
+def _enqueue(partition: Partition, subscription: Subscription, start: int, stop: int) -> None:
+    is_due = not partition.timers.scheduled.waiting.overlaps(start, stop)
+    if is_due and isinstance(subscription.ready_queue, PriorityQueue):
+        subscription.ready_queue.wake([(start, stop)])  # `revive` would split the range at each change of priority.
+    else:
+        partition.revive(subscription, MessageSpan(start, stop, 0, 0, ()))
 
 
 def _remove_dead(partition: Partition, subscription: Subscription, start: int, stop: int) -> int:

@@ -24,6 +24,7 @@ from raftq.broker.queue.effects import Result
 from raftq.broker.queue.journal import WAITING
 from raftq.broker.queue.ordering.by_time import TimestampQueue
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
+from raftq.broker.queue.ordering.priorities import PriorityQueue
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.broker.queue.replies import Sought, no_partition
 from raftq.broker.queue.state import sweeps
@@ -37,7 +38,9 @@ from raftq.errors import RETRY_SOON_SECONDS, Busy, RaftqError
 from raftq.log.machine import Applied, Meta
 
 _MESSAGES_PER_SPAN: Final = 4
-"""Sorting this many messages by priority, time or fair key costs as much as one range."""
+"""Sorting this many messages by time or fair key costs as much as one range."""
+_PRIORITIES_PER_SPAN: Final = 16
+"""The same for counting their priorities. A scheduled message among them makes a step that much slower."""
 
 
 def order_seek(state: QueueGroupState, _: Meta, command: OrderSeek) -> Result[Sought]:
@@ -141,6 +144,8 @@ def step(
     ready_queue = subscription.ready_queue
     if type(ready_queue) is FifoQueue:
         stop = ready_queue.waiting.reach(start, stop, most)
+    elif isinstance(ready_queue, PriorityQueue):
+        stop = min(stop, start + _PRIORITIES_PER_SPAN * most)
     elif not isinstance(ready_queue, PerKeyQueue):  # That one scans its messages only when they are wanted.
         stop = min(stop, start + _MESSAGES_PER_SPAN * most)
     progress.cursor = stop

@@ -194,12 +194,13 @@ async def _survey(
             f"a seek of subscription {name!r} needs every group of queue "
             f"{queue.name!r}, and one has no leader; see `raftq cluster status`"
         )
-    parts = [ops.SurveySeek(**part, count=len(queue.groups), subscription=name) for part in by_group(queue)]
-    if moves:
-        for part in parts:
-            part["moves"] = [(number, moves[number]) for number in part["partitions"] if number in moves]
-            part["checks_range"] = checks_range
-    replies = await cluster.gather([ops.SURVEY_SEEK(**part) for part in parts])
+    requests = []
+    for part in by_group(queue):
+        own = [(number, moves[number]) for number in part["partitions"] if moves and number in moves]
+        requests.append(
+            ops.SURVEY_SEEK(**part, count=len(queue.groups), subscription=name, moves=own, checks_range=checks_range)
+        )
+    replies = await cluster.gather(requests)
     return _Survey(
         copies={row[0]: _Copy(*row[1:]) for reply in replies for row in reply["copies"]},
         order=next((SeekOrder.restored(reply["order"]) for reply in replies if "order" in reply), None),
