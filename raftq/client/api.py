@@ -13,14 +13,21 @@ from raftq.base.batch import Headers
 from raftq.base.filters import Filter
 from raftq.base.text.parsing import Duration, Size
 from raftq.client.administration.chosen_messages import ChangedMessages
-from raftq.client.administration.consumer_list import ConsumerInfo
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
 from raftq.client.message import BaseMessage, Message_co
 from raftq.client.options import ManyOptions, MessageOptions, QueueOptions, SeekTarget, Start, SubscriptionOptions
 from raftq.client.ports import Outside
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SeekResult, SubscriptionUpdate
+from raftq.client.results import (
+    ConsumerInfo,
+    DeadLetter,
+    QueueDescription,
+    QueueSummary,
+    Redriven,
+    SeekResult,
+    SubscriptionUpdate,
+)
 from raftq.client.transport.credentials import Credentials
 from raftq.client.transport.tls import Trust
 

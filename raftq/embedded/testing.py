@@ -3,7 +3,7 @@
 import asyncio
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final, Protocol, Self, runtime_checkable
 
 from raftq.base.env.clock import RealClock, mocked_offset
 from raftq.base.env.entropy import RealEntropy
@@ -11,7 +11,6 @@ from raftq.base.env.network import RealNetwork
 from raftq.base.ids import GroupId, Micros
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration, parse_duration
-from raftq.broker.queue.machine import QueueMachine
 from raftq.client.blocking import Client
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.ports import RealOutside
@@ -20,6 +19,13 @@ from raftq.embedded.lifecycle import READY_SECONDS, wait_until_ready
 from raftq.errors import InvalidArgument
 
 _MAX_ADVANCE_SECONDS: Final = 100 * 365 * 86_400
+
+
+@runtime_checkable
+class _HasLateTicks(Protocol):
+    """A state machine whose `next_deadline` may be after its first timer."""
+
+    def first_timer(self) -> int | None: ...
 
 
 class _ShiftedClock(RealClock):
@@ -108,7 +114,7 @@ class ControlledCluster:
             for group in node.server.host.groups.values():
                 if node.is_running and group.leading:
                     machine = group.machine
-                    due = machine.first_timer() if isinstance(machine, QueueMachine) else machine.next_deadline()
+                    due = machine.first_timer() if isinstance(machine, _HasLateTicks) else machine.next_deadline()
                     # Log time, the timestamp of new entries, is the state machine's only clock.
                     if group.raft.log_time() < target or (due is not None and due <= target):
                         behind.append(f"group {group.group} has not reached the new time")

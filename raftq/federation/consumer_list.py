@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
-from raftq.client.administration.consumer_list import ConsumerInfo
+from raftq.client.results import ConsumerInfo
 
 
 def joined_consumers(by_cluster: Mapping[str, list[ConsumerInfo]]) -> list[ConsumerInfo]:

@@ -22,7 +22,6 @@ from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
 from raftq.client.administration.chosen_messages import ChangedMessages
-from raftq.client.administration.consumer_list import ConsumerInfo
 from raftq.client.administration.deleting import check_nothing_retained
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
 from raftq.client.administration.policy_changes import inherited_names
@@ -31,7 +30,15 @@ from raftq.client.arguments import own_argument
 from raftq.client.internal.requests import ControlRequests
 from raftq.client.options import QueueOptions, SeekTarget, Start, SubscriptionOptions, read_queue_options
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import DeadLetter, QueueDescription, QueueSummary, Redriven, SeekResult, SubscriptionUpdate
+from raftq.client.results import (
+    ConsumerInfo,
+    DeadLetter,
+    QueueDescription,
+    QueueSummary,
+    Redriven,
+    SeekResult,
+    SubscriptionUpdate,
+)
 from raftq.errors import (
     AccessDenied,
     Busy,

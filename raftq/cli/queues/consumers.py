@@ -14,7 +14,7 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import bytes_fields, print_json, print_text
 from raftq.cli.framework.tables import print_table
-from raftq.client.administration.consumer_list import ConsumerInfo
+from raftq.client.results import ConsumerInfo
 
 _KEY_SHOWN_MAX: Final = 60
 

@@ -1,36 +1,8 @@
-"""`ConsumerInfo`, the result of `AsyncClient.consumers`, and how it is read from a node's reply."""
-
-from dataclasses import dataclass
+"""Reads the result of `AsyncClient.consumers` from a node's reply."""
 
 from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConsumerInfo:
-    """One client that receives from a subscription. Without messages in flight, it has None for the oldest.
-
-    Attributes:
-        name: The `name` of the client. One that no node knows is "session N", or "an SQS or lease client".
-        process: Its program, host and pid, or else its address; empty if no node knows it.
-        in_flight: The messages that it has received and not settled, including prefetched ones.
-        is_waiting: Whether it is waiting for more.
-        oldest_position: The `(partition, offset)` of the oldest message that it has in flight.
-        oldest_key: The key of that message; None if it has none, or the node cannot read it.
-        oldest_age: Seconds since that message was published.
-        oldest_held_for: Seconds since it was delivered.
-        cluster: For a federated queue, the cluster that has that message.
-    """
-
-    name: str
-    process: str
-    in_flight: int
-    is_waiting: bool
-    oldest_position: tuple[int, int] | None = None
-    oldest_key: bytes | None = None
-    oldest_age: float | None = None
-    oldest_held_for: float | None = None
-    cluster: str | None = None
+from raftq.client.results import ConsumerInfo
 
 
 def consumer_of(row: ops.ListedConsumer) -> ConsumerInfo:

@@ -26,7 +26,7 @@ from raftq.client.administration import diagnosis, older_clusters
 from raftq.client.administration.cancelling import Cancellation
 from raftq.client.administration.chosen_messages import ChosenMessages
 from raftq.client.administration.cluster import ClusterAdmin
-from raftq.client.administration.consumer_list import ConsumerInfo, consumer_of
+from raftq.client.administration.consumer_list import consumer_of
 from raftq.client.administration.deleting import check_nothing_retained, delete_subscription
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
 from raftq.client.administration.listings import list_completely, list_stats
@@ -56,6 +56,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
 from raftq.client.reading.by_key import KeyDeletion
 from raftq.client.results import (
+    ConsumerInfo,
     DeadLetter,
     DeletedData,
     KeyBacklog,

@@ -18,7 +18,8 @@ from raftq.base.wire.frames import FrameKind
 from raftq.broker.server.access.guard import CHECKS
 
 VERDICTS = {
-    ("receive", "own"): "subscribe lease settle_leases pass_letters dead_letters why largest_keys message_states",
+    ("receive", "own"): """subscribe lease settle_leases pass_letters dead_letters why largest_keys message_states
+        list_consumers""",
     ("manage", "own"): """seek
         update_policy update_subscription unsubscribe purge_leases purge_queue purge_dead redrive skip redeliver""",
     ("receive", "any"): "dead_letter_sources release_imported",

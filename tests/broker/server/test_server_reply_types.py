@@ -127,6 +127,7 @@ async def use_queues(client):
     for name in ("q", "keyed"):
         await client.describe_queue(name)
         await client.why(name)
+        await client.consumers(name)
     await client.update_queue("keyed", fair=True, max_in_flight=1, delivery_rate="30/m")
     await client.describe_queue("keyed")
     assert await client.largest_keys("keyed")

@@ -5,7 +5,7 @@ to the group leaders, and joins their replies. A subscription's *copy* is its sh
 """
 
 from collections.abc import Collection
-from typing import Annotated, Literal, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NotRequired, TypedDict
 
 from raftq.base.ids import GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId, Term
 from raftq.base.limits import KIB
@@ -141,7 +141,7 @@ class GroupPart(TypedDict):
     subscriptions: NotRequired[list[str]]
     erasure: NotRequired[ErasureStatus]
     consumers: NotRequired[list[ConsumerRow]]
-    connected: NotRequired[list[object] | None]
+    connected: NotRequired[list[Any] | None]
     failures: NotRequired[GroupFailures]
     full: NotRequired[FullPartition]
     lags: NotRequired[dict[str, Lag]]
@@ -208,7 +208,7 @@ class GetSamples(TypedDict):
 class Samples(TypedDict):
     queues: list[QueueSample]
     outdated: NotRequired[bool]
-    consumers: NotRequired[dict[str, list[object]]]
+    consumers: NotRequired[dict[str, list[Any]]]
 
 
 GROUP_STATS = Operation("group_stats", GetSamples, Samples, "node", "group leader")

@@ -71,6 +71,7 @@ _WORKER_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
 
 _OPTION_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "url": ("The cluster's address.", {}),
+    "name": ("How `raftq queue consumers` shows this worker.", {}),
     "timeout": ("How long to retry a request.", _DURATION),
     "tls_ca": ("The certificate authority to trust.", {"metavar": "FILE"}),
     "token_file": ("Log in with the token in this file.", {"metavar": "FILE"}),
