@@ -25,7 +25,11 @@ def apply_wake(partition: PartitionModel, command: Wake, reply: Woken) -> None:
             if has_count and _is_certainly_delayed(partition, subscription, offset):
                 raise ViolationError(f"{command} has left offset {offset} delayed")
             continue
-        if offset not in chosen or not (has_count or offset in partition.redriven):
+        # The model forgets a retry when a seek begins, and the state machine only when the seek gets to it.
+        may_differ = offset in partition.redriven or (
+            subscription.seek_revision and offset < subscription.inherited_end
+        )
+        if offset not in chosen or not (has_count or may_differ):
             raise ViolationError(f"{command} has woken offset {offset}, which it does not name")
         if message is not None and command.delivery_count:
             message.due = 0
