@@ -205,7 +205,8 @@ class KeyDeletion:
             yield (
                 f"{has_left} {counted(deleted.unsettled, 'message that is', 'messages that are')} "
                 "in flight or redriven; "
-                "they can become dead letters, so repeat the deletion once they are handled"
+                "a handler may still see them, and below feature level 10 they can become dead letters, "
+                "so repeat the deletion once they are handled"
             )
 
     async def run(self, router: Router, log: str, seconds: float) -> DeletionCounts:

@@ -467,8 +467,12 @@ class PartitionModel:
 
     def remove(self, offset: int, *, at: int) -> None:
         """Record a removal. A delivery in flight goes on, but no other follows, unless the message is redriven."""
-        self.removed.setdefault(offset, Removal(at=at, end=self.next_offset))
+        self.note_removal(offset, at=at)
         self.undeliverable.setdefault(offset, "removed")
+
+    def note_removal(self, offset: int, *, at: int) -> None:
+        """Record only its time. That is all that a deletion changes for a message that a trim has ended."""
+        self.removed.setdefault(offset, Removal(at=at, end=self.next_offset))
 
     def _has_left_log(self, offset: int) -> bool:
         return offset < self.trimmed or offset in self.removed

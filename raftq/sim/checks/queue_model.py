@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 
 from raftq.base import levels
 from raftq.base.batch import IMPORTED, PUBLISH, Buffer, read_header, read_stamp
-from raftq.base.endings import ACKED_LATE
+from raftq.base.endings import ACKED_LATE, KEY_DELETED
 from raftq.base.ids import Partition, QueueId
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration.queries import PartitionStats
@@ -592,8 +592,11 @@ class QueueModel:
     def _remove(self, _: Meta, command: RemoveMessages, _reply: object) -> None:
         partition = self.partitions[command.queue, command.partition]
         for start, stop in command.ranges:
-            for offset in range(max(start, partition.trimmed), stop):
-                partition.remove(offset, at=self.now)
+            for offset in range(start, stop):
+                if offset >= partition.trimmed:
+                    partition.remove(offset, at=self.now)
+                elif command.reason == KEY_DELETED:
+                    partition.note_removal(offset, at=self.now)
 
     def _set_cursor(self, _: Meta, command: SetCursor, _reply: object) -> None:
         self._moved[command.queue, command.partition] = True

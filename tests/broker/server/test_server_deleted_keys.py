@@ -129,6 +129,32 @@ def test_a_deletion_ends_a_trimmed_message_that_was_redriven_and_is_in_flight(wo
     world.play(scenario)
 
 
+@pytest.mark.parametrize("is_redriven", [False, True])
+@pytest.mark.parametrize("earlier", ["trim", "keep_last"])
+def test_a_message_that_had_left_the_log_in_flight_becomes_no_dead_letter(world, earlier, is_redriven):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await send(client, "a")
+        messages = await client.receive("log")
+        if earlier == "trim":
+            await client.trim("log", before=1, force=True)
+        else:
+            await client.update_queue("log", keep_last=1)
+            await send(client, "a")
+            _, partition = world.leading("log")
+            await until_async(lambda: partition.bounds.removed)
+        if is_redriven:
+            await client.nack(messages, reject=True)
+            assert (await client.redrive("log")).count == 1
+            messages = await client.receive("log", max_messages=2)
+        await client.delete_key("log", b"a")
+        await client.nack(messages, reject=True)
+        assert await dead_keys(client) == ""
+        assert await drain(client, "log") == []
+
+    world.play(scenario)
+
+
 def test_a_message_in_flight_is_reported_and_can_be_purged_later(world, caplog):
     async def scenario(client):
         await client.create_queue("log", retain="log", index_keys=True)

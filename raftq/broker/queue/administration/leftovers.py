@@ -68,6 +68,12 @@ def is_spared(partition: Partition, offset: int) -> bool:
     )
 
 
+def may_die(partition: Partition, offset: int) -> bool:
+    """Whether the leftover could become a dead letter, because it had left the log before its key was deleted."""
+    is_unfinished = any(each.first_unfinished(offset) == offset for each in partition.subscriptions.values())
+    return is_unfinished and not partition.bounds.deleted_in_use.overlaps(offset, offset + 1)
+
+
 def has_dead_letter(partition: Partition, start: int, stop: int) -> bool:
     """Whether any subscription has a dead letter in [start, stop)."""
     return any(each.dead.any_in(start, stop) for each in partition.subscriptions.values())

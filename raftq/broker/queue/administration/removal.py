@@ -13,6 +13,7 @@ Rules:
 3. Offsets that are removed already, expired or truncated are ignored. A repeated command would otherwise discard
    a dead letter that was redriven in between. But `delete_key` ends a redriven message that is spared
    (`Subscription.spared`), and one that has expired only for readers, because nothing else would.
+   It also marks one that is still in flight, or that could become a dead letter, which a redrive would deliver.
 4. A key is forgotten only if it still has the version that the leader saw. A concurrent write would otherwise
    become unreadable.
 """
@@ -20,6 +21,7 @@ Rules:
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.endings import KEY_DELETED, SUPERSEDED
 from raftq.broker.queue.administration import folding
 from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages, SetErasure
@@ -94,6 +96,9 @@ def remove_messages(state: QueueGroupState, meta: Meta, command: RemoveMessages)
     for start, stop in ranges:
         partition.note_removed(start, stop, command.reason)
         messages += stop - start
+    if command.reason == KEY_DELETED and state.has(levels.DELETED_FAILURES):
+        for start, stop in command.ranges:
+            partition.note_deleted_in_use(partition.bounds.skip_truncated(start), stop)
     state.apply_cost += _RANGE_APPLY_COST * len(command.ranges) * len(partition.subscriptions)
     partition.trim()
     folding.fold_removed(partition, ranges, meta.log_time)  # This reduces their records to totals.

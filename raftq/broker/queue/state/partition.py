@@ -386,7 +386,12 @@ class Partition:
         self.is_opted_in = True
         self.bounds.note_removed(start, stop)
         self._end_sparing(start, stop)
-        if reason == KEY_DELETED and not self.is_gone(start, stop):
+        if reason == KEY_DELETED:
+            self.note_deleted_in_use(start, stop)
+
+    def note_deleted_in_use(self, start: int, stop: int) -> None:
+        """Record those messages of a deleted key that a subscription still has."""
+        if start < stop and not self.is_gone(start, stop):
             for part in self.gone(start, stop).missing(start, stop):
                 self.bounds.note_deleted_in_use(*part)
 

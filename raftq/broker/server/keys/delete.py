@@ -13,7 +13,8 @@ Rules:
 6. The key's leftovers, the removed messages that a subscription still has, are found from the
    subscriptions. The index has dropped those that expired or were removed earlier.
 7. A leftover that was redriven is cancelled, because a removal ignores what is removed already. It is
-   removed first, or it would be delivered again after a nack.
+   removed first, or it would be delivered again after a nack. So is one in flight, which a rejection would
+   otherwise make a dead letter.
 """
 
 from collections.abc import Callable
@@ -22,7 +23,13 @@ from typing import Final
 
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration.leftovers import LeftoverOffsets, has_dead_letter, is_spared, next_leftovers
+from raftq.broker.queue.administration.leftovers import (
+    LeftoverOffsets,
+    has_dead_letter,
+    is_spared,
+    may_die,
+    next_leftovers,
+)
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.handlers.standbys import check_in_service
 from raftq.broker.server.keys.lookup import KeyLookup, KeyScanResult
@@ -79,7 +86,8 @@ class DeleteKeyOperation:
         leftovers = await removal.run(search.leftovers(searched.start, page.stop))
         if fields.get("dead_letters"):
             await removal.purge_dead(leftovers.offsets)
-        await removal.delete([offset for offset in leftovers.offsets if is_spared(partition, offset)])  # Rule 7.
+        unended = [offset for offset in leftovers.offsets if is_spared(partition, offset) or may_die(partition, offset)]
+        await removal.delete(unended)  # Rule 7.
         if leftovers.offsets:
             await removal.cancel(leftovers.offsets)
             self.note_deletion(call.group, partition)
