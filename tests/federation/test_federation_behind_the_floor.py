@@ -69,6 +69,21 @@ def test_a_republishing_move_keeps_whether_default_spares(is_asked_for):
     simulate(scenario, members="ab")
 
 
+@pytest.mark.usefixtures("without_admin")
+def test_a_republishing_move_leaves_a_log_without_subscriptions():
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"], retain="log", max_messages=2)
+        await client.unsubscribe("q", "default")
+        await client.send_many("q", numbered(2))
+        assert not (await client.move_queue("q", "b")).is_exact
+        assert not (await client.describe_queue("q")).subscriptions
+        await client.send("q", b"third")
+        async with world.direct("b") as b, b.reader("q", follow=False) as reader:
+            assert [message.body async for message in reader] == [*numbered(2), b"third"]
+
+    simulate(scenario, members="ab")
+
+
 async def log_with_a_dead_letter(client):
     await client.create_queue("q", clusters=["a"], retain="log")
     await client.send("q", b"old")

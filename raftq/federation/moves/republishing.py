@@ -68,6 +68,13 @@ async def adopt_copy(target: MemberClient, name: str) -> int:
     return queue.id
 
 
+async def _drop_last_placeholder(target: MemberClient, name: str) -> None:
+    """Leave the complete copy of a log without subscriptions, like its source. A `default` could fill its limits."""
+    if (await target.describe_queue(name)).subscriptions.keys() == {MOVE_GUARD_PREFIX}:
+        with suppress(InvalidArgument):  # It is no log, or its cluster is at feature level 9.
+            await target.unsubscribe(name, MOVE_GUARD_PREFIX, force=True)
+
+
 async def is_unfinished_copy(target: MemberClient, name: str) -> bool:
     return MOVE_GUARD_PREFIX in (await target.describe_queue(name)).subscriptions
 
@@ -142,6 +149,7 @@ class RepublishingMove:
             if not self._is_merge:  # Only now, or it would slow the copy down.
                 await copy_quota(source, target, self._name)
         await self._switch()
+        await _drop_last_placeholder(target, self._name)
         new = await adopt_copy(target, self._name)
         layout = self._queue.layout.replacing(source.name, target.name, new)
         return await self._registry.update(self._queue, parts=layout.parts, slots=layout.slots, move=None)
