@@ -214,6 +214,27 @@ async def test_a_log_that_lost_its_first_messages_reports_the_gap(world, a, b):
     assert mirror.stats.skipped >= 3
 
 
+@pytest.mark.parametrize("remedy", ["consume", "allow gaps"])
+def test_a_new_mirror_refuses_to_leave_out_what_a_subscription_keeps_beyond_the_retention(remedy):
+    async def scenario(world, a, b):
+        await a.create_queue("q", retain_seconds=5)
+        await a.receive("q")
+        await a.send_many("q", numbered(3))
+        await asyncio.sleep(60)
+        with pytest.raises(raftq.OffsetOutOfRange, match=r"'default' .* 3 messages .*--allow-gaps"):
+            await Mirror(a, b, "q").run(once=True)
+        assert await list_holds(a, "q") == []
+        if remedy == "consume":
+            assert bodies(await take_all(a)) == numbered(3)
+        else:
+            await Mirror(a, b, "q", allow_gaps=True).run(once=True)
+        await a.send("q", b"new")
+        await Mirror(a, b, "q").run(once=True)
+        assert bodies(await take_all(b)) == [b"new"]
+
+    run(scenario)
+
+
 @pytest.mark.soak_cases("a/q b/q-1", "a/q b/r c/s-0", "a/q a/r b/q b/r-1")
 @pytest.mark.parametrize("pause", [0, 1])
 @pytest.mark.parametrize("ring", ["a/q b/q", "a/q b/r c/s", "a/q a/r b/q b/r"])

@@ -6,6 +6,7 @@ also follows changes of the queue's options and cancellations, and refuses to cl
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient
+from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotEmpty, QueueNotFound, RaftqError, SequenceGap
 from raftq.federation.copying.cancellations import has_delayed
@@ -147,7 +149,7 @@ class Mirror:
             QueueNotFound: The source's queue is missing, or either queue was deleted meanwhile.
             QueueNotEmpty: The target holds messages from elsewhere.
             OffsetOutOfRange: Retention removed messages that were not copied yet, or the source has lost some
-                that were.
+                that were. A new mirror raises it if a subscription keeps messages beyond the retention.
             InvalidArgument: The mirror would close a loop, or put an ordered key into two partitions.
         """
         while True:
@@ -425,7 +427,10 @@ class Mirror:
             # A hold at offset 0 means that the mirror ran before there was any message.
             if not any(hold == name and not offset for hold, offset, _ in holds):
                 self._starting.add(partition)
+            if all(hold != name for hold, _, _ in holds):
+                unstarted.add(partition)
 
+        unstarted: set[int] = set()
         copies = list(map(new_copy, range(len(queue.groups))))
         await open_copies(copies)
         await together(find_position(copy) for copy in copies if not copy.position)
@@ -433,6 +438,8 @@ class Mirror:
         if await self._closes_loop(lineage):
             raise self._loop()
         bounds = await source.bounds(queue)
+        if is_log and not (self._opened or self._allow_gaps):
+            await self._check_backlog({at for at in unstarted if bounds[at].start})
         if not is_log:
             has_copies = any(each.stop for each in present)
             self._starting |= await first_pass.resume(name, has_copies=has_copies)
@@ -443,6 +450,21 @@ class Mirror:
         self._stored = {copy.partition: copy.position for copy in copies}
         self._opened = queue, other
         return _MirrorSession(queue, other, copies, hold, lineage, first_pass)
+
+    async def _check_backlog(self, partitions: set[int]) -> None:
+        """Refuse to begin behind unfinished messages that a log keeps beyond its retention. No reader gets those."""
+        pages = await fetch_pages(self._source.call, ops.DESCRIBE_QUEUE(name=self._queue)) if partitions else []
+        held = Counter[str]()
+        for row in (row for page in pages for row in page["partitions"]):
+            if row["partition"] in partitions and "log" in row:
+                held.update(row["log"].get("beyond_retention", {}))
+        if held:
+            [(subscription, messages)] = held.most_common(1)
+            raise OffsetOutOfRange(
+                f"subscription {subscription!r} of log {self._queue!r} holds {counted(messages, 'message')} beyond "
+                "retain_seconds, which a mirror cannot read; consume them first, use --standby, "
+                "or leave them out with --allow-gaps"
+            )
 
     async def _closes_loop(self, lineage: MirrorLineage) -> bool:
         """Whether the target is mirrored into the source.
