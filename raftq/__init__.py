@@ -10,7 +10,6 @@ from raftq.version import VERSION as __version__  # noqa: N811 - the name that P
 
 if TYPE_CHECKING:
     from raftq.base.security.permissions import Grant, User
-    from raftq.client.administration.chosen_messages import ChangedMessages
     from raftq.client.administration.stats import QueueStats, SubscriptionStats
     from raftq.client.administration.users import AccessKey, Quota, SigningKey, Token
     from raftq.client.api import QueueClient, QueueConsumer, QueueProducer
@@ -33,6 +32,7 @@ if TYPE_CHECKING:
     from raftq.client.reading.by_key import KeyHistory
     from raftq.client.results import (
         Attempt,
+        ChangedMessages,
         ConsumerInfo,
         DeadLetter,
         DeletedData,
@@ -210,7 +210,6 @@ __all__ = [
 
 _MODULES = {
     "client.administration.stats": "QueueStats SubscriptionStats",
-    "client.administration.chosen_messages": "ChangedMessages",
     "client.administration.users": "AccessKey Quota SigningKey Token",
     "client.api": "QueueClient QueueConsumer QueueProducer",
     "client.blocking": (
@@ -226,7 +225,7 @@ _MODULES = {
     "client.producing.receipts": "PendingReceipt Receipt Receipts",
     "client.reading.by_key": "KeyHistory",
     "client.results": (
-        "ConsumerInfo "
+        "ChangedMessages ConsumerInfo "
         "Attempt DeadLetter DeletedData KeyBacklog Lag MessageStatus Outlook PartitionDescription QueueDescription "
         "QueueSummary Reason Redriven SeekResult SubscriptionCounts SubscriptionUpdate"
     ),

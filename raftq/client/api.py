@@ -12,7 +12,6 @@ from typing import Protocol, Self, TypedDict, Unpack
 from raftq.base.batch import Headers
 from raftq.base.filters import Filter
 from raftq.base.text.parsing import Duration, Size
-from raftq.client.administration.chosen_messages import ChangedMessages
 from raftq.client.consuming.leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
 from raftq.client.message import BaseMessage, Message_co
@@ -20,6 +19,7 @@ from raftq.client.options import ManyOptions, MessageOptions, QueueOptions, Seek
 from raftq.client.ports import Outside
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
+    ChangedMessages,
     ConsumerInfo,
     DeadLetter,
     QueueDescription,

@@ -6,6 +6,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from raftq.base.batch import HeaderValue
 from raftq.base.filters import FilterValue
+from raftq.base.message_outcomes import MessageOutcome
 from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import counted
 from raftq.base.wire.operations import Freshness, StoredConfig
@@ -507,3 +508,16 @@ class SubscriptionUpdate:
     """All options that it has of its own afterwards; None if the call named no option."""
     previous_policy: SubscriptionOptions | None = field(default=None, kw_only=True)
     """Those that it had before."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChangedMessages:
+    """What `skip` or `redeliver` has done.
+
+    Attributes:
+        count: How many messages the call has changed, at once or for the end of their delivery.
+        outcomes: A word for each message, in the order given. The two methods list them.
+    """
+
+    count: int
+    outcomes: tuple[MessageOutcome, ...]

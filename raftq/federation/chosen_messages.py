@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 from raftq.base.message_outcomes import MessageOutcome
 from raftq.base.partial_effects import after_effect
-from raftq.client.administration.chosen_messages import ChangedMessages
 from raftq.client.administration.positions import NamedMessage
+from raftq.client.results import ChangedMessages
 from raftq.federation.member import MemberClient
 
 Change = Callable[[MemberClient, list[NamedMessage]], Awaitable[ChangedMessages]]

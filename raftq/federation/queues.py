@@ -21,7 +21,6 @@ from raftq.base.queue_options import FILTERS_KEY, exported_options
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
-from raftq.client.administration.chosen_messages import ChangedMessages
 from raftq.client.administration.deleting import check_nothing_retained
 from raftq.client.administration.existing import check_exist_ok, check_kind, differences, log_differences
 from raftq.client.administration.policy_changes import inherited_names
@@ -31,6 +30,7 @@ from raftq.client.internal.requests import ControlRequests
 from raftq.client.options import QueueOptions, SeekTarget, Start, SubscriptionOptions, read_queue_options
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
+    ChangedMessages,
     ConsumerInfo,
     DeadLetter,
     QueueDescription,

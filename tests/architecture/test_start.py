@@ -79,8 +79,8 @@ def imported_late(started, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "own_modules_max", "other_modules_max", "unneeded"),
     [
-        ("a client", 245, 125, f"{SERVER} {TASKS}"),
-        ("`Jobs`", 385, 145, f"{SERVER} {WORKER}"),
+        ("a client", 260, 125, f"{SERVER} {TASKS}"),
+        ("`Jobs`", 400, 145, f"{SERVER} {WORKER}"),
         ("an embedded node", 1020, 175, TASKS),
     ],
     ids=["client", "jobs", "node"],

@@ -9,9 +9,9 @@ from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.message_names import MessagesArgument, find_messages, read_names
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions, SubscriptionOption
 from raftq.cli.framework.output import print_result
-from raftq.client.administration.chosen_messages import ChangedMessages
 from raftq.client.administration.positions import NamedMessage
 from raftq.client.client import AsyncClient
+from raftq.client.results import ChangedMessages
 from raftq.errors import InvalidArgument
 
 

@@ -5,7 +5,6 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass
 from typing import Any, cast
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
@@ -18,22 +17,10 @@ from raftq.base.wire.control import check_queue_name, check_subscription
 from raftq.client.administration.message_status import check_positions
 from raftq.client.administration.positions import NamedMessage, QueuePosition, locate, read_references
 from raftq.client.producing.receipts import Receipt
+from raftq.client.results import ChangedMessages
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, QueueFull, QueueNotFound
-
-
-@dataclass(frozen=True, slots=True)
-class ChangedMessages:
-    """What `skip` or `redeliver` has done.
-
-    Attributes:
-        count: How many messages the call has changed, at once or for the end of their delivery.
-        outcomes: A word for each message, in the order given. The two methods list them.
-    """
-
-    count: int
-    outcomes: tuple[MessageOutcome, ...]
 
 
 class ChosenMessages:
