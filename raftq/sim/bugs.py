@@ -404,9 +404,10 @@ def _filtering(*, has_users: bool = False) -> SimPlan:
     return _light(nodes=1, seconds=8, faults=0, setup=ClusterSetup(has_users), mix=mix)
 
 
-def _seeking() -> SimPlan:
+def _seeking(*, has_filters: bool = False) -> SimPlan:
     """A run of one node without faults, in which a subscription seeks."""
-    return _light(nodes=1, seconds=30, faults=0, setup=ClusterSetup(), mix=FeatureMix(None, None, has_seeks=True))
+    mix = FeatureMix(None, None, has_seeks=True, has_filters=has_filters)
+    return _light(nodes=1, seconds=30, faults=0, setup=ClusterSetup(), mix=mix)
 
 
 def _deep() -> SimPlan:
@@ -614,6 +615,7 @@ KNOWN_BUGS: Final[dict[str, Bug]] = {
     "empty-words-skipped": Bug(_filtering(), "(a |an un)wanted message has Status"),
     "stored-match-missed": Bug(_filtering(), "a wanted stored message has Status"),
     "old-ack-settles": Bug(_seeking(), r"after a seek, \w+ has \d+ settled"),
+    "seek-misses-a-match": Bug(_seeking(has_filters=True), r"after a seek, \w+ has \d+ settled"),
     "seek-misses-partitions": Bug(_seeking(), "a confirmed seek has not reached"),
     "growth-drops-filter": Bug(_filtering(), r"matching-\w+ was created without its filter"),
     "receive-recreates-unfiltered": Bug(_filtering(), r"matching-selector\S+ was created without its filter"),

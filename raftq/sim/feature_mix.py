@@ -244,7 +244,7 @@ class FeatureMixRunner:
         if mix.has_plain_programs:
             self._loads.append(PlainLoad(cluster, generator(seed, "plain")))
         if mix.has_seeks:
-            self._loads.append(SeekLoad(cluster, generator(seed, "seeks")))
+            self._loads.append(SeekLoad(cluster, generator(seed, "seeks"), has_filter=mix.has_filters))
         key_logs = KeyLogs()
         cluster.monitor.on_commit.append(key_logs.committed)
         pipeline_model = None

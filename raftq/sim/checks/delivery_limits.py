@@ -271,6 +271,7 @@ class LimitModel:
         for name, usage in self._usages.items():
             if (
                 not usage.is_limited
+                or usage.subscription.unverified  # It waits for its leader to match stored messages.
                 or number in machine.ready_in(queue, name)
                 or self._in_flight(usage, certain=False).total() >= usage.allowed.in_flight
                 or (usage.indebted is not None and not usage.indebted.has_room(until))

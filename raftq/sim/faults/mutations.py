@@ -650,6 +650,10 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "stored_match_missed": [
         Wrap(stored_matches.FoundMatches, "add", lambda add, found, offsets, others: add(found, offsets[1:], others))
     ],
+    # A seek takes the matches from the scan that has counted them, but not the first.
+    "seek_misses_a_match": [
+        Wrap(stored_matches.FoundMatches, "part", lambda part, found, start, stop: part(found, start + 1, stop))
+    ],
     # A new partition gets the queue's subscriptions without their filters.
     "growth_drops_filter": [Wrap(copies, "confirmed", _without_filters)],
     # A receive creates a subscription again that has had a filter.

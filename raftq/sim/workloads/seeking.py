@@ -44,11 +44,12 @@ class SeekLoad(SideLoad):
     name = SEEKS
     queues = (QUEUE,)
 
-    def __init__(self, cluster: SimCluster, choose: random.Random) -> None:
+    def __init__(self, cluster: SimCluster, choose: random.Random, *, has_filter: bool) -> None:
         super().__init__(cluster, choose)
+        self._filter = {"is_billed": True} if has_filter else None
         self._numbers = itertools.count()
         self._lasting: set[bytes] = set()
-        """The confirmed messages without a time to live."""
+        """The confirmed messages without a time to live that `BILLING` wants."""
         self._calls = 0
 
     async def start(self) -> None:
@@ -69,7 +70,7 @@ class SeekLoad(SideLoad):
         queue = await self._client.create_queue(QUEUE, retain="log", partitions=_PARTITIONS, **options)
         self._queue_id = queue.id
         self._priorities = options.get("priorities", 1)
-        await self._client.subscribe(QUEUE, BILLING)
+        await self._client.subscribe(QUEUE, BILLING, filter=self._filter)
 
     async def _send(self) -> None:
         bodies = [b"%d" % next(self._numbers) for _ in range(self._choose.randint(1, 4))]
@@ -77,9 +78,13 @@ class SeekLoad(SideLoad):
         if self._priorities > 1:
             options["priority"] = self._choose.randrange(self._priorities)
         keys = self._choose.choices(_KEYS, k=len(bodies))
+        wanted = bodies
+        if self._filter is not None:
+            wanted = [body for body in bodies if self._choose.randrange(3)]
+            options["headers"] = [{"is_billed": body in wanted} for body in bodies]
         await self._client.send_many(QUEUE, bodies, keys=keys, acks="quorum", **options)
         if "ttl" not in options:
-            self._lasting.update(bodies)
+            self._lasting.update(wanted)
 
     async def _consume(self, subscription: str) -> None:
         """Hold some messages for a while, so that seeks find them in flight."""
