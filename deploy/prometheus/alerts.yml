@@ -353,7 +353,7 @@ groups:
       # A partition that moves takes its count to another group, which leaves the sum over groups as it is.
       - alert: RaftqMessagesDiscarded
         expr: |
-          max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total{queue!~"__audit|__usage", reason!~"cancelled|repeated|superseded|key_deleted"})
+          max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total{queue!~"__audit|__usage", reason!~"cancelled|repeated|superseded|key_deleted|sought_past"})
           unless
           max by (job, queue, subscription, group, reason) (raftq_queue_discarded_total)
             == max by (job, queue, subscription, group, reason) (max_over_time(raftq_queue_discarded_total[1h] offset 15m))

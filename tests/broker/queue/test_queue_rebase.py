@@ -83,7 +83,7 @@ FIELDS = {
         (
             "_chosen_priority _finished _heads _key_of _outstanding _ready_priorities "
             "_successors _scheduled _scheduler _staged_start _staged_stop _taking_keys "
-            "_taking_starts _taking_stops _traits first last messages"
+            "_taking_starts _taking_stops _traits _unscanned_outstanding first last messages"
         ),
     ),
     "KeyFifos": ("_loose _stored", "_key_of _loose_tried _scheduled due messages"),
@@ -101,7 +101,7 @@ FIELDS = {
     "KeyRates": ("_empty _full_at _now", "rates"),
     "Throttle": ("full_at now", "limits"),
     "StoredFifos": ("_added rows", "_key_of _past_by_page past_spans starts"),
-    "MessageGroups": ("", "_available _chosen _last_taken _taken"),
+    "MessageGroups": ("", "_available _chosen _last_taken _taken is_overtaken"),
     "RoundRobinKeys": ("", "_first _key_at _later _next _numbers"),
 }
 """By class: the fields with log times, which `LogTimeShift` converts, and the timeless ones."""

@@ -115,7 +115,7 @@ def test_it_goes_back_before_its_own_start():
         assert (findings, late.stored, late.acknowledged, late.discarded) == ([], 4, 4, {})
 
 
-@pytest.mark.parametrize("options", [{"ordering": "key"}, {"ordering": "key", "fair": True}], ids=str)
+@pytest.mark.parametrize("options", [each for each in ORDERS if "ordering" in each], ids=str)
 @pytest.mark.parametrize("ending", ["ack", "reject", "delay", "timeout", "commit"])
 def test_a_key_in_flight_stays_blocked_and_its_message_comes_again(options, ending):
     world = log(**options)

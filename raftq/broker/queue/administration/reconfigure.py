@@ -82,6 +82,7 @@ def _replace_ready_queues(partition: Partition) -> None:
     for subscription in partition.subscriptions.values():
         encoded = subscription.ready_queue.encoded()[:ENCODED_FIELDS]
         subscription.ready_queue = partition.new_ready_queue(subscription)
+        subscription.watch_overtaken()
         run(subscription.ready_queue.restore(encoded, subscription.outstanding()))
 
 

@@ -82,6 +82,7 @@ def seek(state: QueueGroupState, meta: Meta, command: Seek) -> Result[Sought]:
     end = partition.next_offset
     target = min(command.target, end)
     subscription.seek = SeekPosition(command.revision, target, state.shared.next_delivery)
+    subscription.watch_overtaken()
     subscription.marks = subscription.marks.after_seek(target)
     reopening.lower_start(state, partition, subscription, target)
     matching.begin(partition, subscription, target, command.matches)

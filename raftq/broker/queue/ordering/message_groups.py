@@ -5,7 +5,8 @@ is outstanding while it is in flight or waits for a retry.
 
 Rules:
 1. A key is available if its first waiting message is due and precedes all its outstanding ones. A delivery
-   takes its messages up to the first that is outstanding or not yet due.
+   takes its messages up to the first that is outstanding or not yet due. A delivery from before a seek blocks
+   its whole key.
 2. A delivery takes all it can from one key before the next, so that it blocks as few keys as possible.
 3. Keys are served in the order in which they became available. That order is part of the snapshot, so
    callers must call `wake` and `end` in an order that depends only on the log.
@@ -13,7 +14,7 @@ Rules:
    no key is available or messages are being retried, because each scanned message makes snapshots larger.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from raftq.broker.queue.ordering.per_key import ENCODED_FIELDS, PerKeyQueue
@@ -34,7 +35,7 @@ _SCAN_MESSAGES: Final = 1_024
 class MessageGroups(PerKeyQueue):
     """A subscription's per-key FIFOs, served one key at a time."""
 
-    __slots__ = ("_available", "_chosen", "_last_taken", "_taken")
+    __slots__ = ("_available", "_chosen", "_last_taken", "_taken", "is_overtaken")
 
     def __init__(self, traits: MessageTraits, *, scheduled: RangeSet, finished: RangeSet) -> None:
         super().__init__(traits, scheduled=scheduled, finished=finished, levels=1)
@@ -46,6 +47,8 @@ class MessageGroups(PerKeyQueue):
         """The (key, start, stop) of each range in the delivery that is being built."""
         self._last_taken: list[tuple[int, int, int]] = []
         """The same for the previous delivery, for `in_taken_order`."""
+        self.is_overtaken: Callable[[int], bool] | None = None
+        """Whether a message is in a delivery from before a seek. Set only after one: it is a reference cycle."""
 
     @property
     def is_window_full(self) -> bool:
@@ -102,10 +105,13 @@ class MessageGroups(PerKeyQueue):
     def _offer_at(self, key: int, first: int | None) -> None:
         if first is not None and self._is_due(first):
             outstanding = self._outstanding.indexed.first(key)
-            if outstanding is None or first < outstanding:
+            if outstanding is None or (first < outstanding and not self._blocks_whole_key(outstanding)):
                 self._available.add(key)
                 return
         self._available.discard(key)
+
+    def _blocks_whole_key(self, outstanding: int) -> bool:
+        return self.is_overtaken is not None and self.is_overtaken(outstanding)
 
     def _look_ahead(self) -> bool:
         if self.first >= self.last or self.is_window_full:

@@ -450,4 +450,5 @@ def _read_subscription(partition: Partition, values: Any) -> Generator[None, Non
                 subscription.delayed_messages += part[1] - part[0]
         yield
     yield from extensions.restore(extensions.SUBSCRIPTION, subscription, added)
+    subscription.watch_overtaken()
     return subscription

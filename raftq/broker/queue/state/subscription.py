@@ -21,6 +21,7 @@ from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.delivery_limits import DeliveryLimits
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.ordering.fair import FairQueue
+from raftq.broker.queue.ordering.message_groups import MessageGroups
 from raftq.broker.queue.ordering.ready_queue import OFFSETS_END, FifoQueue, ReadyQueue
 from raftq.broker.queue.state import empties
 from raftq.broker.queue.state.chosen_requests import ChosenRequests
@@ -288,6 +289,16 @@ class Subscription:
     def is_overtaken(self, delivery: int) -> bool:
         """Whether this delivery began before its latest seek."""
         return self.seek is not None and delivery < self.seek.first_delivery
+
+    def watch_overtaken(self) -> None:
+        """Let an SQS FIFO queue tell the deliveries from before a seek. Call it when either is new."""
+        if self.seek is not None and isinstance(self.ready_queue, MessageGroups):
+            self.ready_queue.is_overtaken = self._is_in_overtaken_delivery
+
+    def _is_in_overtaken_delivery(self, offset: int) -> bool:
+        for _, delivery in self.in_flight.leases_in(offset, offset + 1):  # Found without a scan.
+            return self.is_overtaken(delivery)
+        return any(self.is_overtaken(delivery) for delivery, _, _ in self.in_flight.overlapping(offset, offset + 1))
 
     def start_sweep(self, progress: SweepProgress) -> None:
         """Add one of the state machine's own sweeps, unless it is running. Then call `QueueGroupState.watch_sweeps`."""
