@@ -133,6 +133,9 @@ def test_a_log_that_is_only_read_reports_its_size_and_lag():
         assert stats.retained_bytes == reason.facts["retained_bytes"] == stats.backlog_bytes
         await scraper.scrape()
         assert set(scraper.values("queue_unused")) == {1}
+        assert scraper.total("queue_lag") == scraper.total("queue_lag_seconds") == 0
+        assert not stats.subscriptions["default"].lag
+        assert not (await client.describe_queue("events")).lag
         assert scraper.total("queue_retained_messages") == scraper.total("queue_ready") == 20
         assert scraper.total("queue_cursor_lag") == scraper.total("queue_cursor_lag", cursor="a") == 3
         assert 7 <= max(scraper.values("queue_cursor_lag_seconds", cursor="a")) < 12
@@ -147,6 +150,8 @@ def test_a_log_that_is_only_read_reports_its_size_and_lag():
         assert not any(each.is_unused for each in stats.subscriptions.values())
         await scraper.scrape()
         assert min(scraper.values("queue_unused")) == 0
+        assert scraper.total("queue_lag", subscription="named") == stats.subscriptions["default"].lag.messages == 20
+        assert max(scraper.values("queue_lag_seconds", subscription="default")) > 31
 
     with ServerCluster() as world:
         scraper = Scraper(world)

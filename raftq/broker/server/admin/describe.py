@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from itertools import takewhile
 
-from raftq.base.ids import METADATA_GROUP, Partition
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, METADATA_GROUP, Partition
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
@@ -64,6 +64,9 @@ class DescribeOperation:
             for name, policy in reply.get("policies", {}).items():
                 policies = described.setdefault("policies", {})
                 policies[name] = max(SubscriptionPolicy(*policy), policies.get(name, NO_POLICY))
+        is_unused = all("log" in row and row["log"]["default_is_unused"] for row in rows.values())
+        if is_unused and DEFAULT_SUBSCRIPTION in lags and not any(call.metadata.forwarding_to(queue.name)):
+            lags[DEFAULT_SUBSCRIPTION] = MeasuredLag()
         if lags:
             described["lags"] = {**lags}
         if lag := view.standby_fields(queue, call.context.environment.clock.wall()):

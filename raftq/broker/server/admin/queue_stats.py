@@ -89,6 +89,8 @@ class QueueStatsOperation:
             consumers.fill(queue.queue, sample)
             sample.cursors = furthest_behind(sample.cursors)
             for part in sample.subscriptions.values():
+                if part.is_unused and not any(call.metadata.forwarding_to(queue.name)):
+                    part.oldest_age_us = part.lag_messages = 0
                 part.is_failing = is_failing(
                     retrying=part.retrying, repeating=part.repeating, died=part.died, settle_rate=part.settle_rate
                 )

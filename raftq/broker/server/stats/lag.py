@@ -2,7 +2,8 @@
 
 Everything that shows a lag gets it from here. A message is unfinished while it is ready, in flight or waiting for
 a retry. One that is scheduled for later counts once it is due. Its age runs from its publish, so a subscription
-that seeks back a day is a day behind.
+that seeks back a day is a day behind. A log's "default" has no lag until somebody asks for it, which only the sum
+over its partitions shows.
 """
 
 from collections.abc import Mapping

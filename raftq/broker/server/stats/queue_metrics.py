@@ -89,14 +89,14 @@ _SUBSCRIPTION_GAUGES: Final[dict[str, tuple[str, Callable[[SubscriptionSample], 
     ),
     "raftq_queue_lag": (
         "Ready, in-flight and retrying messages, except flows that a worker holds. Scheduled ones count once due.",
-        lambda sample: sample.lag_messages,
+        lambda sample: 0 if sample.is_unused else sample.lag_messages,
     ),
     "raftq_queue_lag_seconds": (
         "Age of the oldest message of raftq_queue_lag; aggregate with max.",
-        lambda sample: sample.oldest_age_us / SECOND,
+        lambda sample: 0 if sample.is_unused else sample.oldest_age_us / SECOND,
     ),
     "raftq_queue_oldest_message_age_seconds": (
-        "The same as raftq_queue_lag_seconds.",
+        "As raftq_queue_lag_seconds, but also for a log's unused `default`.",
         lambda sample: sample.oldest_age_us / SECOND,
     ),
     "raftq_queue_consumers": (
@@ -216,6 +216,9 @@ class QueueMetrics:
                 if sample.unmatched:
                     discards["", number, FILTERED] += sample.unmatched
                 self._cost += sample.cost
+        if (default := total.subscriptions.get(DEFAULT_SUBSCRIPTION)) is not None:
+            # Its consumer may have received only from other nodes' partitions, which must not hide the lag in these.
+            default.is_unused &= not consumers.has_any(queue.queue, DEFAULT_SUBSCRIPTION)
         _fold_cursors(total, CURSORS_MAX)
         return total, discards
 

@@ -244,6 +244,9 @@ class ConsumerCounts:
         ids = (each.partition("/")[0] for each in self._counts)
         return [QueueId(int(each)) for each in ids if each.isdecimal()]
 
+    def has_any(self, queue: QueueId, subscription: str) -> bool:
+        return bool(self._counts.get(f"{queue}/{subscription}"))
+
     def fill(self, queue: QueueId, sample: QueueSample) -> None:
         for name, subscription in sample.subscriptions.items():
             known = subscription.consumers + self._counts.get(f"{queue}/{name}", 0)
