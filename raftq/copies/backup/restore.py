@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from raftq.base.env.offload import offload
-from raftq.base.limits import SECOND
+from raftq.base.limits import LOWEST_LIVE_LEVEL, SECOND
 from raftq.base.queue_options import LINK_OPTIONS, exported_options
 from raftq.base.reserved_names import RESTORE_LABEL
 from raftq.base.task_groups import together
@@ -48,6 +48,7 @@ from raftq.errors import (
     QueueNotFound,
     Throttled,
     Timeout,
+    UnsupportedVersion,
 )
 from raftq.federation.live_level import require_live_level
 
@@ -162,6 +163,7 @@ async def restore(
     restores_users = is_whole and with_users
     targets = await run.plan(skip_existing=skip_existing)
     saved_users = await run.verify(targets, passphrase, needs_users=restores_users, accept_loss=accept_loss)
+    await run.check_level(client)
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
     counts = Counter(each.creator for each in manifest.queues if each.creator)
     accounts = users.UserRestore(cluster, saved_users, present, counts, may_create=restores_users)
@@ -216,7 +218,7 @@ def _check_saved(manifest: Manifest, names: Iterable[str]) -> None:
 
 
 class _RestoreRun:
-    """One restore in progress. `restore` calls `plan`, `verify`, `create` and `fill`, in that order."""
+    """One restore in progress. `restore` calls `plan`, `verify`, `check_level`, `create` and `fill` in turn."""
 
     def __init__(
         self,
@@ -299,6 +301,19 @@ class _RestoreRun:
         if not accept_loss:
             await offload(report.require_no_loss)
         return saved_users
+
+    async def check_level(self, client: AsyncClient) -> None:
+        """Refuse what the cluster could not import, before a queue is left half made. Raises: UnsupportedVersion."""
+        newer = sorted(self._verified.needing_level_10)
+        if not newer or (await client.status())["feature_level"] != LOWEST_LIVE_LEVEL:
+            return
+        queue, subscription = newer[0]
+        others = f", as do {len(newer) - 1} more" if len(newer) > 1 else ""
+        raise UnsupportedVersion(
+            f"subscription {subscription!r} of queue {queue!r} needs feature level 10{others}: it has options of its "
+            "own, or an unfinished seek, skip or redelivery. Nothing was restored; upgrade the target cluster, "
+            "or restore only other queues"
+        )
 
     async def create(self, targets: list[_RestoredQueue], accounts: users.UserRestore | None) -> None:
         """Create the queues, and with `accounts` their creators.

@@ -43,6 +43,8 @@ class SurveyedQueues:
     """Some of the importable states. Whoever uses one removes it."""
     damage: dict[_Key, PartitionDamage] = field(default_factory=dict)
     """The damaged partitions, in the order of the queues."""
+    needing_level_10: set[tuple[str, str]] = field(default_factory=set)
+    """The queues and subscriptions that a cluster at feature level 9 cannot import."""
 
 
 async def survey_queues(
@@ -157,6 +159,8 @@ class _Survey:
         partition = state.partition
         key = (queue.id, partition.number)
         self._subscriptions[key] = [each.spec for each in partition.subscriptions.values()]
+        for name in partition.subscriptions_needing_level_10():
+            self.found.needing_level_10.add((queue.name, name))
         self.found.delayed[key] = backups.delayed_messages(partition)
         if key in self._kept:
             self.found.states[key] = state

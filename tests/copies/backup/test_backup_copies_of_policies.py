@@ -3,11 +3,13 @@
 import pytest
 from support.backup_world import new_repository
 from support.server_moves import groups_of, move
+from support.server_world import ServerCluster
 from support.standby_world import Sites, sync
 
 from raftq.broker.queue.moving import state_stream
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
+from raftq.errors import UnsupportedVersion
 
 POLICY = {"paused": True, "max_in_flight": 2}
 
@@ -69,3 +71,24 @@ def test_only_a_copy_with_options_needs_level_10(sites, monkeypatch):
     monkeypatch.setattr(state_stream, "encode", noting)
     sites.run(scenario)
     assert exported == [(True, True), (False, False)]
+
+
+def test_level_9_refuses_a_restore_before_it_creates_a_queue():
+    repository = new_repository()
+
+    async def back_up(client):
+        for name in "plain", "orders":
+            await client.create_queue(name)
+        await client.subscribe("orders", "billing", delivery_limit=3)
+        return await create(client, repository)
+
+    async def refuse(client):
+        with pytest.raises(UnsupportedVersion, match="subscription 'billing' of queue 'orders'"):
+            await restore(client, repository, manifest)
+        assert await client.list_queues() == []
+        await restore(client, repository, manifest, names={"plain": "plain"})
+
+    with ServerCluster("n1") as world:
+        manifest = world.carry_out(back_up)
+    with ServerCluster("n1", seed=9, max_feature_level=9) as world:
+        world.carry_out(refuse)

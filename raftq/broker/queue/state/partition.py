@@ -292,8 +292,14 @@ class Partition:
     @property
     def needs_level_10(self) -> bool:
         """Whether one of its subscriptions has state that only a group at feature level 10 can import."""
-        is_changing = any(each.matching or each.has_marks for each in self.subscriptions.values())
-        return self.has_policy or is_changing or any(map(is_in_seek, self.subscriptions.values()))
+        return bool(self.subscriptions_needing_level_10())
+
+    def subscriptions_needing_level_10(self) -> list[str]:
+        return [
+            name
+            for name, each in self.subscriptions.items()
+            if each.policy.text or each.matching or each.has_marks or is_in_seek(each)
+        ]
 
     @property
     def unasked_default(self) -> Subscription | None:
