@@ -20,6 +20,7 @@ from raftq.base.backoff import Backoff
 from raftq.base.env import Network
 from raftq.base.env.network import is_wildcard
 from raftq.base.ids import GroupId, QueueId
+from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.single_flight import SingleFlight
 from raftq.base.task_groups import cancel_all, shielded, start_task, together
 from raftq.base.wire import operations as ops
@@ -36,7 +37,15 @@ from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList, queue_info
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.url import Servers
-from raftq.errors import ConnectionFailed, ProtocolError, QueueFull, QueueNotFound, RaftqError, Throttled
+from raftq.errors import (
+    ConnectionFailed,
+    ProtocolError,
+    QueueFull,
+    QueueNotFound,
+    RaftqError,
+    Throttled,
+    UnsupportedVersion,
+)
 
 Result = TypeVar("Result")
 
@@ -386,11 +395,15 @@ class Router(ConnectionPool):
 
         Raises: RaftqError.
         """
-        assert ops.OPERATIONS[request["do"]].repeatable, "the caller must handle its retries"
+        operation = ops.OPERATIONS[request["do"]]
+        assert operation.repeatable, "the caller must handle its retries"
+        rule = operation.needs
 
         async def attempt(deadline: RetryDeadline) -> ops.Reply:
             seconds = deadline.left()
             connection = await (self.to_any(seconds) if group is None else self.to_leader(group, seconds))
+            if rule is not None and not rule.at(LOWEST_LIVE_LEVEL) and not connection.names_release:
+                raise UnsupportedVersion(f"{rule.requirement}; upgrade every node")
             reply = await self._control(connection, request, deadline.left(), is_patient=is_patient)
             if request["do"] in ops.CONFIRMED_READS and reply.get("unconfirmed"):
                 return await self._ask_others(connection, request, deadline.left() / 2) or reply

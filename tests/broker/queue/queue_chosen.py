@@ -92,7 +92,9 @@ class ChosenRun:
             for offset in taken if self.world.config.ordering == "key" else ():
                 for other, found in before.items():
                     if self.keys[other] == self.keys[offset] and other not in taken:
-                        assert found.state != "in_flight" or (self.world.config.is_sqs and other > offset)
+                        assert found.state != "in_flight" or (
+                            self.world.config.is_sqs and other > offset and before[offset].attempts
+                        )
                         assert found.state not in WAITING or other > offset
             self.held.append(delivery)
 

@@ -161,4 +161,4 @@ def test_a_window_of_times_can_only_become_longer():
 
 def test_every_reason_to_die_can_be_asked_for():
     released = {"delivery_limit", "rejected", "expired", "overflow", "late", "queue_deleted"}
-    assert set(DEAD_LETTER_REASONS) == released
+    assert set(DEAD_LETTER_REASONS) == released | {"skipped"}

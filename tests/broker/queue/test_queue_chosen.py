@@ -138,16 +138,20 @@ def test_no_reply_is_predicted_from_an_ack_that_gives_a_message_again():
     assert world.machine.predict(Meta(world.index + 1, 1, world.now, 0), [(ack, b""), (deliver, b"")]) is None
 
 
-def test_a_redelivered_message_waits_for_the_delivery_of_its_key():
-    world = new_log(ordering="key")
+@pytest.mark.parametrize("options", [{}, {"fair": True}, {"semantics": "sqs"}])
+def test_a_redelivered_message_waits_for_the_delivery_of_its_key(options):
+    world = new_log(ordering="key", **options)
     client = Client(world)
     world.publish(3, keys=[b"k"] * 3)
     client.ack(client.take(1))
     held = client.take(1)
     assert redeliver(world, 0, 2) == ["redelivered", "waiting"]
+    world.machine = copy_of(world.machine)
+    world.admission = world.machine.admission()
+    world.publish(keys=[b"k"])
     assert taken(client) == []
     client.ack(held)
-    assert taken(client) == [0, 2]
+    assert taken(client, 2) == [0, 2]
 
 
 def test_a_scheduled_message_keeps_its_time_through_a_skip_and_a_redelivery():

@@ -46,7 +46,7 @@ FIELDS = {
             "available config policy seek seek_order "
             "delayed_messages discarded discarded_ranges expires_us filter filtered_from finished "
             "folded in_flight_messages name released settled slot spared start "
-            "chosen_requests marks matching filter_periods filter_revision filter_since former_filters"
+            "chosen_requests marks redelivered_at matching filter_periods filter_revision filter_since former_filters"
         ),
     ),
     "OffsetSchedule": ("_by_offset _by_time", "_clear_at _scanned waiting"),

@@ -56,6 +56,17 @@ def test_level_9_refuses_with_the_remedy(method):
         world.carry_out(scenario)
 
 
+@pytest.mark.parametrize("method", ["skip", "redeliver"])
+def test_a_node_of_the_last_release_is_not_asked(world, method):
+    async def scenario(client):
+        await fill(client)
+        (await client._router.to_any(5)).names_release = False
+        with pytest.raises(UnsupportedVersion, match="upgrade every node"):
+            await getattr(client, method)("q", [(0, 1)])
+
+    world.carry_out(scenario)
+
+
 def test_both_outlast_a_move(world):
     async def scenario(client):
         held = await fill(client)

@@ -10,7 +10,7 @@ Rules:
 
 from raftq.base.endings import CANCELLED, FAILOVER, FILTERED, FOREIGN, REPEATED
 from raftq.base.filters.revisions import filter_hash
-from raftq.base.message_outcomes import MessageOutcome
+from raftq.base.message_outcomes import CHANGES, MessageOutcome
 from raftq.broker.queue.administration import reopening
 from raftq.broker.queue.administration.chosen import Changed, apply_once, in_flight_among, is_unfinished
 from raftq.broker.queue.administration.operations import revive_dead, too_full
@@ -40,6 +40,10 @@ def redeliver(state: QueueGroupState, _: Meta, command: Redeliver) -> Result[Cho
         uncounted = [part for each in again for part in partition.backlog.finished_elsewhere(None, each, each + 1)]
         if full := too_full(partition, *partition.backlog.measure(uncounted)):
             return full
+        if partition.config.is_sqs_fifo and not CHANGES.isdisjoint(outcomes.values()):
+            # There, a message is otherwise delivered beside later ones of its key that are in flight.
+            subscription.redelivered_at = state.shared.next_delivery
+            subscription.watch_overtaken()
         for offset in again:
             _give_again(state, partition, subscription, offset, matches)
         for offset, outcome in outcomes.items():

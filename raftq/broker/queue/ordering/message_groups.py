@@ -5,8 +5,8 @@ is outstanding while it is in flight or waits for a retry.
 
 Rules:
 1. A key is available if its first waiting message is due and precedes all its outstanding ones. A delivery
-   takes its messages up to the first that is outstanding or not yet due. A delivery from before a seek blocks
-   its whole key.
+   takes its messages up to the first that is outstanding or not yet due. A delivery from before a seek or a
+   redelivery blocks its whole key.
 2. A delivery takes all it can from one key before the next, so that it blocks as few keys as possible.
 3. Keys are served in the order in which they became available. That order is part of the snapshot, so
    callers must call `wake` and `end` in an order that depends only on the log.
@@ -48,7 +48,7 @@ class MessageGroups(PerKeyQueue):
         self._last_taken: list[tuple[int, int, int]] = []
         """The same for the previous delivery, for `in_taken_order`."""
         self.is_overtaken: Callable[[int], bool] | None = None
-        """Whether a message is in a delivery from before a seek. Set only after one: it is a reference cycle."""
+        """Whether a message is in a delivery from before a seek or a redelivery. Set only then: it is a cycle."""
 
     @property
     def is_window_full(self) -> bool:

@@ -199,6 +199,7 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
         lambda owner: list(map(list, owner.chosen_requests)),
         lambda owner, rows: setattr(owner, "chosen_requests", tuple(map(ChosenRequest._make, rows))),
     ),
+    "redelivered_at": attribute("redelivered_at"),
     "spared": _ranges("spared"),
     "sweep_at": attribute("sweep_at"),
     "throttle": SnapshotField(

@@ -48,11 +48,12 @@ def without_empty_policy(subscription: Subscription) -> Subscription:
 
 
 def without_requests(subscription: Subscription) -> Subscription:
-    """Leave out the replies to skips and redeliveries. No client repeats such a request in another cluster."""
+    """Leave out the records of skips and redeliveries. No client repeats such a request in another cluster."""
     if not subscription.chosen_requests:
         return subscription
     exported = copy(subscription)
     exported.chosen_requests = ()
+    exported.redelivered_at = 0
     return exported
 
 

@@ -77,6 +77,7 @@ class Subscription:
         "name",
         "policy",
         "ready_queue",
+        "redelivered_at",
         "released",
         "seek",
         "seek_order",
@@ -155,6 +156,8 @@ class Subscription:
         """The messages in flight that are skipped, or are to come again, when their delivery ends."""
         self.chosen_requests: ChosenRequests = ()
         """The replies to its latest skips and redeliveries."""
+        self.redelivered_at = 0
+        """In an SQS FIFO queue, the id of the first delivery after its latest redelivery; otherwise 0."""
         self.sweeps: list[SweepProgress] = []
         """Purges, redrives and the like that are running or have ended recently, oldest first."""
         self.sweep_at = 0
@@ -291,14 +294,15 @@ class Subscription:
         return self.seek is not None and delivery < self.seek.first_delivery
 
     def watch_overtaken(self) -> None:
-        """Let an SQS FIFO queue tell the deliveries from before a seek. Call it when either is new."""
-        if self.seek is not None and isinstance(self.ready_queue, MessageGroups):
+        """Let an SQS FIFO queue tell the deliveries from before a seek or a redelivery. Call it when any is new."""
+        if (self.seek is not None or self.redelivered_at) and isinstance(self.ready_queue, MessageGroups):
             self.ready_queue.is_overtaken = self._is_in_overtaken_delivery
 
     def _is_in_overtaken_delivery(self, offset: int) -> bool:
+        bound = max(self.redelivered_at, self.seek.first_delivery if self.seek else 0)
         for _, delivery in self.in_flight.leases_in(offset, offset + 1):  # Found without a scan.
-            return self.is_overtaken(delivery)
-        return any(self.is_overtaken(delivery) for delivery, _, _ in self.in_flight.overlapping(offset, offset + 1))
+            return delivery < bound
+        return any(delivery < bound for delivery, _, _ in self.in_flight.overlapping(offset, offset + 1))
 
     def start_sweep(self, progress: SweepProgress) -> None:
         """Add one of the state machine's own sweeps, unless it is running. Then call `QueueGroupState.watch_sweeps`."""
