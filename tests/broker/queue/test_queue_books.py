@@ -94,7 +94,7 @@ def log_with_evictions_and_cancels(seed):
     return world
 
 
-@pytest.mark.parametrize("seeds", [(7, 8), pytest.param(range(9, 70), marks=pytest.mark.soak)], ids=str)
+@pytest.mark.parametrize("seeds", [(7, 8, 9, 10), pytest.param(range(11, 70), marks=pytest.mark.soak)], ids=str)
 def test_random_evictions_by_size_and_cancels_are_valid(seeds):
     reasons = set()
     for seed in seeds:
