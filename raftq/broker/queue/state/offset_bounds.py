@@ -240,6 +240,16 @@ class OffsetBounds:
         """The sets that `receivable` leaves out."""
         return self.annulled, self.removed
 
+    def skip_undeliverable(self, start: int) -> int:
+        """Pass over annulled offsets, and then bodiless ones. The result may be an annulled one again."""
+        return self.skip_bodiless(self.annulled.first_missing(start))
+
+    def stored_until(self, start: int, stop: int) -> int:
+        """The first offset of [start, stop) whose batch a recovery or a promotion may have given up, or else `stop`."""
+        for ranges in self.annulled, self.lost:
+            stop, _ = next(ranges.covered(start, stop), (stop, stop))
+        return stop
+
     @property
     def retained_bytes(self) -> int:
         """The size of the messages that a log retains."""

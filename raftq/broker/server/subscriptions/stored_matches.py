@@ -120,16 +120,11 @@ class _MatchSearch:
         """Read the first batches with a message in [start, stop) that a subscription can still get."""
         partition = self._partition
         bounds = partition.bounds
-        first = partition.first_needed(max(start, bounds.earliest))
-        for ranges in *bounds.undeliverable, bounds.lost:
-            first = ranges.first_missing(first)
+        first = bounds.skip_undeliverable(partition.first_needed(max(start, bounds.earliest)))
         if first > start:
             return _Headers([], [], set(), min(first, stop))
         # The log refuses a range that lacks a retained batch, such as one that a recovery or a promotion gave up.
-        end = stop
-        for ranges in bounds.annulled, bounds.lost:
-            end, _ = next(ranges.covered(first, end), (end, end))
-        batches = self._batches(first, end)
+        batches = self._batches(first, bounds.stored_until(first, stop))
         last = batches[-1]
         read = _Headers([], [], set(), min(last.base_offset + last.count, stop))
         for stored in batches:
