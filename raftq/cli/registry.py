@@ -35,9 +35,7 @@ COMMANDS: Final = {
     "tail": CommandEntry(
         "messages.receive:tail", "Print messages as they arrive, without consuming them. Ctrl-C stops it."
     ),
-    "top": CommandEntry(
-        "queues.top:top", "Watch nodes and queues: depth, age of the oldest message, rates and consumers."
-    ),
+    "top": CommandEntry("queues.top:top", "Watch nodes and queues: depth, lag, rates and consumers."),
     "mirror": CommandEntry(
         "replication.mirror:mirror", "Copy a queue to another cluster continuously, exactly once and in order."
     ),

@@ -240,9 +240,9 @@ class QueueDescription:
         return public_options(self.config | self.overrides)
 
     @property
-    def lag(self) -> Lag:
-        """How far `subscription` is behind."""
-        return self.lags.get(self.subscription, Lag())
+    def lag(self) -> Lag | None:
+        """How far `subscription` is behind; None if it does not exist, or if a node of 0.9.0 has responded."""
+        return self.lags.get(self.subscription)
 
     @property
     def filter(self) -> dict[str, list[HeaderValue]] | None:

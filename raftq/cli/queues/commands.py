@@ -457,7 +457,7 @@ def _show_filters(found: QueueDescription) -> None:
         print_text(f"  {counted(found.unmatched, 'message')} matched no subscription")
 
 
-def _show_subscription_status(outlook: Outlook, lag: Lag) -> None:
+def _show_subscription_status(outlook: Outlook, lag: Lag | None) -> None:
     """Print a subscription's status in one line."""
     known = [counted(outlook.waiting_consumers, "consumer waits", "consumers wait")]
     if lag:
@@ -492,7 +492,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
         "depth": found.depth,
         **_counts_map(found.counts),
         **asdict(found.outlook),
-        "lag": asdict(found.lag),
+        "lag": None if found.lag is None else asdict(found.lag),
         **_filters_map(found),
         **({"policy": found.policy, "policies": dict(found.policies)} if found.policies else {}),
         "open_partitions": found.open_partitions,

@@ -150,6 +150,16 @@ def test_a_hot_key_is_a_reason_and_a_backlog_of_many_keys_is_none(world, keys, c
     world.carry_out(scenario)
 
 
+@pytest.mark.parametrize(("messages", "said"), [(30_000, "it 29999 messages"), (40_000, "it at least 32768 messages")])
+def test_why_says_when_it_has_not_counted_all_of_a_key(world, messages, said):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, ordering="key")
+        await client.send_many("q", [b"x"] * messages, keys=[b"hot"] * messages)
+        assert said in (await client.why("q"))[0].text
+
+    world.carry_out(scenario)
+
+
 def test_why_names_the_limit_and_who_uses_it_up(world):
     async def scenario(client):
         await client.create_queue("q", partitions=1, max_in_flight=1, priorities=2, visibility_timeout=HOUR)

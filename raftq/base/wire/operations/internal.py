@@ -120,7 +120,7 @@ class OldestMessage(TypedDict):
     """A subscription's oldest message that is due. `limit` is as in `SubscriptionSample`.
 
     `key_holder` is the message that keeps its key busy. `followers` later ones wait for that key, and `is_hot` says
-    that they are much of the backlog.
+    that they are much of the backlog. With `has_more`, not all of the backlog was searched for them.
     """
 
     partition: int
@@ -130,6 +130,7 @@ class OldestMessage(TypedDict):
     limit: str
     key_holder: NotRequired[WaitingMessage]
     followers: int
+    has_more: bool
     is_hot: bool
 
 

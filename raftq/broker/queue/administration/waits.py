@@ -31,7 +31,8 @@ class KeyFollowers(NamedTuple):
     """The later messages of a key, which cannot be finished before the oldest."""
 
     messages: int = 0
-    """A lower bound in a long backlog."""
+    has_more: bool = False
+    """Whether the backlog is longer than the search, so that `messages` is a lower bound."""
     is_hot: bool = False
     """Whether they are so much of the backlog that more consumers would not help."""
 
@@ -75,9 +76,11 @@ def key_followers(partition: Partition, subscription: Subscription, offset: int)
     key = keys.get(offset)
     searched = 0
     followers = 0
-    for start, stop in islice(subscription.finished.missing(offset + 1, partition.next_offset), _SEARCHED_SPANS):
+    unfinished = subscription.finished.missing(offset + 1, partition.next_offset)
+    for start, stop in islice(unfinished, _SEARCHED_SPANS):
         values = keys.values(start, min(stop, start + _SEARCHED_MESSAGES - searched))
         followers += values.count(key)
         searched += len(values)
     is_hot = followers > 0 and (_HOT_SHARE * followers >= searched or not subscription.ready_queue.deliverable)
-    return KeyFollowers(followers, is_hot)
+    has_more = searched == _SEARCHED_MESSAGES or next(unfinished, None) is not None
+    return KeyFollowers(followers, has_more=has_more, is_hot=is_hot)

@@ -67,7 +67,7 @@ class DescribeOperation:
         is_unused = all("log" in row and row["log"]["default_is_unused"] for row in rows.values())
         if is_unused and DEFAULT_SUBSCRIPTION in lags and not any(call.metadata.forwarding_to(queue.name)):
             lags[DEFAULT_SUBSCRIPTION] = MeasuredLag()
-        if lags:
+        if lags and all("lags" in reply for reply in replies):  # A leader of 0.9.0 reports none.
             described["lags"] = {**lags}
         if lag := view.standby_fields(queue, call.context.environment.clock.wall()):
             described["standby_lag_us"] = lag["standby_lag_us"]

@@ -43,6 +43,7 @@ def oldest_message(
         "message": _wait(group, partition, subscription, offset, holders),
         "limit": holding_limit(subscription, group.raft.log_time()),
         "followers": followers.messages,
+        "has_more": followers.has_more,
         "is_hot": followers.is_hot,
     }
     can_wait_for_key = partition.config.ordering == BY_KEY or oldest["limit"] == MAX_IN_FLIGHT_PER_KEY

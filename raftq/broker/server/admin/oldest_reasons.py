@@ -60,7 +60,8 @@ def explain(oldest: ops.OldestMessage, config: QueueConfig, holders: Sequence[op
     if holder is not None:
         text += f": {partition}/{holder['offset']} has its key, and {_state(holder)}"
     if oldest["followers"]:
-        text += f". Behind it {counted(oldest['followers'], 'message waits', 'messages wait')} for that key"
+        waiting = counted(oldest["followers"], "message waits", "messages wait")
+        text += f". Behind it {'at least ' * oldest['has_more']}{waiting} for that key"
     facts = {
         "partition": partition,
         "offset": message["offset"],
@@ -72,6 +73,7 @@ def explain(oldest: ops.OldestMessage, config: QueueConfig, holders: Sequence[op
         "failures": message["failures"],
         "error": message["error"],
         "followers": oldest["followers"],
+        "may_have_more_followers": oldest["has_more"],
     }
     return OldestWait(text, facts, _is_overtaken(oldest, waits_for))
 
