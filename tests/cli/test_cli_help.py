@@ -39,7 +39,7 @@ def test_the_commands_that_scripts_rely_on_are_there():
         job show, job list, job run, job retry, job cancel, job abort, job schedules,
         audit, analyze, export, replay, demo, queue create, queue list, queue describe, queue update, queue delete,
         queue purge, queue why, queue update-subscription, queue subscribe, queue unsubscribe, queue cancel,
-        queue skip, queue redeliver,
+        queue skip, queue redeliver, queue seek, queue consumers,
         queue cursors, queue at, queue history, queue move, queue moves,
         queue pause, queue resume, queue trim, queue delete-key, queue keys, queue status, queue promote, bench standby,
         user create, user delete, user list, user whoami, user passwd, user grant, user revoke, quota set, quota list,

@@ -208,7 +208,7 @@ async def failover(queue):
 
 
 @cause()
-async def sought_past(queue):
+async def sought(queue):
     await queue.send_subject()
     await queue.client.seek(queue.name, "default", to="latest", force=True)
 

@@ -109,8 +109,9 @@ def test_a_shared_configuration_is_still_checked():
 
 def test_a_snapshot_encodes_only_what_has_changed_and_little_at_a_time(monkeypatch):
     machine, encoded = idle_machine(100), []
+    encoding._empty_values()  # The first restore in a process would encode this too.
     encode = encoding._partition
-    monkeypatch.setattr(encoding, "_partition", lambda each, **how: encoded.append(each) or encode(each, **how))
+    monkeypatch.setattr(encoding, "_partition", lambda each, *how: encoded.append(each) or encode(each, *how))
     steps = [(piece, len(encoded)) for piece in machine.snapshot()]
     assert max(after - before for (_, before), (_, after) in pairwise([(b"", 0), *steps])) == 8
     assert b"".join(machine.snapshot()) == b"".join(piece for piece, _ in steps)

@@ -72,7 +72,7 @@ def led_to(events, subscription):
 @pytest.mark.parametrize("seed", range(7))
 def test_the_message_tracker_misses_no_event(seed):
     log = random_log(seed, 500).log
-    places = [(partition, offset) for partition in range(PARTITIONS) for offset in range(0, 60, 7)]
+    places = [(partition, offset) for partition in range(PARTITIONS) for offset in range(0, 60, 5)]
     told = followed(log, MessageTracker, places)
     kinds = set()
     for life, watcher in zip(told, followed(log, Watcher, places), strict=True):

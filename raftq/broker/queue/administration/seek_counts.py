@@ -46,7 +46,8 @@ class SeekCounter:
         start = max(self.cursor, seeking.first_affected(partition, subscription, self.target))
         is_skipping = start < self.target
         stop = self.target if is_skipping else self.stop
-        self.cursor = seeking.step_end(partition, subscription, min(start, stop), stop, _STEP_SPANS)
+        step_end = seeking.step_end if partition.config.is_bounded else seeking.own_step_end
+        self.cursor = step_end(partition, subscription, min(start, stop), stop, _STEP_SPANS)
         if is_skipping:
             unfinished = list(subscription.finished.missing(max(start, subscription.start), self.cursor))
             self.skipped += reopening.count(unfinished)

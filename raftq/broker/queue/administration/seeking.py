@@ -37,6 +37,8 @@ from raftq.broker.queue.structures.spans import BOUNDS, MessageSpan
 from raftq.errors import RETRY_SOON_SECONDS, Busy, RaftqError
 from raftq.log.machine import Applied, Meta
 
+_OTHERS_PER_SPAN: Final = 4
+"""Ranges of other subscriptions are only read, so a step takes more of them."""
 _MESSAGES_PER_SPAN: Final = 4
 """Sorting this many messages by time or fair key costs as much as one range."""
 _PRIORITIES_PER_SPAN: Final = 16
@@ -116,15 +118,21 @@ def first_affected(partition: Partition, subscription: Subscription, target: int
 
 
 def step_end(partition: Partition, subscription: Subscription, start: int, stop: int, most: int) -> int:
+    """Return `own_step_end`, or less: the backlog's totals depend on the other subscriptions' ranges too."""
+    stop = own_step_end(partition, subscription, start, stop, most)
+    share = _OTHERS_PER_SPAN * most // len(partition.subscriptions) or 1
+    for other in partition.subscriptions.values():
+        stop, _ = next(islice(other.finished.covered(start, stop), share, None), (stop, stop))
+    return stop
+
+
+def own_step_end(partition: Partition, subscription: Subscription, start: int, stop: int, most: int) -> int:
     """Return an end, at most `stop`, up to which there are about `most` ranges of each kind from `start`."""
     stop = subscription.dead.reach(start, stop, most)
     stop = subscription.delayed.reach(start, stop, most)
     own = (subscription.finished, *subscription.discarded_ranges.values())
     for ranges in (*own, partition.timers.scheduled.waiting, *partition.bounds.undeliverable):
         stop, _ = next(islice(ranges.covered(start, stop), most, None), (stop, stop))
-    share = most // len(partition.subscriptions) or 1
-    for other in partition.subscriptions.values():
-        stop, _ = next(islice(other.finished.covered(start, stop), share, None), (stop, stop))
     return stop
 
 
