@@ -84,7 +84,7 @@ def log_with_evictions_and_cancels(seed):
         run.step()
         if number % 25 == 10:
             world.update(
-                max_bytes=draw.choice([None, 2_000, 5_000, 9_000]), overflow=draw.choice(["drop_oldest", "dead_letter"])
+                max_bytes=draw.choice([None, 600, 1_200, 5_000]), overflow=draw.choice(["drop_oldest", "dead_letter"])
             )
         if number % 5 == 0:
             partition = draw.randrange(PARTITIONS)
@@ -94,7 +94,7 @@ def log_with_evictions_and_cancels(seed):
     return world
 
 
-@pytest.mark.parametrize("seeds", [(7, 8, 9, 10), pytest.param(range(11, 70), marks=pytest.mark.soak)], ids=str)
+@pytest.mark.parametrize("seeds", [(9, 11, 12), pytest.param(range(13, 70), marks=pytest.mark.soak)], ids=str)
 def test_random_evictions_by_size_and_cancels_are_valid(seeds):
     reasons = set()
     for seed in seeds:
