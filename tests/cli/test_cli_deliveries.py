@@ -32,7 +32,8 @@ def test_every_option_has_a_flag(client, objects, command):
 @pytest.mark.parametrize("command", ["pause", "resume"])
 def test_pause_and_resume(client, objects, run, command):
     assert objects("queue", command, "orders") == [{"name": "orders", "paused": command == "pause"}]
-    assert client.calls == [(f"{command}_queue", ("orders",), {"subscription": None})]
+    assert client.calls[0][:2] == (f"{command}_queue", ("orders",))
+    assert client.calls[0][2].get("subscription") is None
     assert run("queue", command, "missing").stderr.startswith("QueueNotFound")
 
 

@@ -85,6 +85,7 @@ def test_the_commands(site, name):
     assert f"resume {name} --subscription billing" in command(site, "pause", name, "-s", "billing")
     assert "own options of billing: paused, delivery_limit = unlimited, backoff = 2 " in command(site, "describe", name)
     assert json.loads(command(site, "describe", name, "-s", "billing", "--json"))["policy"]["paused"]
+    assert "billing has a pause of its own" in command(site, "resume", name)
     command(site, "pause", name)
     assert "the whole queue is paused" in command(site, "resume", name, "-s", "billing")
 

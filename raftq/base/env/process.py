@@ -37,6 +37,12 @@ class RealProcessInfo:
         return os.getpid()
 
     def program(self) -> str:
+        script = self._script()
+        command = "".join(sys.argv[1:2])
+        # Workers and gateways would otherwise look alike. Any other argument could be a secret.
+        return f"{script} {command}" if script == "raftq" and command.isalpha() else script
+
+    def _script(self) -> str:
         spec = getattr(sys.modules.get("__main__"), "__spec__", None)
         if spec is not None and spec.name != "__main__":  # It was run with `python -m`.
             return str(spec.name).removesuffix(".__main__")

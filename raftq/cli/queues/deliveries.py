@@ -1,5 +1,6 @@
 """`raftq queue pause`, `resume` and `keys`: stop and restart a queue's deliveries, and list backlogs by key."""
 
+from contextlib import suppress
 from typing import Annotated, Final
 
 import typer
@@ -17,7 +18,9 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import print_json, print_result, print_text
 from raftq.cli.framework.tables import print_table
+from raftq.client.client import AsyncClient
 from raftq.client.results import KeyBacklog
+from raftq.errors import RaftqError
 
 _SHOWN_MAX: Final = 60
 """The most characters of a key in the table. JSON has the whole key."""
@@ -62,15 +65,30 @@ def resume(
     raftq queue resume orders -s billing
     ```
     """
-    queue = with_client(servers, lambda client: client.resume_queue(name, subscription=subscription))
     if subscription is None:
-        print_result(as_json, f"resumed {name}", name=name, paused=False)
+        paused = with_client(servers, lambda client: _resume_queue(client, name))
+        lines = [f"resumed {name}"]
+        for each in paused:
+            resume_it = queue_command("resume", name, "--subscription", each)
+            lines.append(f"{each} has a pause of its own; to deliver again: {resume_it}")
+        fields = {"paused_subscriptions": paused} if paused else {}
+        print_result(as_json, "\n".join(lines), name=name, paused=False, **fields)
         return
+    queue = with_client(servers, lambda client: client.resume_queue(name, subscription=subscription))
     text = f"resumed {subscription} of {name}"
     is_queue_paused = bool(queue.config.get("paused"))
     if is_queue_paused:
         text += f", but the whole queue is paused; to deliver again: {queue_command('resume', name)}"
     print_result(as_json, text, name=name, subscription=subscription, paused=False, queue_paused=is_queue_paused)
+
+
+async def _resume_queue(client: AsyncClient, name: str) -> list[str]:
+    """Resume the queue, and return the subscriptions that are known to stay paused."""
+    await client.resume_queue(name)
+    with suppress(RaftqError):
+        policies = (await client.describe_queue(name)).policies
+        return sorted(each for each, policy in policies.items() if policy.get("paused"))
+    return []
 
 
 def keys(

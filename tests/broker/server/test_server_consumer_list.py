@@ -248,6 +248,15 @@ def test_a_node_takes_no_control_characters_from_other_clients():
     assert handshake.decode_hello(handshake.encode_hello(hello)).name == "a?[2J?"
 
 
+@pytest.mark.parametrize(
+    ("words", "program"), [("bin/raftq worker a:b", "raftq worker"), ("raftq --url=x", "raftq"), ("a.py word", "a.py")]
+)
+def test_only_a_command_of_raftq_is_part_of_the_program(monkeypatch, words, program):
+    monkeypatch.setattr("sys.argv", words.split())
+    monkeypatch.setattr("__main__.__spec__", None)
+    assert RealProcessInfo().program() == program
+
+
 def test_the_default_name_has_the_program_host_and_pid():
     process = RealProcessInfo()
     assert AsyncClient(URL).name == f"{process.program()} on {process.host()} (pid {process.pid()})"

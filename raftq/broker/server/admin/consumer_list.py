@@ -11,6 +11,7 @@ from typing import Final
 
 from raftq.base.ids import GroupId, SessionId
 from raftq.base.levels import CONSUMER_LISTS
+from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
 from raftq.base.wire.client_names import ClientIdentity
 from raftq.broker.metadata import Queue
@@ -41,7 +42,10 @@ class ConsumerOperations:
             return {"consumers": []}  # It delivers nothing, and its copied sessions are of another cluster.
         parts = await call.cluster.gather([ops.GROUP_HOLDERS(**part, subscription=name) for part in by_group(queue)])
         if not any(part["is_subscribed"] for part in parts):
-            raise InvalidArgument(f"queue {queue.name!r} has no subscription {name!r}", reason="no_subscription")
+            describe = queue_command("describe", queue.name)
+            raise InvalidArgument(
+                f"queue {queue.name!r} has no subscription {name!r}; `{describe}` lists them", reason="no_subscription"
+            )
         holders = [holder for part in parts for holder in part["holders"]]
         nodes = await _name_holders(call, queue, name, holders)
         return {"consumers": _listed(holders, nodes)}
