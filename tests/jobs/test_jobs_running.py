@@ -489,6 +489,18 @@ def test_a_log_that_cannot_take_the_results_is_refused(create, client, prefix):
         burst(jobs)
 
 
+@pytest.mark.parametrize("declared", [{"encrypted": True}, {"ordering": "key"}, {"retain": "log"}])
+def test_a_queue_of_another_kind_than_declared_takes_no_job_and_can_be_drained(create, client, prefix, declared):
+    create().task(echo).enqueue("plain")
+    jobs = create(encryption_keys={"*": bytes(32)}, queue_options=declared)
+    task = jobs.task(echo)
+    with pytest.raises(raftq.InvalidArgument, match="not as its options declare"):
+        task.enqueue("secret")
+    burst(jobs)
+    queue = client.describe_queue(f"{prefix}default")
+    assert (queue.depth, queue.settled) == (0, 1)
+
+
 def test_a_burst_runs_what_its_jobs_enqueue_and_leaves_a_paused_queue(jobs, client, prefix):
     assert burst(jobs).succeeded == 0
 

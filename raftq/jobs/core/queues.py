@@ -23,7 +23,7 @@ from raftq.base.reserved_names import APPLICATION_LABEL
 from raftq.base.single_flight import SingleFlight
 from raftq.base.text.parsing import Size, parse_size
 from raftq.client.internal.sending import OneMessage
-from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
+from raftq.client.internal.settings import KIND_OPTIONS, MARKED_OVERHEAD_BYTES, check_kind, read_queue_options
 from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
 from raftq.jobs.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
@@ -96,6 +96,8 @@ class TaskQueues:
         self._lookups = SingleFlight[QueueSummary]()
         self._checked_ids: dict[str, int] = {}
         """By name, the last queue whose options were checked, so that each warning comes once."""
+        self._accepted: dict[str, QueueSummary] = {}
+        """By name, the last summary that was of the declared kind."""
 
     async def send(self, outgoing: OutgoingCall) -> Receipt:
         """Return once the cluster has stored the call. Raises: RaftqError."""
@@ -125,6 +127,7 @@ class TaskQueues:
     def message_in(self, queue: QueueSummary, outgoing: OutgoingCall) -> OneMessage:
         """Build the message that carries a call in this queue, on any thread. Raises: InvalidArgument."""
         call = outgoing.call
+        self._require_kind(queue, outgoing.queue_name)
         if outgoing.has_declared_key:
             self.require_keys(queue, call.task)
         options: MessageOptions = {"priority": level_in(queue, call.priority), "acks": outgoing.acks}
@@ -154,6 +157,7 @@ class TaskQueues:
         return list(receipts)
 
     async def _send_many(self, queue: QueueSummary, calls: Sequence[OutgoingCall]) -> Sequence[Receipt]:
+        self._require_kind(queue, calls[0].queue_name)
         if keyed := next((each for each in calls if each.has_declared_key), None):
             self.require_keys(queue, keyed.call.task)
         timings = [_timing(queue, each) for each in calls]
@@ -171,6 +175,20 @@ class TaskQueues:
             dedup_id=_column([each.dedup_id for each in calls]),
             acks=calls[0].acks,
         )
+
+    def _require_kind(self, queue: QueueSummary, queue_name: str) -> None:
+        """Refuse a call if its queue lacks a declared encryption, order or the like. Workers can still drain it.
+
+        Raises: InvalidArgument, after which the queue is looked up again.
+        """
+        if queue_name == FLOWS_QUEUE or self._accepted.get(queue_name) is queue:
+            return
+        given = self.settings.given_for(queue_name)
+        try:
+            check_kind(queue, read_queue_options({name: given[name] for name in KIND_OPTIONS if name in given}))
+        except QueueExists as error:
+            raise InvalidArgument(f"the task's queue is not as its options declare: {error}") from None
+        self._accepted[queue_name] = queue
 
     def require_keys(self, queue: QueueSummary, task_name: str) -> None:
         """Refuse a keyed task if the queue would ignore its keys; see `refuses_keys`. Raises: InvalidArgument."""

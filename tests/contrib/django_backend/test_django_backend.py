@@ -459,7 +459,8 @@ def test_a_queue_that_an_enqueue_makes_again_gets_its_keys(configured, client, p
     queue = f"{prefix}default"
     client.create_queue(queue, priorities=10)
     with configured(queue_options={"ordering": "key"}, tasks={FLAKY: {"key": "{failures}"}}):
-        echo.enqueue()
+        with pytest.raises(raftq.InvalidArgument, match="its ordering is 'arrival', not 'key'"):
+            echo.enqueue()
         client.delete_queue(queue, force=True)
         until(lambda: queue not in [each.name for each in client.list_queues()])
         result = echo.enqueue()
