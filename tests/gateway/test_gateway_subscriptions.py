@@ -61,6 +61,31 @@ def test_each_subscription_gets_and_settles_every_message(site, name, suffix, qu
     assert [counts(sqs, url) for url in (queue, billing, shipping)] == [[1, 0], [0, 0], [0, 0]]
 
 
+def test_a_log_is_deleted_only_if_it_retains_nothing(site, sqs, name):
+    site.native.create_queue(name, retain="log")
+    url = sqs.get_queue_url(QueueName=name)["QueueUrl"]
+    send(sqs, url, "x")
+    delete(sqs, url, receive(sqs, url))
+    with refused("InvalidParameterValue"):
+        sqs.delete_queue(QueueUrl=url)
+    site.native.trim(name, before=1)
+    sqs.delete_queue(QueueUrl=url)
+    with refused(MISSING):
+        sqs.get_queue_url(QueueName=name)
+
+
+def test_a_queue_is_not_deleted_with_the_messages_of_a_named_subscription(sqs, name):
+    queue = create(sqs, name)
+    billing = create(sqs, f"{name}~billing")
+    send(sqs, queue, "x")
+    with refused("InvalidParameterValue"):
+        sqs.delete_queue(QueueUrl=queue)
+    sqs.purge_queue(QueueUrl=billing)
+    sqs.delete_queue(QueueUrl=queue)
+    with refused(MISSING):
+        sqs.get_queue_url(QueueName=name)
+
+
 def test_deleting_a_subscription_never_deletes_the_queue(site, sqs, name):
     queue = create(sqs, name)
     billing = create(sqs, f"{name}~billing")

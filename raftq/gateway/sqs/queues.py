@@ -12,11 +12,13 @@ from typing import Any, Final
 import msgspec
 
 from raftq.base.filters import Filter, encode_filter
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.observability.logs import logger
 from raftq.base.reserved_names import SQS_CREATED_LABEL, SQS_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
+from raftq.base.text.commands import raftq_command
 from raftq.client.internal.results import require_complete
-from raftq.errors import InvalidArgument, QueueExists, QueueNotFound
+from raftq.errors import InvalidArgument, QueueExists, QueueNotEmpty, QueueNotFound
 from raftq.gateway.listing import queue_names
 from raftq.gateway.sqs import attributes, content, filter_policy, permissions, redrive, scopes, sse, subscriptions
 from raftq.gateway.sqs.call import Json, QueueRequest, RequestShape, SqsCall
@@ -170,11 +172,32 @@ async def delete_queue(call: SqsCall, request: QueueRequest) -> None:
         await subscriptions.require_existing(call.client, subscription)
         await call.client.unsubscribe(queue.name, subscription.name, force=True)
         return
+    if queue.config.get("retain") == "log":
+        await _delete_log(call, queue.name)
+        return
+    await _check_other_subscriptions(call, queue.name)
     if queue.dead_letter_queue and not queue.config.get("protected"):
         # Otherwise raftq would move the remaining messages there. The delivery limit goes too: if the deletion
         # fails, that limit alone would make dead letters which no SQS client can see.
         await call.client.update_queue(queue.name, **redrive.options_for("", None))
     await call.client.delete_queue(queue.name, force=True)
+    call.cache.clear()
+
+
+async def _check_other_subscriptions(call: SqsCall, name: str) -> None:
+    """Refuse to delete a queue with the messages of named subscriptions, which the queue's own counts do not show."""
+    for other, counts in (await call.client.describe_queue(name)).subscriptions.items():
+        if other != DEFAULT_SUBSCRIPTION and (counts.depth or counts.dead):
+            raise invalid(f"The subscription {name}~{other} has messages. Delete or purge it first.")
+
+
+async def _delete_log(call: SqsCall, name: str) -> None:
+    """Delete a log only if it is empty. An SQS client sees none of the messages that it retains for readers."""
+    try:
+        await call.client.delete_queue(name)
+    except QueueNotEmpty:
+        command = raftq_command("queue delete", name, options=["--force"])
+        raise invalid(f"The queue is a log that retains messages. To lose them, run `{command}`.") from None
     call.cache.clear()
 
 
