@@ -466,6 +466,7 @@ class Administration:
 
         Raises:
             InvalidArgument: An argument is invalid, or the queue does not index its keys.
+            OffsetOutOfRange: `before` is beyond the end, and as large as a time.
             QueueNotFound: The queue does not exist.
         """
         check_queue_name(log)

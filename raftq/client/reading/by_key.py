@@ -16,7 +16,7 @@ Rules:
 
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from raftq.base.batch import Batch, key_hash
 from raftq.base.ids import Micros, Offset, Partition
@@ -33,9 +33,12 @@ from raftq.client.reading.partition import UnpackSettings, reader_target
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, ProtocolError, QueueNotFound, RaftqError
+from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 
 _Result = TypeVar("_Result")
+
+_TIMES: Final = range(10**9, 1 << 62)
+"""Today's times, from seconds to nanoseconds. As an offset beyond the end, one would delete all of a key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,6 +216,11 @@ class KeyDeletion:
         # Only the first request may change to a new queue of this name, because the bound is an offset.
         reads, bound = await _in_current_queue(router, log, seconds, self._begin)
         before = bound["before"]
+        if self.before is not None and before < self.before and self.before in _TIMES:
+            raise OffsetOutOfRange(
+                f"before={self.before} looks like a time, but must be an offset, and the key's partition of "
+                f"{log!r} ends at {before}; nothing was deleted"
+            )
         start = bound["next"]
         deleted = DeletionCounts()
         while start < before:

@@ -101,6 +101,18 @@ def test_dead_letters_are_purged_in_every_subscription(world, monkeypatch, caplo
     assert warnings(caplog) == []
 
 
+@pytest.mark.parametrize("time", [1_798_000_000, 1_798_000_000_000, 1_798 * 10**15])
+def test_a_time_in_place_of_an_offset_deletes_nothing(world, time):
+    async def scenario(client):
+        await client.create_queue("log", retain="log", index_keys=True)
+        await send(client, "aba")
+        with pytest.raises(raftq.OffsetOutOfRange, match="looks like a time"):
+            await client.delete_key("log", b"a", before=time)
+        assert await client.delete_key("log", b"a", before=100) == 2
+
+    world.play(scenario)
+
+
 def test_a_repeated_deletion_takes_what_was_redriven(world):
     async def scenario(client):
         await client.create_queue("log", retain="log", index_keys=True)
