@@ -159,6 +159,12 @@ def test_tail_reads_without_taking(client, run):
     assert client.acked == client.committed == []
 
 
+def test_tail_that_does_not_follow_starts_at_the_first_message(client, run):
+    assert run("tail", "orders", "--no-follow").exit_code == 0
+    [(_, _, options)] = client.calls
+    assert options["start"] == "earliest"
+
+
 def test_tail_goes_on_where_its_cursor_is(client, run):
     """What was printed is committed, and what was not, because enough was, is not."""
     client.messages = make_messages([b"one", b"two", b"three"])

@@ -157,7 +157,7 @@ def tail(
         typer.Option(
             "--start",
             help="earliest, latest, a time, or an offset (of one --partition or --key).  "
-            "[default: latest; with --key, earliest]",
+            "[default: latest; with --key or --no-follow, earliest]",
         ),
     ] = None,
     key: Annotated[str | None, typer.Option("--key", "-k", help="Only this key, in a queue with --index-keys.")] = None,
@@ -184,7 +184,8 @@ def tail(
     raftq tail orders --start earliest --cursor audit --no-follow
     ```
     """
-    first = read_start(start if start is not None else "latest" if key is None else "earliest")
+    default_start = "latest" if follow and key is None else "earliest"
+    first = read_start(default_start if start is None else start)
     if key is not None and (partition is not None or cursor is not None or not skip_duplicates):
         raise typer.BadParameter("--key cannot be combined with --partition, --cursor or --no-skip-duplicates")
     if cursor is not None:
@@ -196,7 +197,7 @@ def tail(
             messages = _of_key(client, queue, wanted, first, follow=follow, reconnect=reconnect)
             await _print_some(messages, max_messages, as_json=as_json)
             return
-        if cursor is not None and first != "latest":
+        if cursor is not None and start is not None and first != "latest":
             await _warn_if_started(client, queue, cursor, as_json=as_json)
         reader = client.reader(
             queue,
