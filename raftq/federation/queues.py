@@ -469,13 +469,13 @@ class QueueAdministration:
         queue = await self._registry.lookup(name)
         for member in () if force else members:
             with suppress(QueueNotFound):
+                found = await member.call(ops.METADATA(queue=name, fresh=True))
+                await check_nothing_retained(member.call, found["queues"][0])
                 if holds_messages(await member.describe_queue(name)):
                     raise QueueNotEmpty(
                         f"queue {name!r} holds messages on cluster {member.name!r}; consume them, "
                         "or delete it with force"
                     )
-                found = await member.call(ops.METADATA(queue=name, fresh=True))
-                await check_nothing_retained(member.call, found["queues"][0])
         for done, member in enumerate(members):
             with after_effect(has_effect=done > 0), suppress(QueueNotFound):
                 part = queue.layout.parts[member.name]
