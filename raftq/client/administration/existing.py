@@ -19,8 +19,6 @@ from raftq.errors import InvalidArgument, QueueExists
 _log = logging.getLogger("raftq.client")
 
 _IMPLYING_LOG: Final = ("retain_seconds", "retain_bytes", "keep_last")
-KIND_OPTIONS: Final = (*ORDER_OPTIONS, *ENCODING_OPTIONS, "retain", *_IMPLYING_LOG, "dedup_window")
-"""The options that `check_kind` compares."""
 
 
 def check_exist_ok(value: object) -> None:

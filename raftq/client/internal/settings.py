@@ -1,13 +1,12 @@
 """Checks URLs, keys and options as the client would, so that bad settings are refused before connecting."""
 
-from raftq.client.administration.existing import KIND_OPTIONS, check_kind, differences
+from raftq.client.administration.existing import check_kind, differences
 from raftq.client.api import ClientOptions
 from raftq.client.encryption import MARKED_OVERHEAD_BYTES, OVERHEAD_BYTES, Keyring, ScopedKeys
 from raftq.client.options import read_queue_options
 from raftq.client.transport.url import parse_url
 
 __all__ = [
-    "KIND_OPTIONS",
     "MARKED_OVERHEAD_BYTES",
     "OVERHEAD_BYTES",
     "ClientOptions",

@@ -18,12 +18,12 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftq import QueueClient, QueueSummary, Receipt
 from raftq.base.env import ambient
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX, SECOND
-from raftq.base.queue_options import KEY_OPTIONS
+from raftq.base.queue_options import KEY_OPTIONS, OPTIONS
 from raftq.base.reserved_names import APPLICATION_LABEL
 from raftq.base.single_flight import SingleFlight
 from raftq.base.text.parsing import Size, parse_size
 from raftq.client.internal.sending import OneMessage
-from raftq.client.internal.settings import KIND_OPTIONS, MARKED_OVERHEAD_BYTES, check_kind, read_queue_options
+from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES, check_kind, read_queue_options
 from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
 from raftq.jobs.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
@@ -185,7 +185,7 @@ class TaskQueues:
             return
         given = self.settings.given_for(queue_name)
         try:
-            check_kind(queue, read_queue_options({name: given[name] for name in KIND_OPTIONS if name in given}))
+            check_kind(queue, read_queue_options({name: value for name, value in given.items() if name in OPTIONS}))
         except QueueExists as error:
             raise InvalidArgument(f"the task's queue is not as its options declare: {error}") from None
         self._accepted[queue_name] = queue
