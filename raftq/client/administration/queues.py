@@ -521,6 +521,7 @@ class Administration(ChosenMessages):
 
         Raises:
             InvalidArgument: An argument is invalid, or the queue does not index its keys.
+            OffsetOutOfRange: `before` is beyond the end, and as large as a time.
             QueueNotFound: The queue does not exist.
         """
         check_queue_name(log)
