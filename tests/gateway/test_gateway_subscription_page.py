@@ -18,6 +18,15 @@ def site(tmp_path_factory):
             yield site
 
 
+def test_the_dead_letters_of_one_subscription_link_to_those_of_the_others(site):
+    site.client.create_queue("shipped")
+    site.client.subscribe("shipped", "ship")
+    site.client.send("shipped", b"x")
+    site.client.nack(site.client.receive("shipped", subscription="ship", wait=5), reject=True)
+    assert "The subscription ship has 1 dead letter" in site.visitor.read("/ui/queues/shipped/dead")
+    assert "The subscription ship has" not in site.visitor.read("/ui/queues/shipped/dead?subscription=ship")
+
+
 def test_a_queue_links_to_the_page_of_each_subscription(site):
     site.client.create_queue("linked")
     site.client.subscribe("linked", "billing")
