@@ -126,10 +126,10 @@ def test_a_deletion_that_cannot_be_undone_is_not_refused(world):
         await client.subscribe("q", "billing")
         stuck = (await client.describe_queue("q")).partitions[1].group
 
-        def fail_in_one_group(step, partitions):
+        def fail_in_one_group(step, *rest):
             if step["action"] == "delete" and step["group"] == stuck:
                 raise Busy("the group is down")
-            return apply(step, partitions)
+            return apply(step, *rest)
 
         with patch.object(copies, "_subscription_commands", fail_in_one_group), pytest.raises(RaftqError):
             await client.unsubscribe("q", "billing")
