@@ -216,7 +216,7 @@ def test_what_does_not_exist_is_refused(world):
         await client.create_queue("q")
         with pytest.raises(QueueNotFound):
             await client.consumers("other")
-        with pytest.raises(InvalidArgument, match="no subscription 'billing'"):
+        with pytest.raises(InvalidArgument, match="'billing' of queue 'q' has ended or never existed"):
             await client.consumers("q", subscription="billing")
 
     world.carry_out(scenario)

@@ -11,9 +11,9 @@ from typing import Final
 
 from raftq.base.ids import GroupId, SessionId
 from raftq.base.levels import CONSUMER_LISTS
-from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
 from raftq.base.wire.client_names import ClientIdentity
+from raftq.base.wire.refusals import missing_subscription
 from raftq.broker.metadata import Queue
 from raftq.broker.queue.moving.guests import origin_of
 from raftq.broker.server.admin.holders import Holder, SubscriptionHolders, unnamed_consumer
@@ -22,7 +22,7 @@ from raftq.broker.server.routing.fan_out import by_group
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import check_readable, hosted
 from raftq.broker.server.stats.node_stats import NodeStats
-from raftq.errors import Busy, InvalidArgument
+from raftq.errors import Busy
 
 LISTED_MAX: Final = 1_000
 NAMED_IN_WHY_MAX: Final = 100
@@ -42,10 +42,7 @@ class ConsumerOperations:
             return {"consumers": []}  # It delivers nothing, and its copied sessions are of another cluster.
         parts = await call.cluster.gather([ops.GROUP_HOLDERS(**part, subscription=name) for part in by_group(queue)])
         if not any(part["is_subscribed"] for part in parts):
-            describe = queue_command("describe", queue.name)
-            raise InvalidArgument(
-                f"queue {queue.name!r} has no subscription {name!r}; `{describe}` lists them", reason="no_subscription"
-            )
+            raise missing_subscription(queue.name, name)
         holders = [holder for part in parts for holder in part["holders"]]
         nodes = await _name_holders(call, queue, name, holders)
         return {"consumers": _listed(holders, nodes)}
