@@ -78,6 +78,21 @@ def test_both_outlast_a_move(world):
     world.carry_out(scenario)
 
 
+def test_why_says_that_a_skip_waits_for_the_delivery(world):
+    async def scenario(client):
+        async def told():
+            return " ".join(each.text for each in await client.why("q", subscription="default"))
+
+        held = await fill(client)
+        await asyncio.sleep(6)
+        assert "It is skipped" not in await told()
+        await client.skip("q", [(0, 2)])
+        assert "It is skipped, and becomes a dead letter" in await told()
+        await client.ack(held)
+
+    world.carry_out(scenario)
+
+
 def test_both_are_in_a_backup(world):
     async def scenario(client):
         await fill(client, visibility_timeout=3_600)

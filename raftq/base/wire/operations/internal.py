@@ -102,7 +102,8 @@ class FullPartition(TypedDict):
 
 class WaitingMessage(TypedDict):
     """An unfinished message. `session` has it in flight since `held_us`, or had it last, and `consumer` is its name
-    if the leader knows that. Its delay or delivery ends in `remaining_us`.
+    if the leader knows that. Its delay or delivery ends in `remaining_us`. It `is_skipped` if it becomes a dead
+    letter when its delivery ends.
     """
 
     offset: int
@@ -114,6 +115,7 @@ class WaitingMessage(TypedDict):
     consumer: str
     held_us: int
     remaining_us: int
+    is_skipped: bool
 
 
 class OldestMessage(TypedDict):

@@ -69,4 +69,5 @@ def _wait(
         "consumer": holders.name_of(partition, offset, session),
         "held_us": max(now - since, 0) if since else 0,
         "remaining_us": max(detail.until - now, 0),
+        "is_skipped": subscription.marks.skipped.overlaps(offset, offset + 1),
     }

@@ -16,6 +16,7 @@ from raftq.broker.server.admin.holders import unnamed_consumer
 OVERTAKEN_MICROS: Final = 5 * SECOND
 """A message that waits this long while others flow is a reason of its own."""
 _NAMED_MAX: Final = 3
+_SKIPPED: Final = ". It is skipped, and becomes a dead letter when that delivery ends; restart the consumer if it hangs"
 
 
 class OldestWait(NamedTuple):
@@ -120,7 +121,8 @@ def _state(message: ops.WaitingMessage) -> str:
     remaining = _duration(message["remaining_us"])
     if message["state"] == IN_FLIGHT:
         held = _duration(message["held_us"])
-        return f"is in flight: {message['consumer']} has held it for {held}{_failures(message)}"
+        text = f"is in flight: {message['consumer']} has held it for {held}{_failures(message)}"
+        return text + _SKIPPED * message["is_skipped"]
     if not message["deliveries"]:
         return f"is due in {remaining}"
     if message["failures"] or message["error"]:
