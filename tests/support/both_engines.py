@@ -1,6 +1,8 @@
 """Runs one audit on both engines, and compares the reports."""
 
 from contextlib import ExitStack, nullcontext
+from difflib import unified_diff
+from pprint import pformat
 from unittest.mock import patch
 
 from raftq.spark.run import audit
@@ -18,7 +20,8 @@ def on_both_engines(spark, work, *directories, **options):
             stack.enter_context(patch(name, side_effect=AssertionError(f"the driver ran {name}")))
         there = audit(*directories, engine="spark", **options)
     assert (here.engine, there.engine) == ("in-process", "spark")
-    assert _findings(there) == _findings(here)
+    # pytest does not explain the assertions of this package.
+    assert _findings(there) == _findings(here), "\n".join(unified_diff(_lines(here), _lines(there), lineterm=""))
     return there
 
 
@@ -29,3 +32,7 @@ def _findings(report):
     for part in (found, *found["audits"]):
         del part["seconds"]
     return found
+
+
+def _lines(report):
+    return pformat(_findings(report)).splitlines()
