@@ -28,7 +28,7 @@ from raftq.cli.messages.dead_forwarded import ForwardingAdvice, find_forwarding,
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import DeadLetter, Redriven
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.calls.finding import JobFinder
 from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows, flows_of_dead
 from raftq.jobs.calls.forwarded import DeadLetterOrigin
@@ -112,7 +112,12 @@ def list_dead_letters(
 
 async def _readable_subscriptions(client: AsyncClient, queue: str) -> list[str]:
     """Those from which the user may receive. If that is none, the node is left to refuse the first."""
-    names = sorted((await client.describe_queue(queue)).subscriptions)
+    try:
+        names = sorted((await client.describe_queue(queue)).subscriptions)
+    except QueueNotFound:
+        await client.dead_letters(queue, limit=1)  # Raises, unless the queue is arriving from another cluster.
+        print_note(f"{queue} is still arriving from another cluster; name any subscription but the default with -s")
+        return [DEFAULT_SUBSCRIPTION]
     if len(names) <= 1:
         return names
     user = await client.whoami()
