@@ -159,7 +159,7 @@ def test_a_subscription_needs_a_queue_and_has_its_attributes(site, sqs, name):
     with refused(MISSING):
         create(sqs, f"{name}~billing.fifo")
     with refused("QueueAlreadyExists"):
-        create(sqs, f"{name}~billing", VisibilityTimeout=8)
+        create(sqs, f"{name}~billing", DelaySeconds=8)
     with refused("InvalidParameterValue"):
         sqs.create_queue(QueueName=f"{name}~billing", tags={"team": "billing"})
     for bad in (f"{name}~", "~billing", f"{name}~a~b", f"{name}~a/b", f"{name}~{'x' * 81}"):

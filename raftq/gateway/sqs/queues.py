@@ -212,6 +212,8 @@ async def delete_queue(call: SqsCall, request: QueueRequest) -> None:
 
 async def _check_other_subscriptions(call: SqsCall, name: str) -> None:
     """Refuse to delete a queue with the messages of named subscriptions, which the queue's own counts do not show."""
+    if call.user and not (await call.client.whoami()).may("manage", name):
+        return  # The cluster denies the deletion, and records that in the audit trail.
     for other, counts in (await call.client.describe_queue(name)).subscriptions.items():
         if other != DEFAULT_SUBSCRIPTION and (counts.depth or counts.dead):
             raise invalid(f"The subscription {name}~{other} has messages. Delete or purge it first.")
