@@ -146,7 +146,7 @@ def test_many_messages_in_several_partitions_keep_their_order_in_the_result(worl
         receipts = list(await client.send_many("q", bodies, keys=bodies))
         with pytest.raises(InvalidArgument, match="2 partitions"):
             await client.skip("q", [receipts[0], (2, 0)])
-        with pytest.raises(InvalidArgument, match="no subscription 'missing'"):
+        with pytest.raises(InvalidArgument, match=r"'missing' of queue .* never existed"):
             await client.skip("q", receipts, subscription="missing")
         assert await client.skip("q", []) == ChangedMessages(0, ())
         assert await client.skip("q", receipts[1]) == ChangedMessages(1, ("skipped",))

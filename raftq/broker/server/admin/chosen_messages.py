@@ -6,8 +6,8 @@ from raftq.base.batch import Batch, decode_headers
 from raftq.base.filters import Matcher
 from raftq.base.filters.revisions import filter_hash
 from raftq.base.ids import Offset
-from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
+from raftq.base.wire.refusals import missing_subscription
 from raftq.broker.queue.administration.redelivery import refusal_of
 from raftq.broker.queue.commands.chosen import Matches, Redeliver, Skip, encode_redeliver, encode_skip
 from raftq.broker.queue.replies import ChosenOutcomes
@@ -47,10 +47,7 @@ async def _open(call: ServerCall, fields: ops.ChooseMessages) -> tuple[Partition
     partition = open_partition(call.machine, *call.partition)
     subscription = partition.subscriptions.get(fields["subscription"])
     if subscription is None:
-        text = f"queue {fields['name']!r} has no subscription {fields['subscription']!r}"
-        raise InvalidArgument(
-            f"{text}; `{queue_command('describe', fields['name'])}` lists them", reason="no_subscription"
-        )
+        raise missing_subscription(fields["name"], fields["subscription"])
     return partition, subscription, tuple(offset for _, offset in fields["offsets"])
 
 
