@@ -227,3 +227,5 @@ FILTERED_STARTS: Final = Rule(10, "starting a filtered subscription before 'late
 """A leader matches stored messages against a subscription's filter."""
 CHOSEN_MESSAGES: Final = Rule(10, "skip and redeliver", is_plural=True)
 """One subscription can skip a message or get it again, and an old lease's late ack does not end it then."""
+JUMPS: Final = Rule(10, "skipping the offsets of lost time")
+"""When history goes back, a partition's offsets and delivery numbers jump above all that it can have used."""
