@@ -85,6 +85,8 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     89 MATCH_STORED        [10] record which stored messages match a subscription's filter
     92 SKIP                [10] make chosen messages dead letters of one subscription
     93 REDELIVER           [10] give one subscription chosen messages again
+    94 JUMP                [10] skip the offsets and delivery ids of a lost time, in all partitions
+    95 OPEN_AT_FLOOR       [10] a command that opens a partition, which then begins with a jump
 
 Rules
 -----
@@ -135,6 +137,7 @@ Rules
 18. [3] No delivery exceeds the partition's share of `max_in_flight` or `delivery_rate`, or a key's limits
     (`delivery_limits`, `consuming.limited`). A fair queue serves keys in turn (`ordering.fair`).
 19. [10] A dead letter that returns to one subscription is discarded in the others ("foreign"; `producing.foreign`).
+20. [10] A jump's offsets have no messages, and are in no count (`administration.jumping`).
 
 Files
 -----

@@ -37,7 +37,7 @@ FIELDS = {
         "",
         (
             "_sizes audit_from deleted_in_use floor folded is_folded log_start lost needed_from passed "
-            "released removed removed_bytes annulled aged"
+            "released removed removed_bytes annulled aged jumps"
         ),
     ),
     "Subscription": (

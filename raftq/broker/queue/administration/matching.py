@@ -34,7 +34,7 @@ def _most_wanted(partition: Partition, start: int, counted: MatchCount) -> tuple
     """Return bounds on the messages and bytes from `start` on that match the filter."""
     end = partition.next_offset
     uncounted_from = min(max(start, counted.counted_to), end)
-    messages = counted.messages + end - uncounted_from
+    messages = counted.messages + partition.messages_from(uncounted_from)
     return messages, counted.message_bytes + partition.sizes.between(uncounted_from, end)
 
 

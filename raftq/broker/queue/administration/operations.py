@@ -17,7 +17,6 @@ from raftq.base.endings import (
     PURGED,
     PURGED_DEAD,
     QUEUE_DELETED,
-    SETTLED_BEFORE,
     SUBSCRIPTION_EXPIRED,
     UNSUBSCRIBED,
 )
@@ -25,7 +24,7 @@ from raftq.base.filters.revisions import rule_of_filters
 from raftq.base.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, ProducerId
 from raftq.base.limits import MAX_ACK_RANGES, MAX_CURSORS, MAX_PRODUCERS, MAX_SUBSCRIBE_RANGES
 from raftq.base.queue_options import DELIVERY_OPTIONS
-from raftq.broker.queue.administration import filter_rules, matching
+from raftq.broker.queue.administration import filter_rules, jumping, matching
 from raftq.broker.queue.administration.reconfigure import apply_to_backlog
 from raftq.broker.queue.commands.core import (
     EARLIEST,
@@ -100,7 +99,7 @@ _JOINED_AT_ONCE: Final = 500
 
 def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[Configured]:
     """Create a partition, or give it a newer version of its queue's configuration."""
-    queue, number, version, config, sealed, subscriptions = command
+    queue, number, version, config, sealed, subscriptions, floor = command
     if config.is_sqs and not state.has(levels.SQS_SEMANTICS):
         return Applied(UnsupportedVersion("semantics='sqs' needs feature level 3; upgrade every node"))
     if config.index_keys and not state.has(levels.KEY_INDEX):
@@ -126,6 +125,7 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
         state.open_partition(partition)
         for spec in subscriptions:
             _begin(state, meta, partition, Subscription.of(queue, spec, 0, shares=True))
+        jumping.reach_floor(state, partition, floor)
     elif version > partition.version:
         if partition.config.differs_in_order(config):
             return Applied(InvalidArgument(f"queue {queue} cannot change its ordering or priorities"))
@@ -157,7 +157,7 @@ def _settings_unsupported(state: QueueGroupState, command: Configure) -> Unsuppo
 
 def restart_partition(state: QueueGroupState, meta: Meta, command: RestartPartition) -> Result[Configured]:
     """Open an empty partition whose offsets and epochs are above those that it had before."""
-    queue, number, version, config, _, subscriptions = command.partition
+    queue, number, version, config, _, subscriptions, floor = command.partition
     if refusal := _settings_unsupported(state, command.partition):
         return Applied(refusal)
     if not subscriptions:
@@ -167,7 +167,7 @@ def restart_partition(state: QueueGroupState, meta: Meta, command: RestartPartit
     if state.was_dropped(queue, number) or is_held:
         return Applied(InvalidArgument(f"queue {queue} already had partition {number} in this log"))
     # `generation` counts how often the group was restarted empty.
-    first = command.generation * GENERATION_OFFSETS
+    first = 0 if floor else command.generation * GENERATION_OFFSETS
     partition = Partition(queue, number, version, config, first_offset=first)
     run(partition.traits.restore([each and (first, b"") for each in partition.traits.encoded()]))
     partition.epoch = command.generation * GENERATION_EPOCHS
@@ -179,7 +179,14 @@ def restart_partition(state: QueueGroupState, meta: Meta, command: RestartPartit
     state.open_partition(partition)
     for spec in subscriptions:
         _begin(state, meta, partition, Subscription.of(queue, spec, first))
+    jumping.reach_floor(state, partition, floor)
     return Applied(Configured(version))
+
+
+def open_at_floor(state: QueueGroupState, meta: Meta, command: Configure | RestartPartition) -> Result[Configured]:
+    if isinstance(command, RestartPartition):
+        return restart_partition(state, meta, command)
+    return configure(state, meta, command)
 
 
 def _messages_left(partition: Partition) -> int:
@@ -190,7 +197,7 @@ def _messages_left(partition: Partition) -> int:
 
 def _retained_messages(partition: Partition) -> int:
     """These keep a log without subscriptions from being sealed. Its deletion would lose a concurrent send."""
-    return partition.next_offset - partition.bounds.earliest - partition.bounds.removed_messages
+    return partition.bounds.retained_messages
 
 
 def _not_empty(partition: Partition, left: int) -> QueueNotEmpty:
@@ -355,9 +362,7 @@ def _join_in_steps(state: QueueGroupState, meta: Meta, partition: Partition, com
     subscription = Subscription.of(command.queue, command.spec, end)
     _begin(state, meta, partition, subscription)
     subscription.start = start
-    subscription.finished.add(start, end)
-    # They count as finished before it began, until the sweep finds that it can receive them.
-    subscription.note_discarded(start, end, SETTLED_BEFORE)
+    partition.finish_as_earlier(subscription, start, end)  # Until the sweep finds that it can receive them.
     if isinstance(subscription.ready_queue, PerKeyQueue):
         # Its scan finds the unfinished messages in this range, and begins only after the sweep.
         subscription.ready_queue.postpone(start, end)
@@ -390,7 +395,7 @@ def _begin(state: QueueGroupState, meta: Meta, partition: Partition, subscriptio
         subscription.used = meta.log_time
         if not state.has(levels.QUEUE_WIDE_SUBSCRIPTIONS):
             subscription.check_at = meta.log_time + subscription.expires_us
-    is_large = partition.next_offset - subscription.start > SORTED_AT_ONCE
+    is_large = partition.messages_from(subscription.start) > SORTED_AT_ONCE
     partition.begin(subscription, sorts_later=is_large and state.has(levels.BACKLOGS_IN_STEPS))
     state.watch_unsorted(partition, subscription)
     state.watch_subscription(partition, subscription)

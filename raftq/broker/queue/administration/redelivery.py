@@ -56,7 +56,7 @@ def redeliver(state: QueueGroupState, _: Meta, command: Redeliver) -> Result[Cho
 
 def _outcome(partition: Partition, subscription: Subscription, offset: int, matches: Matches) -> MessageOutcome:
     """Decide on a message that is not in flight."""
-    if offset >= min(partition.next_offset, matches.end):
+    if offset >= min(partition.next_offset, matches.end) or partition.jumps.covers(offset):
         return "unknown"
     if is_unfinished(partition, subscription, offset):
         return "waiting"

@@ -54,8 +54,7 @@ def lower_start(state: QueueGroupState, partition: Partition, subscription: Subs
     start = max(start, partition.bounds.earliest)
     if start >= subscription.start:
         return
-    subscription.finished.add(start, subscription.start)
-    subscription.note_discarded(start, subscription.start, SETTLED_BEFORE)
+    partition.finish_as_earlier(subscription, start, subscription.start)
     subscription.start = start
     partition.backlog.forget_laggards()
     state.watch_subscription(partition, subscription)  # Its timer names its start.

@@ -37,6 +37,6 @@ def skip(state: QueueGroupState, meta: Meta, command: Skip) -> Result[ChosenOutc
 
 
 def _ended_as(partition: Partition, subscription: Subscription, offset: int) -> MessageOutcome:
-    if offset >= partition.next_offset:
+    if offset >= partition.next_offset or partition.jumps.covers(offset):
         return "unknown"
     return "dead" if subscription.dead.any_in(offset, offset + 1) else "finished"

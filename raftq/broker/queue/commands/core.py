@@ -59,6 +59,8 @@ class Configure(NamedTuple):
     sealed: bool = False
     subscriptions: tuple[SubscriptionSpec, ...] = (SubscriptionSpec(DEFAULT_SUBSCRIPTION),)
     """The subscriptions that a new partition starts with."""
+    floor: int = 0
+    """A new partition begins with a jump to this offset."""
 
 
 class Drop(NamedTuple):

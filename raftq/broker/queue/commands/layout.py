@@ -41,6 +41,8 @@ Session commands start with:
       a filtered subscription has [0, canonical text] in place of its expiry,
       and once its filter has changed [0, canonical text, revision, hashes of former filters]
     RESTART_PARTITION  kind, version, two zeros | generation u32 | an ADD_PARTITION
+    JUMP           kind, version, six zeros | floor u64
+    OPEN_AT_FLOOR  the same | a CONFIGURE, ADD_PARTITION or RESTART_PARTITION
     DROP           kind, version, flags u8 (1 force, 2 forward), zero | queue u32 | partition u32
     ATTACH         kind, version, two zeros | attachment u32 | session u64 | last delivery seen u64
     RELEASE        kind, version, goodbye u8, zero | attachment u32 | session u64
@@ -174,6 +176,8 @@ SUBSCRIBE_STORED: Final = 88
 MATCH_STORED: Final = 89
 SKIP: Final = 92
 REDELIVER: Final = 93
+JUMP: Final = 94
+OPEN_AT_FLOOR: Final = 95
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -213,6 +217,8 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     MATCH_STORED: levels.FILTERED_STARTS,
     SKIP: levels.CHOSEN_MESSAGES,
     REDELIVER: levels.CHOSEN_MESSAGES,
+    JUMP: levels.JUMPS,
+    OPEN_AT_FLOOR: levels.JUMPS,
 }
 """The feature, and so the feature level, that a kind of command needs, if not `levels.BASE`."""
 
@@ -232,6 +238,7 @@ DELIVER_STRUCT: Final = Struct("<BBHI")
 TAKER_STRUCT: Final = Struct("<QIIQQIIQqHH")
 CONFIGURE_STRUCT: Final = Struct("<BBBxIIQ")
 RESTART_STRUCT: Final = Struct("<BB2xI")
+FLOOR_STRUCT: Final = Struct("<BB6xQ")
 DROP_STRUCT: Final = Struct("<BBBxII")
 ATTACH_STRUCT: Final = Struct("<BB2xIQQ")
 CLEAN_UP_STRUCT: Final = Struct("<BBHI")

@@ -43,6 +43,7 @@ from raftq.broker.queue.commands.core import DeliverRequest, DeliveryItem
 from raftq.broker.queue.commands.forward import DeadLetterShipment, Forward, SetMissingTarget, read_missing_target
 from raftq.broker.queue.commands.holds import SetHold, read_set_hold
 from raftq.broker.queue.commands.item_columns import ITEMS_MIN, items_from, read_columns
+from raftq.broker.queue.commands.jump import JumpGroup, read_jump, split_at_floor
 from raftq.broker.queue.commands.lead import SetLead, read_set_lead
 from raftq.broker.queue.commands.losses import DiscardLost, read_discard_lost
 from raftq.broker.queue.commands.matches import MatchStored, read_match_stored
@@ -119,6 +120,7 @@ Command = (
     | leases.TakeLeases
     | leases.SettleLeases
     | RestartPartition
+    | JumpGroup
     | Move
     | OpenGuest
 )
@@ -435,6 +437,15 @@ def _read_restart_partition(header: bytes) -> RestartPartition:
     return RestartPartition(generation, _read_add_partition(header[layout.RESTART_STRUCT.size :]))
 
 
+def _read_open_at_floor(header: bytes) -> core.Configure | RestartPartition:
+    floor, opening = split_at_floor(header)
+    command = decode(opening)
+    if isinstance(command, RestartPartition):
+        return command._replace(partition=command.partition._replace(floor=floor))
+    assert isinstance(command, core.Configure)
+    return command._replace(floor=floor)
+
+
 def _read_drop(header: bytes) -> core.Drop:
     _, _, how, queue, partition = exactly(layout.DROP_STRUCT, header)
     return core.Drop(QueueId(queue), Partition(partition), bool(how & 1), bool(how & 2))
@@ -486,6 +497,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.CONFIGURE: _read_configure,
     layout.ADD_PARTITION: _read_add_partition,
     layout.RESTART_PARTITION: _read_restart_partition,
+    layout.OPEN_AT_FLOOR: _read_open_at_floor,
+    layout.JUMP: read_jump,
     layout.DROP: _read_drop,
     layout.SUBSCRIBE: _read_subscribe,
     layout.SUBSCRIBE_FILTERED: _read_subscribe,

@@ -11,6 +11,7 @@ from typing import Any, Final
 from raftq.base import levels
 from raftq.base.ids import SessionId
 from raftq.base.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS
+from raftq.broker.queue.administration import jumping
 from raftq.broker.queue.consuming.fairness import adapt
 from raftq.broker.queue.effects import Effect, Opened
 from raftq.broker.queue.moving import state_stream
@@ -196,4 +197,5 @@ def install(state: QueueGroupState, transit: TransitRecord, now: int) -> tuple[E
         guest.check_at = now + SESSION_EXPIRES_MICROS
         state.add_session(guest)
     state.adopt_partition(partition)
+    jumping.reach_floor(state, partition, transit.floor)
     return (Opened(partition.queue, partition.number), *partition.available)

@@ -44,7 +44,7 @@ def follow(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep
     """Begin a run. The first one replaces a partition that was never used or promoted."""
     partition = state.partitions.get(command.key)
     if partition is not None:
-        if partition.last_move or partition.next_offset:
+        if partition.last_move or partition.has_had_messages:
             return Applied(QueueNotEmpty(f"queue {command.queue} has a partition in service"))
         arrival = partition.arrival + 1  # Storage indexes batches by this count of imports.
         first = TransitRecord(*command.key, command.move, COPYING, arrival, since=meta.log_time)

@@ -6,8 +6,8 @@ The item has the partition and its guests (proxy sessions) as snapshots store th
 which feature level a group needs to load it, so that an older release refuses the state instead of dropping
 part of it:
 
-    7   level 10  a subscription has options of its own, is in a seek, is matching stored messages, or has
-                  skipped or redelivered a message that is still in flight
+    7   level 10  it has a jump, or a subscription has options of its own, is in a seek, is matching stored messages,
+                  or has skipped or redelivered a message that is still in flight
     6   level 9   the partition `needs_level_9`
     5   level 8   it has a subscription whose filter has changed
     4   level 7   it has had a subscription with a filter

@@ -62,7 +62,7 @@ def begin(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep]
         return Applied(has_ended(command))
     if partition is not None and (command.move <= partition.last_move or not command.is_external):
         return Applied(has_ended(command))
-    if partition is not None and partition.next_offset:
+    if partition is not None and partition.has_had_messages:
         text = f"queue {command.queue} has had messages; import into a new one"
         return Applied(QueueNotEmpty(text))
     # Storage indexes batches by this count of the partition's imports into the group.
@@ -80,6 +80,7 @@ def begin(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep]
 def replace_empty(state: QueueGroupState, partition: Partition, transit: TransitRecord) -> Result[MoveStep]:
     """Replace an unused partition with an import, which will take its configuration."""
     transit.replaced = ReplacedSettings(partition.version, partition.config)
+    transit.floor = partition.next_offset
     state.put_transit(transit)
     state.touch(partition)
     state.remove_partition(partition)
@@ -185,6 +186,8 @@ def verify(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep
 
 def lacks_level(state: QueueGroupState, partition: Partition) -> UnsupportedVersion | None:
     """The refusal of a state that needs a higher feature level. An older replica could not restore it."""
+    if partition.jumps and not state.has(levels.JUMPS):
+        return UnsupportedVersion(f"{levels.JUMPS.requirement}; upgrade the target cluster")
     has_had_policy = any(each.policy.revision for each in partition.subscriptions.values())
     if has_had_policy and not state.has(levels.SUBSCRIPTION_POLICIES):
         return UnsupportedVersion(f"{levels.SUBSCRIPTION_POLICIES.requirement}; upgrade the target cluster")
@@ -241,7 +244,7 @@ def abort(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep]
     transit = _arriving(state, command)
     if transit is not None and transit.replaced:
         state.remove_transit(transit)
-        configure(state, meta, Configure(*command.key, *transit.replaced))
+        configure(state, meta, Configure(*command.key, *transit.replaced, floor=transit.floor))
         # Offsets start at 0 again, so the log must index publishes under another `arrival` than the import.
         state.partitions[command.key].arrival = transit.arrival + 1
     partition = state.partitions.get(command.key)

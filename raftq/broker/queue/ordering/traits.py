@@ -335,6 +335,18 @@ class MessageColumn:
             self._sparse.extend(kept)
             self._begin_array(end)
 
+    def jump_to(self, stop: int) -> None:
+        """Let the next value belong to the offset `stop`. The present ones move to the folded part."""
+        end = self._base + len(self._values)
+        if self._dense < end:
+            self._sparse = self._sparse or SparseValues()
+            self._sparse.extend([(self._values, self._base, self._dense, end)])
+        if self._sparse is None:
+            self._first = stop
+        self._values = self._values[:0]
+        self._base = stop
+        self._dense = stop
+
     def _begin_array(self, offset: int) -> None:
         """Stop reading the array below `offset`."""
         self._dense = offset
@@ -370,6 +382,11 @@ class MessageTraits:
         for column in (self.keys, self.levels, self.times):
             if column is not None:
                 column.fold(gone)
+
+    def jump_to(self, stop: int) -> None:
+        for column in (self.keys, self.levels, self.times):
+            if column is not None:
+                column.jump_to(stop)
 
     def requeue_work(self, spans: list[MessageSpan]) -> int:
         """Return the work of requeuing these runs. With keys, each message may go to a FIFO of its own."""

@@ -16,7 +16,7 @@ Rules:
    not fit, the publish waits until nothing is in flight, and is then checked exactly.
 5. Everything waits behind a feature level activation, so a command is admitted and applied under the same rules,
    and behind the FENCE that starts a partition's move to another group, so nothing is admitted to a partition
-   that has left by the time it is applied.
+   that has left by the time it is applied. It also waits behind a JUMP, which changes the offsets.
 6. While the unapplied commands would take long to apply, all but cheap publishes wait (`apply_budget`).
 7. Publishes are refused while the per-message state is at its limit (`state_budget`).
 8. A COMMIT's body has its conditions (`conditions`), which are checked unless it is a retry. A conflict may
@@ -60,6 +60,7 @@ from raftq.broker.queue.commands.chosen import Redeliver
 from raftq.broker.queue.commands.commit import Commit, with_stamps
 from raftq.broker.queue.commands.core import Configure, Deliver, DeliverRequest, Drop, OpenProducer, Redrive, Subscribe
 from raftq.broker.queue.commands.forward import SetMissingTarget
+from raftq.broker.queue.commands.jump import JumpGroup
 from raftq.broker.queue.commands.layout import DELIVER
 from raftq.broker.queue.commands.leases import TakeLeases
 from raftq.broker.queue.commands.move import Move
@@ -152,7 +153,7 @@ class QueueAdmission:
         self._delivers: deque[tuple[Index, bytes]] = deque()
         """The DELIVER and LEASE headers in flight. They are decoded only by `_check_overflow`."""
         self._activation = _NO_INDEX
-        """Index of a feature level activation or a move's FENCE in flight; 0 is none."""
+        """Index of a feature level activation, a JUMP or a move's FENCE in flight; 0 is none."""
         self._imported: dict[_Key, int] = {}
         """For each import, the offset after its last admitted batch."""
         self._budget = ApplyBudget()
@@ -196,7 +197,7 @@ class QueueAdmission:
             self._fence((command.queue, command.partition), index)
         elif isinstance(command, ForgetKeys):
             self._conditions.note_forgetting(command, index)
-        elif isinstance(command, ActivateLevel):
+        elif isinstance(command, ActivateLevel | JumpGroup):
             self._activation = index
         self._transactions.pending_settles.note(header, index, log_time)
         self._budget.charge(command_micros(self._state, header, command), index)

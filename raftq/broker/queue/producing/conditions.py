@@ -1,7 +1,8 @@
 """Checks the conditions of a conditional append or transaction, as the leader admits it.
 
 A condition expects a partition's next offset, or a key's version (the offset of its last message). It is checked
-against the applied state and the publishes in flight.
+against the applied state and the publishes in flight. The start of a jump counts as the next offset until a message
+follows the jump.
 
 Only apply knows whether a message with a dedup id is a duplicate, so a condition on its key waits for it.
 So does a condition on a key that a FORGET_KEYS in flight names. An append that expects the old version
@@ -82,7 +83,8 @@ class ConditionChecker:
                 return versions
             end = partition.next_offset if end is None else end
             expected = [version for _, version in condition.versions]
-            if condition.next_offset not in {NONE, end} or versions != expected:
+            is_at_end = condition.next_offset == NONE or partition.jumps.is_at_end(condition.next_offset, end)
+            if not is_at_end or versions != expected:
                 return Conflict(failed=(position, end, *versions))
         return None
 

@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.base.filters.periods import periods_of_rows
+from raftq.base.jumps import Jumps
 from raftq.base.queue_options import SubscriptionPolicy
 from raftq.broker.queue.state.chosen_requests import ChosenRequest
 from raftq.broker.queue.state.marks import DeliveryMarks
@@ -84,6 +85,7 @@ SHARED: Final[dict[str, SnapshotField]] = {
         lambda shared, rows: shared.deleted.update({queue: dict(counts) for queue, counts in rows}),
     ),
     "erase_within": attribute("erase_within_us"),
+    "floor": attribute("floor"),
     "has_had_erasure": attribute("has_had_erasure"),
     "lead": SnapshotField(
         lambda shared: None if shared.lead == NO_LEAD else list(shared.lead),
@@ -123,6 +125,10 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
     "is_folded": attribute("bounds.is_folded"),
     "folded": _ranges("bounds.folded"),
     "lost": _ranges("bounds.lost"),
+    "jumps": SnapshotField(
+        lambda partition: partition.jumps.rows(),
+        lambda partition, rows: _assign(partition, "bounds.jumps", Jumps.of(rows)),
+    ),
     "is_opted_in": attribute("is_opted_in"),
     "removed": _ranges("bounds.removed"),
     "removed_bytes": attribute("bounds.removed_bytes"),
@@ -163,6 +169,7 @@ TRANSIT: Final = {
     "passed": attribute("passed"),
     "released": attribute("released"),
     "lost": _ranges("lost"),
+    "floor": attribute("floor"),
     "optional_below": attribute("optional_below"),
 }
 

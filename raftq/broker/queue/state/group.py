@@ -72,6 +72,7 @@ class SharedState:
         "digest",
         "dropped",
         "erase_within_us",
+        "floor",
         "has_had_erasure",
         "lead",
         "lease_key",
@@ -94,6 +95,8 @@ class SharedState:
         """Unacknowledged messages deleted with their subscription or queue, by queue and reason."""
         self.next_delivery = 1
         """The id that the next delivery gets."""
+        self.floor = 0
+        """The floor of the group's last JUMP. No partition opens here below it."""
         self.unfinished_tick = 0
         """The log time of the last tick, if it left timers due; from feature level 3."""
         self.rotation: dict[tuple[QueueId, str], int] = {}

@@ -21,6 +21,7 @@ truncated past messages that are still needed, which each replica first copies t
        if still needed     also for audits
 
 Five sets have the exceptions: `annulled`, `lost`, `folded`, `removed` and `deleted_in_use`. They may overlap.
+The offsets of `jumps` have no messages at all. They are in `removed` too, but unlike it are never forgotten.
 What each subscription has finished is not known here. `Partition.gone` combines the two.
 
 Other code may pass a boundary on, compare an offset with it, or look into one set. Only this class changes a
@@ -29,7 +30,9 @@ field, computes with a boundary or combines sets. A rule that was copied elsewhe
 """
 
 from collections.abc import Iterable, Iterator
+from itertools import chain, pairwise
 
+from raftq.base.jumps import NO_JUMPS, Jump, Jumps
 from raftq.broker.queue.state import empties
 from raftq.broker.queue.structures.message_bytes import MessageBytes
 from raftq.broker.queue.structures.ranges import RangeSet, union
@@ -50,6 +53,7 @@ class OffsetBounds:
         "floor",
         "folded",
         "is_folded",
+        "jumps",
         "log_start",
         "lost",
         "needed_from",
@@ -88,8 +92,10 @@ class OffsetBounds:
         """The finished messages whose outcomes are kept only as totals; see `administration.folding`."""
         self.is_folded = False
         """Whether records were ever folded, or messages lost. The state then needs `levels.KEPT_FILES`."""
+        self.jumps = NO_JUMPS
+        """The offsets that were skipped when history went back; see `administration.jumping`."""
         self.removed = empties.RANGES
-        """The messages that `keep_last` or `delete_key` has removed; see `administration.removal`."""
+        """The messages that `keep_last` or `delete_key` has removed (`administration.removal`), and the jumps."""
         self.removed_bytes = 0
         """The size of the removed messages from `keep_from` on."""
         self.deleted_in_use = empties.RANGES
@@ -109,6 +115,8 @@ class OffsetBounds:
         for ranges in self.folded, self.removed, self.deleted_in_use:
             if ranges and ranges.count_below(self.released):
                 yield "a truncated message still has a record"
+        if any(self.removed.first_missing(low) < high for low, high in self.jumps.covered(self.keep_from, self.end)):
+            yield "a log retains offsets of a jump"
         if (self.folded or self.lost) and not self.is_folded:
             yield "is_folded is unset, so a node that cannot load the state could be sent it"
         if self.removed_bytes != self._removed_bytes_in(0, self.end):
@@ -176,14 +184,22 @@ class OffsetBounds:
 
     @property
     def truncatable(self) -> int:
-        """The number of offsets that a truncation up to `needed_from` would drop."""
-        return self.needed_from - self.released
+        """The number of messages that a truncation up to `needed_from` would drop."""
+        return self.jumps.messages_between(self.released, self.needed_from)
 
     @property
     def deleted_end(self) -> int:
         """The offset after the newest expired or removed message that is not truncated, or else 0."""
-        end = max(self.floor, self.removed.end)
+        end = max(self.jumps.skip_back(self.floor), self._last_removal_end())
         return end if end > self.released else 0
+
+    def _last_removal_end(self) -> int:
+        """The offset after the newest removed message, or else 0. It searches only while a jump is newer."""
+        end = self.removed.end
+        if not self.jumps.covers(end - 1):
+            return end
+        parts = (part for each in self.jumps.missing(0, end) for part in self.removed.covered(*each))
+        return max((stop for _, stop in parts), default=0)
 
     def skip_unneeded(self, start: int) -> int:
         return max(start, self.needed_from)
@@ -270,9 +286,15 @@ class OffsetBounds:
     @property
     def removed_messages(self) -> int:
         """The number of removed messages from `earliest` on."""
-        return self.count_removed_from(self.earliest)
+        return self.count_removed_from(self.earliest) - self.jumps.skipped_between(self.earliest, self.end)
+
+    @property
+    def retained_messages(self) -> int:
+        """The number of messages from `earliest` on that are not removed."""
+        return self.end - self.earliest - self.count_removed_from(self.earliest)
 
     def count_removed_from(self, start: int) -> int:
+        """The number of offsets from `start` on that are removed, or in a jump."""
         return self.removed.count() - self.removed.count_below(start)
 
     def _removed_bytes_in(self, start: int, stop: int) -> int:
@@ -356,6 +378,10 @@ class OffsetBounds:
         if first_retained < stop:
             self.removed_bytes += self._sizes.between(first_retained, stop)
 
+    def note_jump(self, start: int, stop: int) -> None:
+        self.jumps = Jumps((*self.jumps, Jump(start, stop)))
+        self.note_removed(start, stop)
+
     def note_deleted_in_use(self, start: int, stop: int) -> None:
         self.deleted_in_use = self.deleted_in_use or RangeSet()
         self.deleted_in_use.include(start, stop)
@@ -376,7 +402,10 @@ class OffsetBounds:
 
     def thin_sizes(self, start: int, stop: int) -> None:
         self.removed_bytes -= self._removed_bytes_in(start, stop)
-        self._sizes.thin(start, stop)
+        # A jump keeps the marks at its ends, or it would take the bytes of the messages beside it.
+        edges = dict.fromkeys((start, *chain.from_iterable(self.jumps.covered(start, stop)), stop))
+        for part in pairwise(edges):
+            self._sizes.thin(*part)
         self.removed_bytes += self._removed_bytes_in(start, stop)
 
     def fold_sizes(self, ranges: list[tuple[int, int]]) -> None:

@@ -20,6 +20,7 @@ from raftq.base.batch import CODECS
 from raftq.base.endings import KEY_DELETED, SETTLED_BEFORE, SUPERSEDED
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.ids import QueueId
+from raftq.base.jumps import Jumps
 from raftq.base.queue_options import SubscriptionPolicy
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.broker.queue.delivery_limits import DeliveryLimits, limits_of
@@ -219,7 +220,7 @@ class Partition:
     def can_rest(self) -> bool:
         """Whether the log has no message of this partition, so that periodic work has no reason to visit it."""
         return (
-            self.bounds.released == self.next_offset  # `released` is the truncation point.
+            self.jumps.skip(self.bounds.released) == self.next_offset  # `released` is the truncation point.
             and not self.arrival
             # A shipment is a batch of dead letters that is being forwarded.
             and not any(len(each.in_flight) or each.dead.shipment for each in self.subscriptions.values())
@@ -291,8 +292,8 @@ class Partition:
 
     @property
     def needs_level_10(self) -> bool:
-        """Whether one of its subscriptions has state that only a group at feature level 10 can import."""
-        return bool(self.subscriptions_needing_level_10())
+        """Whether it has state that only a group at feature level 10 can import."""
+        return bool(self.jumps or self.subscriptions_needing_level_10())
 
     def subscriptions_needing_level_10(self) -> list[str]:
         return [
@@ -310,6 +311,37 @@ class Partition:
     @property
     def next_offset(self) -> int:
         return self.sizes.end_offset
+
+    @property
+    def jumps(self) -> Jumps:
+        return self.bounds.jumps
+
+    @property
+    def has_had_messages(self) -> bool:
+        return self.jumps.skip(0) < self.next_offset
+
+    def messages_from(self, start: int) -> int:
+        """The number of messages that were published from this offset on."""
+        return self.jumps.messages_between(start, self.next_offset)
+
+    def jump_to(self, stop: int) -> None:
+        """Give the next message the offset `stop`; see `administration.jumping`."""
+        start = self.next_offset
+        self.sizes.extend([stop - start], [0])
+        self.bounds.note_jump(start, stop)
+        self.traits.jump_to(stop)
+        for subscription in self.subscriptions.values():
+            subscription.pass_jump(start, stop)
+        self.backlog.forget_laggards()
+        self.trim()
+
+    def finish_as_earlier(self, subscription: Subscription, start: int, stop: int) -> None:
+        """Count messages that the subscription has never had as finished before it began."""
+        for part in self.jumps.covered(start, stop):
+            subscription.pass_jump(*part)
+        for part in self.jumps.missing(start, stop):
+            subscription.finished.add(*part)
+            subscription.note_discarded(*part, SETTLED_BEFORE)
 
     def delivery_limit(self, subscription: Subscription) -> int:
         """The delivery limit in force for the subscription; 0 is none.
@@ -572,13 +604,11 @@ class Partition:
         if sorts_later and isinstance(subscription.ready_queue, FairQueue):
             subscription.ready_queue.unindexed = first
         for start, stop in self.gone(first, self.next_offset):
-            finished.add(start, stop)
-            subscription.note_discarded(start, stop, SETTLED_BEFORE)  # Finished before it began.
+            self.finish_as_earlier(subscription, start, stop)
         for ended in self.bounds.undeliverable:
             for part in list(finished.missing(first, self.next_offset)):
                 for start, stop in ended.covered(*part):
-                    finished.add(start, stop)
-                    subscription.note_discarded(start, stop, SETTLED_BEFORE)
+                    self.finish_as_earlier(subscription, start, stop)
         for start, stop in finished.missing(first, self.next_offset):
             self.enqueue(subscription, start, stop, sorts_later=sorts_later)
             self.record(WAITING, subscription, start, stop)

@@ -342,6 +342,12 @@ class Subscription:
         parts += [(*part, False) for part in self.spared.missing(span.start, span.stop)]
         return [(span._replace(start=start, stop=stop), is_spared) for start, stop, is_spared in sorted(parts)]
 
+    def pass_jump(self, start: int, stop: int) -> None:
+        """Finish offsets that have no messages. As they count as folded, they never enter a total."""
+        self.finished.add(start, stop)
+        self.folded = self.folded or RangeSet()
+        self.folded.add(start, stop)
+
     def note_discarded(self, start: int, stop: int, reason: str) -> None:
         """Record discarded messages."""
         self.discarded[reason] = self.discarded.get(reason, 0) + stop - start

@@ -51,6 +51,7 @@ class TransitRecord:
         "destination",
         "digest",
         "export",
+        "floor",
         "loaded",
         "loaded_at",
         "loading",
@@ -112,6 +113,8 @@ class TransitRecord:
         """The index of the first LOAD or VERIFY, after which `parts` and `shift` are final."""
         self.replaced: ReplacedSettings | None = None
         """Set in an import from another cluster. Updates of the queue here change it."""
+        self.floor = 0
+        """The end of the jump with which the replaced partition began. It opens again no lower."""
         self.standby: StandbyState | None = None
         """Set in a standby queue. `move` is then its mirror's fencing token, and the phase is COPYING."""
         self.loading: Generator[None, None, DetachedPartition | RaftqError] | None = None
