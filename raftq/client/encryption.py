@@ -1,4 +1,4 @@
-"""End-to-end encryption of message bodies: producers encrypt ("seal"), consumers decrypt ("open").
+"""End-to-end encryption of bodies and errors: producers encrypt ("seal"), consumers decrypt ("open").
 
 Each body is encrypted separately, so that a message can be delivered, dead-lettered and forwarded
 alone. Nodes never have a key. Destroying a key erases its messages in every replica and backup,
@@ -20,18 +20,25 @@ Rules:
 3. A queue that an SQS gateway created can switch encryption on and off, so it holds plain bodies and
    encrypted ones. The latter start with `MARK`. Dead letters and copies take them to other queues,
    where a client decrypts those whose key it has.
-4. The cryptography package comes with the extra `security`, and is imported when a key is given.
+4. An error is as secret as its body, because exceptions quote data. So the reason of a nack is encrypted too
+   (`raftq.base.failures` has the form), also where a dead letter carries it in a header.
+5. The cryptography package comes with the extra `security`, and is imported when a key is given.
 """
 
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from importlib import import_module
 from typing import Any, Final, Protocol
 
+from raftq.base import failures
+from raftq.base.batch import decode_headers, encode_headers
 from raftq.base.connection_variables import KEY_BYTES
 from raftq.base.env import Entropy
 from raftq.base.env.entropy import secure_bytes
+from raftq.base.reserved_names import DEAD_ERROR_HEADER
 from raftq.base.wire import operations as ops
 from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolError
 
@@ -49,6 +56,12 @@ _CIPHERS_MAX: Final = 1_000
 _CANDIDATES_MAX: Final = 500
 _MESSAGES_PER_KEY: Final = 1 << 24
 """Per derived key; AES-GCM allows 2**32 random nonces."""
+_ERROR_BYTES_MAX: Final = failures.SEALED_BYTES_MAX - OVERHEAD_BYTES
+_CLASS_NAME: Final = re.compile(rf"([A-Z]\w{{0,{failures.CLASS_NAME_MAX - 1}}})(?:: |\Z)", re.ASCII)
+_DEAD_ERROR_NAME: Final = DEAD_ERROR_HEADER.encode()
+
+NO_KEY: Final = b""
+"""In place of a key id: the errors are secret, but no one key is right for them, so only their class is stored."""
 
 Keys = Mapping[str, bytes | Sequence[bytes]]
 """By queue name, a key or a list of keys, newest first. "*" covers any other encrypted queue."""
@@ -67,6 +80,28 @@ class QueueFacts(Protocol):
     def is_encrypted(self) -> bool: ...
     @property
     def may_hold_marked(self) -> bool: ...
+
+
+class _Decryptable(Protocol):
+    """A message whose body is as its queue stores it."""
+
+    body: bytes
+
+    @property
+    def headers(self) -> dict[str, Any]: ...
+
+
+class ExceptionText(str):
+    """The text of an exception as the reason of a nack. It knows the class, which is not encrypted."""
+
+    __slots__ = ("class_name",)
+    class_name: str
+
+    @classmethod
+    def of(cls, error: BaseException) -> "ExceptionText":
+        text = cls(str(error) or type(error).__name__)
+        text.class_name = type(error).__name__
+        return text
 
 
 class ScopedKeys(dict[str, list[bytes]]):
@@ -96,7 +131,7 @@ class Keyring:
         self._sealing: dict[str, bytes] = {}
         self._ids: dict[str, set[bytes]] = {}
         self._scoped = keys if isinstance(keys, ScopedKeys) else None
-        self._seals: dict[str, Seal] = {}
+        self._seals: dict[bytes, Seal] = {}
         self._ciphers: dict[bytes, Any] = {}
         """By key id and first half of a nonce."""
         if not isinstance(keys, Mapping | None):
@@ -153,18 +188,23 @@ class Keyring:
         return MARK + self._seal_of(queue)(body)
 
     def _seal_of(self, queue: str) -> Seal:
-        name = queue if self.has(queue) else "*"
-        found = self._seals.get(name)
-        if found is None:
-            found = self._seals[name] = self._new_seal(queue)
-        return found
-
-    def _new_seal(self, queue: str) -> Seal:
-        number = self._sealing.get(queue) or self._sealing.get("*")
+        number = self._sealing_id(queue)
         if number is None:
             raise AccessDenied(
                 f"the messages of {queue!r} are encrypted: give the client its key, encryption_keys={{{queue!r}: ...}}"
             )
+        return self._seal_with(number)
+
+    def _sealing_id(self, queue: str) -> bytes | None:
+        return self._sealing.get(queue) or self._sealing.get("*")
+
+    def _seal_with(self, number: bytes) -> Seal:
+        found = self._seals.get(number)
+        if found is None:
+            found = self._seals[number] = self._new_seal(number)
+        return found
+
+    def _new_seal(self, number: bytes) -> Seal:
         cipher: Any = None
         head, count = b"", 0
 
@@ -179,6 +219,32 @@ class Keyring:
             return b"".join((head, other, sealed))
 
         return seal
+
+    def error_key(self, queue: QueueFacts, bodies: Iterable[bytes]) -> bytes | None:
+        """Return the id of the key for the errors of these stored bodies, or None if they are not secret.
+
+        It is the queue's key. A consumer of dead letters may have only that of their source, and then uses it.
+        """
+        own = self._sealing_id(queue.name)
+        if queue.is_encrypted and own:
+            return own
+        if not queue.is_encrypted:
+            bodies = (body[len(MARK) :] for body in bodies if body.startswith(MARK))
+        used = {body[1 : 1 + _ID_BYTES] for body in bodies} & self._keys.keys()
+        if not used:
+            return None
+        return own or (used.pop() if len(used) == 1 else NO_KEY)
+
+    def seal_error(self, key_id: bytes, error: str) -> str:
+        """Return the form in which an error is stored. `key_id` is from `error_key`."""
+        return _sealed_error(error, self._seal_with(key_id) if key_id in self._keys else lambda _: b"")
+
+    def open_error(self, queue: str, error: str) -> str:
+        """Return the text of a stored error, or only its class if this client lacks the key."""
+        if self._scoped is None:
+            return opened_error(error, self.open)
+        allowed = self._ids.get(queue, set()) | self._ids.get("*", set())
+        return opened_error(error, partial(self._open_scoped, queue, allowed))
 
     def may_decrypt(self, queue: QueueFacts) -> bool:
         """Return whether some of a queue's bodies may be encrypted, so that they need `opener`."""
@@ -244,6 +310,85 @@ class Keyring:
                 self._ciphers.clear()
             found = self._ciphers[number + half] = _cipher(self._keys[number], half)
         return found
+
+
+def open_message(message: _Decryptable, open_body: Open) -> None:
+    """Decrypt a message's body, and the error that it has if it is a forwarded dead letter. Raises as `open_body`."""
+    stored = message.body
+    message.body = open_body(stored)
+    if message.body is not stored:
+        with suppress(ProtocolError):  # Malformed headers fail only those who read them.
+            open_dead_error(message.headers, stored, open_body)
+
+
+def open_dead_error(headers: dict[str, Any], stored_body: bytes, open_body: Open) -> None:
+    """Decrypt the error in the headers of a forwarded dead letter, whose body is encrypted."""
+    error = headers.get(DEAD_ERROR_HEADER)
+    if isinstance(error, str):
+        mark = MARK if stored_body.startswith(MARK) else b""
+
+        def open_sealed(sealed: bytes) -> bytes:
+            opened = open_body(mark + sealed)
+            if opened == mark + sealed:  # A queue with plain bodies passes those of unknown keys on.
+                raise AccessDenied("this client lacks the key of the error")
+            return opened
+
+        headers[DEAD_ERROR_HEADER] = opened_error(error, open_sealed)
+
+
+def seal_dead_error(headers: bytes, seal: Seal) -> bytes:
+    """Encrypt the error in encoded headers, or a program that passes a dead letter on would store it in the clear."""
+    if _DEAD_ERROR_NAME not in headers:
+        return headers
+    decoded = decode_headers(headers)
+    error = decoded.get(DEAD_ERROR_HEADER)
+    if not isinstance(error, str):
+        return headers
+    return encode_headers(decoded | {DEAD_ERROR_HEADER: _sealed_error(error, seal)})
+
+
+def opened_error(error: str, open_sealed: Open) -> str:
+    """Return the text of a stored error, or only its class if it cannot be decrypted."""
+    encrypted = failures.EncryptedError.parse(error)
+    if encrypted is None:
+        return error
+    try:
+        text = open_sealed(encrypted.sealed).decode(errors="replace")
+    except (AccessDenied, ProtocolError):
+        text = encrypted.shown()
+    return failures.with_mark_of(error, text)
+
+
+def _sealed_error(error: str, seal: Seal) -> str:
+    text = failures.without_given_up(error)
+    if not text or failures.is_own_error(text) or failures.EncryptedError.parse(text):
+        return str(error)
+    name = error.class_name if isinstance(error, ExceptionText) else text
+    sealed = seal(failures.cut_to(text, _ERROR_BYTES_MAX).encode())
+    encrypted = failures.EncryptedError(_leading_class(name), sealed)
+    return failures.with_mark_of(error, encrypted.stored())
+
+
+def _leading_class(text: str) -> str:
+    """Return the exception's class with which a text begins, or "". Any other first word may be the secret."""
+    match = _CLASS_NAME.match(text)
+    if match is None:
+        return ""
+    name = match[1]
+    # The class of an error in a handler process may not be loaded in this one.
+    is_conventional = name.isalpha() and name.endswith(("Error", "Exception"))
+    is_known = is_conventional or text.startswith(failures.UNKNOWN_TASK) or _is_exception_class(name)
+    return name if is_known else ""
+
+
+def _is_exception_class(name: str) -> bool:
+    pending: list[type] = [BaseException]
+    while pending:
+        kind = pending.pop()
+        if kind.__name__ == name:
+            return True
+        pending += type.__subclasses__(kind)
+    return False
 
 
 def _id(key: bytes) -> bytes:

@@ -59,6 +59,8 @@ class Target(NamedTuple):
     group: GroupId
     session: SessionId
     is_by_key: bool = False
+    error_key: bytes | None = None
+    """The id of the key that encrypts the reason of a nack; None if the messages are not encrypted."""
 
 
 class NackOptions(TypedDict):

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any, Generic, Protocol, TypeVar
 
 from raftq import MessageStatus
+from raftq.base.failures import without_given_up
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration, duration_us
 from raftq.errors import RaftqError
@@ -20,7 +21,6 @@ from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.outcomes import FinishedJob, result_of
 from raftq.jobs.running import warn_if_waiting_in_task
 from raftq.jobs.values.hints import ANY
-from raftq.worker.error_texts import without_given_up
 
 Result = TypeVar("Result")
 Result_co = TypeVar("Result_co", covariant=True)

@@ -14,6 +14,7 @@ import msgspec
 
 from raftq import MessageStatus
 from raftq.base.endings import CANCELLED, DELIVERY_LIMIT
+from raftq.base.failures import without_given_up
 from raftq.client.internal.results import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
 from raftq.jobs.calls.ids import not_found
@@ -23,7 +24,6 @@ from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.results import may_name_class, read_result, write_result
 from raftq.jobs.values.value_free import class_names, describe_without_values
-from raftq.worker.error_texts import without_given_up
 from raftq.worker.logs import describe, escape, log
 
 _UNSTORABLE: Final = "unstorable_result"

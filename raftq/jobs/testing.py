@@ -15,6 +15,7 @@ from typing import Any, Final, TypeVar
 
 from raftq import MessageStatus
 from raftq.base.env import ambient
+from raftq.base.failures import as_given_up, is_given_up
 from raftq.base.ids import Offset
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import duration_us
@@ -49,7 +50,6 @@ from raftq.jobs.outcomes import UNFINISHED, FinishedJob, JobOutcome, decode_outc
 from raftq.jobs.reporting import ProgressReporter, progress_in
 from raftq.jobs.sizes import check_call_size
 from raftq.worker.control import is_abort
-from raftq.worker.error_texts import as_given_up, is_given_up
 from raftq.worker.hooks import Hooks
 from raftq.worker.logs import describe
 

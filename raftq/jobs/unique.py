@@ -32,6 +32,7 @@ from msgspec.structs import replace
 
 from raftq import MessageStatus, QueueSummary, Receipt
 from raftq.base.env import ambient
+from raftq.base.failures import UNKNOWN_TASK
 from raftq.base.limits import SECOND
 from raftq.base.partial_effects import after_effect
 from raftq.base.task_groups import together
@@ -56,7 +57,6 @@ from raftq.jobs.core.queues import OutgoingCall, TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry
 from raftq.jobs.tokens import TokenHistory, TokenLog, UniqueToken, new_token
-from raftq.worker.error_texts import UNKNOWN_TASK
 from raftq.worker.grants import CheckedGrants, NeededGrant
 
 _RACES_MAX: Final = 3

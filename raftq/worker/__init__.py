@@ -15,7 +15,6 @@ event loop does all I/O with the cluster, so that a busy handler cannot delay ac
     retries      the pause before the next attempt, and the limit on attempts
     expiry       predicts when a queue will expire a job
     failures     logs failures, and reports them to error trackers
-    error_texts  the errors that a worker gives to the messages that it returns
     soft_limits  interrupts a job at its soft time limit
     burst        decides when a worker with `burst` stops
     loading      imports a handler or a hook by name

@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq import Consumer
 from raftq.base.env import ambient
-from raftq.base.failures import OVERDUE
+from raftq.base.failures import OVERDUE, WORKER_DIED, as_given_up
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import cancel_all
 from raftq.base.text.parsing import duration_us
@@ -27,7 +27,6 @@ from raftq.federation.internal.workers import PolledParts
 from raftq.worker import failures
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.control import JobControl
-from raftq.worker.error_texts import WORKER_DIED, as_given_up
 from raftq.worker.expiry import expiry, own_expiry
 from raftq.worker.health import QueueJobs, WorkerHealth
 from raftq.worker.jobs import (

@@ -29,13 +29,13 @@ from typing import Any, Final, Protocol
 
 from raftq.base.backoff import Backoff
 from raftq.base.env.service_output import count_dropped_by_child
+from raftq.base.failures import HANDLER_DIED
 from raftq.client.internal.deliveries import DeliveryWatch
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import InvalidArgument, StaleReceipt, UnsupportedVersion
 from raftq.worker import channel
 from raftq.worker.control import Report
 from raftq.worker.dispatch import ISOLATION_SECONDS, NOT_STARTED, DispatchedJob, KilledOutcome, Outcome
-from raftq.worker.error_texts import HANDLER_DIED
 from raftq.worker.failures import log_loss
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.jobs import ProcessDied

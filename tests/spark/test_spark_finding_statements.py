@@ -8,13 +8,13 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_queue_model import SLO, aggregate_rows, attempt, during, rows_of, run_fleet
 
+from raftq.base.failures import WORKER_DIED
 from raftq.spark.analysis.aggregates import Stretch
 from raftq.spark.analysis.causes import kinds
 from raftq.spark.analysis.causes.kinds import Cause
 from raftq.spark.analysis.incidents import incidents_of
 from raftq.spark.analysis.problems import DEAD_LETTERS, SLO_MISSED, Problem
 from raftq.spark.analysis.report import make_report
-from raftq.worker.error_texts import WORKER_DIED
 
 SECONDS = 1200
 

@@ -20,8 +20,10 @@ def check_positions(references: list[MessageReference]) -> None:
         raise InvalidArgument('a position cannot be negative; only a send with acks="quorum" learns its offset')
 
 
-def status_of(row: ops.StatusRow) -> MessageStatus:
+def status_of(router: Router, queue: str, row: ops.StatusRow) -> MessageStatus:
     state, reason, error, delivery_count, until = row
+    if error:
+        error = router.keyring.open_error(queue, error)
     return MessageStatus(cast("MessageState", state), reason, error, delivery_count, until / SECOND_US or None)
 
 
@@ -84,4 +86,4 @@ class StatusLookup:
             if (await self._router.current_queue(self._name, self._seconds)).id == queue.id:
                 raise
             return await self._ask(expected_id, partition, offsets)
-        return list(map(status_of, reply["statuses"]))
+        return [status_of(self._router, self._name, row) for row in reply["statuses"]]

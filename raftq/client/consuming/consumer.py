@@ -64,10 +64,10 @@ from raftq.client.consuming.settle import (
     is_failure,
     ranges_of,
     runs_of,
-    sendable,
 )
 from raftq.client.consuming.suspects import SuspectGate
 from raftq.client.consuming.thread_acks import ThreadAcks
+from raftq.client.encryption import ExceptionText
 from raftq.client.message import AnyMessage, BaseMessage, NackOptions, Settler
 from raftq.client.open_objects import OpenObjects
 from raftq.client.options import visibility_us
@@ -347,7 +347,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         [(target, ranges)] = self._unacked.ranges().items()
         [cause] = self._unacked.within(ranges)
         if target.group == group and not is_claimed(cause):
-            reason = sendable(str(failure) or type(failure).__name__)
+            reason = ExceptionText.of(failure)
             record_losses([cause], "its consumer has nacked it")
             await self._settling.settle(by_target(ranges), NACK, reason=reason)
 

@@ -50,7 +50,7 @@ from raftq.client.consuming.pace import is_fair
 from raftq.client.consuming.policy_cache import PolicyCache
 from raftq.client.consuming.settle import requeue, runs_of
 from raftq.client.consuming.watches import ReadinessWatches
-from raftq.client.encryption import MARK, Open
+from raftq.client.encryption import MARK, Open, open_message
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, Settler, Target, delivered_messages
 from raftq.client.ports import SECOND_US
@@ -546,6 +546,7 @@ class Receiver(Generic[AnyMessage]):
             if self._info.is_encrypted or (
                 self._router.keyring.may_decrypt(self._info) and any(each.body.startswith(MARK) for each in found)
             ):
+                self._note_error_key(found, target)
                 found = self._opened(found, await self._opener(found, deadline), unread)
         except NotInstalled:
             # The messages are fine, and others can read them: this must not count as a failure.
@@ -668,6 +669,13 @@ class Receiver(Generic[AnyMessage]):
         timeout_us = self._policy.applied_to(self._info).visibility_us
         return await self._sessions.of(group).receive(request, deadline, credit, visibility_us=timeout_us)
 
+    def _note_error_key(self, sealed: list[AnyMessage], target: Target) -> None:
+        """Make the nacks of these messages encrypt their reasons, whichever client settles them."""
+        key_id = self._router.keyring.error_key(self._info, (message.body for message in sealed))
+        target = target._replace(error_key=key_id)
+        for message in sealed:
+            message.source.target = target
+
     async def _opener(self, sealed: list[AnyMessage], deadline: RetryDeadline) -> Open:
         def call(request: ops.Call[ops.Sources]) -> Awaitable[ops.Sources]:
             return self._router.call(request, deadline.left())
@@ -697,7 +705,7 @@ class Receiver(Generic[AnyMessage]):
                 denied.append(message)
                 continue
             try:
-                message.body = open_body(message.body)
+                open_message(message, open_body)
             except ProtocolError as error:
                 partition, delivery = message.source.partition, message.source.delivery
                 item = SettleItem(partition, delivery, message.offset, Offset(message.offset + 1))

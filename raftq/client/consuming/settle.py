@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Unpack
 
+from raftq.base.failures import cut_to
 from raftq.base.ids import Offset
 from raftq.base.limits import LAZY_ACK_MICROS, MAX_ACK_RANGES, MAX_REASON_BYTES, SESSION_REPLIES, VISIBILITY_MICROS_MAX
 from raftq.base.outcomes import combined
@@ -65,12 +66,6 @@ def is_failure(error: BaseException | None) -> bool:
     if isinstance(error, RaftqError):
         return not error.retriable
     return isinstance(error, Exception)
-
-
-def sendable(reason: str) -> str:
-    """Truncate and escape a reason, so that a long or invalid exception text does not fail the nack."""
-    start = reason[:MAX_REASON_BYTES]
-    return start.encode(errors="backslashreplace")[:MAX_REASON_BYTES].decode(errors="ignore")
 
 
 def ranges_of(messages: Iterable[BaseMessage]) -> list[SourceRange]:
@@ -197,7 +192,7 @@ def settle_error(errors: Sequence[RaftqError]) -> RaftqError:
 
 def receipts_of(target: Target, items: Iterable[SettleItem]) -> list[DeliveryReceipt]:
     """Return one receipt per message of the ranges."""
-    queue, _, subscription, group, session, _ = target
+    queue, _, subscription, group, session, *_ = target
     return [
         DeliveryReceipt(queue, subscription, group, session, partition, delivery, Offset(offset))
         for partition, delivery, start, stop in items
@@ -287,7 +282,7 @@ class Settling:
             try:
                 with SettleAttempt(self._own(ranges)):
                     await self.settle(
-                        by_batch(ranges), NACK, time_us=delay_us, count=count, reason=sendable(reason), reject=reject
+                        by_batch(ranges), NACK, time_us=delay_us, count=count, reason=reason, reject=reject
                     )
             finally:
                 # Whatever the outcome: if the nack failed, the visibility timeout requeues them.
@@ -368,6 +363,8 @@ class Settling:
         self, deadline: RetryDeadline, target: Target, items: list[SettleItem], action: SettleAction
     ) -> list[RaftqError]:
         """Send one target's requests in turn until one fails. Return errors for what was not confirmed."""
+        if action.reason:
+            action = action._replace(reason=self._stored_reason(target, action.reason))
         errors: list[RaftqError] = []
         parts = iter(_request_parts(target, items, action.kind))
         for part in parts:
@@ -383,6 +380,12 @@ class Settling:
                     # The response to an earlier attempt has expired with its session.
                     errors[-1].outcome = "unknown"
         return errors
+
+    def _stored_reason(self, target: Target, reason: str) -> str:
+        """Encrypt a reason if its messages are. It is cut, so that a long or invalid text does not fail the nack."""
+        if target.error_key is not None:
+            reason = self._sessions.seal_error(target.error_key, reason)
+        return cut_to(reason, MAX_REASON_BYTES)
 
     async def send(
         self, deadline: RetryDeadline, target: Target, items: list[SettleItem], action: SettleAction

@@ -26,7 +26,7 @@ from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.base.wire.reading import StoredBatch
 from raftq.client.client import BaseClient
-from raftq.client.encryption import Open
+from raftq.client.encryption import Open, open_message
 from raftq.client.message import BaseMessage, BatchSource, messages_of
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.outgoing import SentBatch, stored_batch
@@ -218,14 +218,14 @@ class MessageWalker:
         """Return the state and the attempts of one message, also if it is finished."""
         reply = await self._details(partition, offset, single=True)
         attempts = tuple(
-            Attempt(delivery, session, began / SECOND_US, ended / SECOND_US, outcome, error)
+            Attempt(delivery, session, began / SECOND_US, ended / SECOND_US, outcome, self._readable(error))
             for delivery, session, began, ended, outcome, error in reply["attempts"]
         )
         holder = None
         if "holder" in reply:
             name, since = reply["holder"]
             holder = MessageHolder(name, since / SECOND_US)
-        return MessageStateRange(*reply["ranges"][0], attempts, holder)
+        return self._row(reply["ranges"][0])._replace(attempts=attempts, holder=holder)
 
     async def retained(self, partition: int, *, since: float = 0.0) -> range:
         """Return the offsets that the log has, and that were stored from the time `since` on."""
@@ -443,8 +443,15 @@ class MessageWalker:
     ) -> StatePage:
         """Return one page of the unfinished messages from the offset `start` on. `tried` is as in `walk`."""
         reply = await self._details(partition, start, tried=tried)
-        rows = [MessageStateRange(*row) for row in reply["ranges"]]
+        rows = [self._row(row) for row in reply["ranges"]]
         return StatePage(rows, reply["stop"], reply["more"])
+
+    def _row(self, fields: Iterable[Any]) -> MessageStateRange:
+        row = MessageStateRange(*fields)
+        return row._replace(error=self._readable(row.error)) if row.error else row
+
+    def _readable(self, error: str) -> str:
+        return self._router.keyring.open_error(self.name, error)
 
     async def _details(
         self, partition: int, start: int, *, tried: str | None = None, single: bool = False
@@ -488,7 +495,7 @@ def _collected(step: LazyWalkStep) -> WalkStep:
 def _decrypted(found: WalkedMessage, decrypt: Open | None) -> WalkedMessage | UnreadableMessages:
     if decrypt is not None:
         try:
-            found.message.body = decrypt(found.message.body)
+            open_message(found.message, decrypt)
         except (AccessDenied, ProtocolError) as error:
             found.message.body = b""
             return UnreadableMessages(

@@ -5,6 +5,7 @@ from typing import Any, Final, NamedTuple
 from raftq.base.batch import Batch
 from raftq.base.ids import Offset, Partition
 from raftq.client.client import BaseClient
+from raftq.client.encryption import open_message
 from raftq.client.internal.requests import router_of
 from raftq.client.message import BaseMessage, BatchSource, messages_of
 from raftq.client.producing.outgoing import stored_batch
@@ -49,7 +50,7 @@ async def read_stored(client: BaseClient[Any], queue: str, *, partition: int, of
     source = BatchSource(reader_target(info, number), client, batch, stored, 0, 0, start, Offset(start + 1))
     [message] = messages_of(source, BaseMessage)
     if (decrypt := await reads.opener()) is not None:
-        message.body = decrypt(message.body)
+        open_message(message, decrypt)
     identity = stored_batch(router.cluster, data, number, stored.base_offset)
     is_absent = offset in AbsentOffsets.of_reply(reply, await reads.skipped(number)).offsets()
     return StoredMessage(message, receipt_at(partition, offset, identity), is_absent)

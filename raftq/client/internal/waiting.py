@@ -199,7 +199,8 @@ class _WaitGroup:
         except WIRE_ERRORS as error:
             self._router.note_failure(queue.groups[self._subject.partition], error)
             raise
-        statuses = dict(zip(reply["offsets"], map(status_of, reply["statuses"]), strict=True))
+        finished = (status_of(self._router, queue.name, row) for row in reply["statuses"])
+        statuses = dict(zip(reply["offsets"], finished, strict=True))
         for caller in callers:
             status = statuses.get(caller.reference.position.offset)
             if status == UNKNOWN:

@@ -13,6 +13,7 @@ from raftq.base.batch import Headers, encode_headers
 from raftq.base.env import Clock
 from raftq.base.limits import MAX_KEY_BYTES, MAX_MESSAGE_BYTES
 from raftq.base.text.parsing import shown
+from raftq.client.encryption import Seal, seal_dead_error
 from raftq.client.options import (
     NOTHING,
     PLAIN,
@@ -40,6 +41,11 @@ class Envelope:
         self.shared = shared
         self.size = len(key) + len(headers)
 
+    def sealed(self, seal: Seal) -> "Envelope":
+        """Return the envelope for an encrypted body."""
+        headers = seal_dead_error(self.headers, seal)
+        return self if headers is self.headers else Envelope(self.key, headers, self.extras, self.shared)
+
 
 BARE: Final = Envelope()
 
@@ -63,6 +69,11 @@ class MessageColumns(NamedTuple):
             if column is not None:
                 sizes = map(add, sizes, map(len, column))
         return sizes
+
+    def sealed(self, seal: Seal) -> "MessageColumns":
+        """Return the messages as an encrypted queue stores them."""
+        headers = self.headers and [seal_dead_error(each, seal) for each in self.headers]
+        return self._replace(bodies=list(map(seal, self.bodies)), headers=headers)
 
     def routes(self) -> Sequence[bytes | None] | None:
         """Return what selects each message's partition: its key, or else its dedup id."""

@@ -428,6 +428,7 @@ class Producer:
             self._check_open()
         if self._seal_body is not None:
             body = self._seal_body(as_bytes(body))
+            envelope = envelope.sealed(self._seal_body)
         elif type(body) is not bytes:
             body = as_bytes(body)
         size = len(body)
@@ -532,7 +533,7 @@ class Producer:
         if not messages.bodies:
             return [], None
         if self._seal_body is not None:
-            messages = messages._replace(bodies=list(map(self._seal_body, messages.bodies)))
+            messages = messages.sealed(self._seal_body)
         full = self._limits(has_headers=messages.headers is not None)
         self._check_size(max(map(len, messages.bodies)))
         warn_if_any_never_due(self._info, messages, self._clock.wall())

@@ -26,6 +26,7 @@ from raftq.base.text.parsing import shown
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.base.wire.reading import StoredBatch
+from raftq.client.encryption import open_message
 from raftq.client.message import AnyMessage, BatchSource, messages_of
 from raftq.client.reading.budget import HistoryBudget
 from raftq.client.reading.key_pages import KeyPages
@@ -105,7 +106,7 @@ class KeyRead(Generic[AnyMessage]):
         decrypt = await reads.opener() if messages else None
         if decrypt is not None:
             for message in messages:
-                message.body = decrypt(message.body)
+                open_message(message, decrypt)
         return KeyHistory(messages, latest.version)
 
     async def _read_pass(self, reads: QueueReads, start: int, stop: int) -> _KeyReadPass[AnyMessage]:

@@ -34,7 +34,7 @@ from typing import Final, Generic, NamedTuple
 from raftq.base.batch import DEDUP, FLAGS_AT, Batch, SinglesRun, read_header, read_singles
 from raftq.base.ids import Offset, Partition, SessionId
 from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, fields_of
-from raftq.client.encryption import Open
+from raftq.client.encryption import Open, open_message
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, BatchSource, Settler, SinglesSource, Target, messages_of
 from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet
@@ -393,7 +393,7 @@ class PartitionReader(Generic[AnyMessage]):
         if self._decrypt is not None:
             for index, message in enumerate(messages):
                 try:
-                    message.body = self._decrypt(message.body)
+                    open_message(message, self._decrypt)
                 except RaftqError:
                     if message.offset == start:
                         raise
@@ -432,7 +432,7 @@ class PartitionReader(Generic[AnyMessage]):
             messages = [message for message in messages if message.offset not in duplicates]
         if self._decrypt is not None:
             for message in messages:
-                message.body = self._decrypt(message.body)
+                open_message(message, self._decrypt)
         self.ready.extend(messages)
         self._next = stop
         return 1 if stop == batch_end else 0

@@ -13,6 +13,7 @@ from raftq.base.ids import Partition
 from raftq.base.limits import MAX_KEY_BYTES
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.plurals import counted
+from raftq.client.encryption import seal_dead_error
 from raftq.client.options import check_number
 from raftq.client.producing.encoding import MessageColumns
 from raftq.client.producing.producer import too_large_error
@@ -115,6 +116,8 @@ class AppendArguments:
             only_partition(queue.name, len(queue.groups))
         partition = _partition(queue, self._partition, keys, self._versions)
         bodies = stored_bodies(router, queue, bodies)
+        if seal := router.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted):
+            headers = [seal_dead_error(each, seal) for each in headers]
         return PreparedAppend(queue, partition, bodies, keys, headers, self._offset, self._versions)
 
 

@@ -31,6 +31,7 @@ from raftq.client import tracing
 from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.receive import FindReceiver, Receiver, Receivers, check_receive
 from raftq.client.consuming.settle import DirectSettler, notify_settled, ranges_of, requeue, runs_of
+from raftq.client.encryption import ExceptionText
 from raftq.client.message import AnyMessage, BaseMessage
 from raftq.client.options import MessageOptions, visibility_us
 from raftq.client.ports import SECOND_US
@@ -93,7 +94,7 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         self._is_open = False
         try:
             if isinstance(error, Exception):
-                reason = str(error) or type(error).__name__
+                reason = ExceptionText.of(error)
                 await self._commit.requeue(self._commit.received, reason, count=True)
             elif error is not None:
                 # Cancelled or interrupted: requeue in the background, without counting a failure.
@@ -216,6 +217,8 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
             info = await self._router.recent_queue(queue, self._seconds)  # It may allow more now.
             [stored] = stored_bodies(self._router, info, [body])
         self._check_open()
+        if seal := self._router.keyring.sealer(info.name, is_encrypted=info.is_encrypted):
+            envelope = envelope.sealed(seal)
         self._commit.buffer.add(info, stored, envelope)
         self._commit.locations.add(info.name, info.id)
 

@@ -720,6 +720,7 @@ class Sessions:
         self.reattached: dict[Callable[[], None], None] = {}
         """Called after a reconnect, in which a session may have lost deliveries."""
         self.deadline, self.allow = router.deadline, router.allow
+        self.seal_error = router.keyring.seal_error
         router.on_connection_lost = self._recover
         router.on_slow_download = self._extend_in_transit
 

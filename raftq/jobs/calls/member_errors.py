@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Any, Final, Self
 
 from raftq import DeadLetter, MessageStatus
+from raftq.base.failures import without_given_up
 from raftq.base.security.permissions import User
 from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.requests import BaseClient
@@ -25,7 +26,6 @@ from raftq.jobs.calls.log_names import FLOWS_QUEUE, RESULTS_LOG
 from raftq.jobs.calls.own_queues import OwnQueues
 from raftq.jobs.calls.reading import call_in
 from raftq.jobs.calls.records import read_records
-from raftq.worker.error_texts import without_given_up
 
 NAMED_MAX: Final = 3
 """A flow's error names this many failed members."""

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from raftq import Attempt, DeadLetter
 from raftq.base.endings import FORMER_DEAD_LETTERS
-from raftq.base.failures import failures_before_death, is_failure
+from raftq.base.failures import UNKNOWN_TASK, failures_before_death, is_failure, is_given_up
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING, SECOND
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
@@ -23,7 +23,6 @@ from raftq.jobs.calls.job_state import state_of
 from raftq.jobs.calls.log_names import is_application_log
 from raftq.jobs.calls.reading import call_in, cause_of_death, job_name
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
-from raftq.worker.error_texts import UNKNOWN_TASK, is_given_up
 
 STATES: Final = ("ready", "scheduled", "running", "retrying", "dead")
 """The states of a job that has not finished, or that is dead and can be retried."""

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from raftq.base.failures import without_given_up
 from raftq.base.task_groups import together
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
@@ -19,7 +20,6 @@ from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.log_tail import RecordRenewer
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedProgressLog
 from raftq.jobs.core.settings import Settings
-from raftq.worker.error_texts import without_given_up
 from raftq.worker.monitoring import AbortNack
 
 

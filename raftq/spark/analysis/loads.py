@@ -10,13 +10,13 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from raftq.base.failures import WORKER_DIED
 from raftq.base.limits import SECOND
 from raftq.spark.analysis import aggregates, columns, rollups
 from raftq.spark.analysis.aggregates import Crasher, ErrorGroup, KeyLoad, Stretch
 from raftq.spark.analysis.columns import integers, with_columns
 from raftq.spark.analysis.error_groups import error_group
 from raftq.spark.analysis.rollups import Rollup, Rollups
-from raftq.worker.error_texts import WORKER_DIED
 
 _ERRORS: Final = Rollup(("number", "error"), "error", ("example", "first_at"), ("last_at",))
 _KEYS: Final = Rollup(("number", "key"), "key")

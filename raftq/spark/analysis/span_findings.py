@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftq.base.endings import KEY_DELETED, OVERFLOW, PURGED, RETENTION, SUPERSEDED, TTL_EXPIRED
+from raftq.base.failures import UNKNOWN_TASK
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import FAILED_MINUTE_SECONDS, Details, Stretch, Totals, hull
@@ -34,7 +35,6 @@ from raftq.spark.analysis.problems import (
     Problem,
 )
 from raftq.spark.analysis.queue_limits import LimitsChange
-from raftq.worker.error_texts import UNKNOWN_TASK
 
 _FAILED_SHARE: Final = 0.1
 """Fewer failed attempts than this are what retries are for."""

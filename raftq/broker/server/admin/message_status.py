@@ -10,6 +10,7 @@ from itertools import chain
 from typing import Final
 
 from raftq.base.batch import read_header, with_queue
+from raftq.base.failures import only_marks
 from raftq.base.ids import Offset
 from raftq.base.limits import KIB, MAX_BATCH_MESSAGES
 from raftq.base.wire import operations as ops
@@ -35,7 +36,7 @@ async def _message_status(call: ServerCall, fields: ops.GetMessageStatus) -> ops
         raise InvalidArgument(f"all messages must be in partition {partition.number}")
     if fields.get("id") not in {None, partition.queue}:  # The name now belongs to another queue.
         return {"statuses": [_row(UNKNOWN, 0)] * len(offsets)}
-    return {"statuses": await _rows(call, partition, _subscription(partition, fields), offsets)}
+    return {"statuses": await _rows(call, fields, partition, offsets)}
 
 
 class AwaitOperation:
@@ -65,7 +66,7 @@ class AwaitOperation:
         partition = open_partition(call.machine, *call.partition)
         subscription = _subscription(partition, fields)
         finished = list(chain.from_iterable(finished_among(partition, subscription, offsets)))
-        rows = await _rows(call, partition, subscription, finished)
+        rows = await _rows(call, fields, partition, finished)
         return {"offsets": finished, "statuses": rows}
 
 
@@ -96,10 +97,15 @@ def _subscription(partition: Partition, fields: ops.OfSubscription) -> Subscript
 
 
 async def _rows(
-    call: ServerCall, partition: Partition, subscription: Subscription, offsets: list[int]
+    call: ServerCall, fields: ops.OfSubscription, partition: Partition, offsets: list[int]
 ) -> list[ops.StatusRow]:
+    """Return the statuses. Errors can quote bodies, so they are only for those who may read the bodies."""
+    request = call.request
+    may_read = not request.user_id or request.principal.may("receive", fields["name"], fields["subscription"])
     lead = call.group.raft.lead_micros()  # How far the group's clock is ahead of wall time.
-    found = await full_statuses(call.group.log, partition, subscription, offsets)
+    found = await full_statuses(call.group.log, partition, _subscription(partition, fields), offsets)
+    if not may_read:
+        found = [each._replace(error=only_marks(each.error)) for each in found]
     return [_row(each, lead) for each in found]
 
 

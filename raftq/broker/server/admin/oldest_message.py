@@ -13,7 +13,7 @@ from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.server.admin.holders import SubscriptionHolders
 from raftq.broker.server.admin.keys import KeyReader
 from raftq.broker.server.stats import lag
-from raftq.broker.server.stats.failures import ERROR_LENGTH_MAX
+from raftq.broker.server.stats.failures import error_summary
 from raftq.broker.server.stats.limits import holding_limit
 from raftq.log.host import Group
 
@@ -64,7 +64,7 @@ def _wait(
         "state": detail.state,
         "deliveries": detail.delivery_count,
         "failures": detail.failures,
-        "error": detail.error[:ERROR_LENGTH_MAX],
+        "error": error_summary(detail.error),
         "session": session,
         "consumer": holders.name_of(partition, offset, session),
         "held_us": max(now - since, 0) if since else 0,

@@ -15,6 +15,7 @@ from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
 from raftq.base.endings import FAILURES
+from raftq.base.failures import without_ciphertext
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import NO_HANDLER_ERROR_PREFIX, is_long_running
@@ -34,7 +35,7 @@ REPEATING_MIN: Final = 3
 DIED_MIN: Final = 10
 DIED_WITHIN_MINUTES: Final = 5
 
-ERROR_LENGTH_MAX: Final = 200
+_ERROR_LENGTH_MAX: Final = 200
 _SPANS_PER_GROUP: Final = 256
 _SPANS_PER_PARTITION_MIN: Final = 8
 _STRATA: Final = 4
@@ -102,7 +103,7 @@ class RecentFailures:
         self.repeating += round(scale * _messages(repeating))
         for span in retries:
             if error := last_error(span.history):
-                self.errors[error[:ERROR_LENGTH_MAX]] += round(scale * _messages([span]))
+                self.errors[error_summary(error)] += round(scale * _messages([span]))
 
     def add_deaths(self, dead: DeadLetters, since: int) -> None:
         """Count the last dead letters, as long as consumers have failed them from the time `since` on."""
@@ -112,7 +113,12 @@ class RecentFailures:
                 return
             self.died += span.stop - span.start
             if span.error:
-                self.errors[span.error[:ERROR_LENGTH_MAX]] += span.stop - span.start
+                self.errors[error_summary(span.error)] += span.stop - span.start
+
+
+def error_summary(error: str) -> str:
+    """Return an error as a diagnosis quotes it. Ciphertexts all differ, so encrypted errors count by their class."""
+    return without_ciphertext(error)[:_ERROR_LENGTH_MAX]
 
 
 def is_failing(*, retrying: int, repeating: int, settle_rate: float, died: int = 0) -> bool:
@@ -134,7 +140,7 @@ def failures_of(
     It would count as such for weeks.
     """
     failures = RecentFailures(died=len(forwarded))
-    failures.errors.update(death.error[:ERROR_LENGTH_MAX] for death in forwarded if death.error)
+    failures.errors.update(error_summary(death.error) for death in forwarded if death.error)
     for partition in partitions:
         subscription = partition.subscriptions.get(name)
         if subscription is None:

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Final
 
+from raftq.base.failures import UNKNOWN_TASK
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, CloseUp
 from raftq.spark.analysis.causes import load
 from raftq.spark.analysis.causes.evidence import GOOD_PART, HALF, MOST, SAMPLE_MIN, EpisodeEvidence, total, with_most
 from raftq.spark.analysis.causes.kinds import JOBS_FAILED, JOBS_POSTPONED, Cause
 from raftq.spark.analysis.phases import pick
-from raftq.worker.error_texts import UNKNOWN_TASK
 
 _TRANSIENT_FACTOR: Final = 2
 """Transient errors come in clumps, so only those beyond this multiple of their usual share count."""
