@@ -18,6 +18,7 @@ from msgspec import Meta, Struct
 
 from raftq.base import levels
 from raftq.base.ids import MAX_GENERATION, GroupId, Index, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.base.jumps import LAST_FLOOR
 from raftq.base.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX_REASON_BYTES
 from raftq.base.placement.federation import ClusterName, ClusterRecord, Destination, Layout, PublicUrl, QueueRecord
 from raftq.base.placement.shards import ClusterHex, ShardMap
@@ -25,7 +26,7 @@ from raftq.base.queue_options import needed_level
 from raftq.base.security.permissions import names_subscription
 from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.broker.metadata import plain
-from raftq.broker.metadata.records import Departure, QueueHistory
+from raftq.broker.metadata.records import WHOLE_CLUSTER, Departure, QueueHistory
 from raftq.errors import InvalidArgument
 from raftq.log.machine import Buffer
 
@@ -159,7 +160,7 @@ class GroupRecovered(Command, frozen=True, tag="recovered"):
     """The same recovery may have allocated any replica id up to this one."""
 
 
-class AbandonGroup(Command, frozen=True, tag="abandon_group"):
+class AbandonGroup(Command, frozen=True, tag="abandon_group", omit_defaults=True):
     """Restart a group empty, because no replica survives. `generation` rises with each such restart."""
 
     group: AnyGroup
@@ -168,8 +169,22 @@ class AbandonGroup(Command, frozen=True, tag="abandon_group"):
     """The group's highest replica id when it was found to be lost."""
     nodes: GroupNodes
     """The nodes of the new replicas. The first of them starts the log."""
+    floor: Annotated[int, Meta(ge=0, le=LAST_FLOOR)] = 0
+    """Its partitions restart with a jump to this offset. With 0, they begin at the generation's first offset."""
 
     needs = levels.ABANDONED_GROUPS
+
+    def required_level(self) -> int:
+        return (levels.JUMPS if self.floor else self.needs).level
+
+
+class RaiseFloor(Command, frozen=True, tag="raise_floor"):
+    """Make the partitions that are created from now on begin with a jump to `floor`: one queue's, or all."""
+
+    floor: Annotated[int, Meta(ge=1, le=LAST_FLOOR)]
+    queue: Annotated[QueueId, Meta(ge=0, le=MAX_ID)] = WHOLE_CLUSTER
+
+    needs = levels.JUMPS
 
 
 class _ClusterCommand(Command, frozen=True):

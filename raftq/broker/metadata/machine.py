@@ -19,6 +19,7 @@ from raftq.broker.metadata import (
     departures,
     feature_level,
     federation,
+    floors,
     groups,
     handovers,
     history,
@@ -85,6 +86,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.ReplicasLeft: groups.left,
     commands.GroupRecovered: recoveries.recovered,
     commands.AbandonGroup: recoveries.abandon,
+    commands.RaiseFloor: floors.raise_floor,
     commands.JoinNode: membership.join,
     commands.RelocateCluster: membership.relocate,
     commands.StartRebalance: rebalance.start,
@@ -433,6 +435,10 @@ class MetadataMachine:
     def next_replica(self) -> ReplicaId:
         """The next replica id. These tables know what became of every replica with a lower one."""
         return self._tables.next_replica
+
+    def floor_of(self, queue: QueueId) -> int:
+        """The offset at which the queue's new partitions begin. `WHOLE_CLUSTER` asks for that of a new queue."""
+        return self._tables.floor_of(queue)
 
     @property
     def next_queue(self) -> QueueId:

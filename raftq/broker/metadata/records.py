@@ -86,6 +86,17 @@ class Rebalance(Struct, frozen=True, array_like=True):
     """Why it leaves the cluster less even than planned."""
 
 
+WHOLE_CLUSTER: Final = QueueId(0)
+"""As the queue of a `Floor`: all queues."""
+
+
+class Floor(Struct, frozen=True, array_like=True):
+    """The offset to which a queue's new partitions jump, because history has gone back."""
+
+    queue: QueueId
+    offset: int
+
+
 class Backup(Struct, frozen=True, array_like=True):
     """A running backup's lock and the last backup's time: one row. Times are microseconds since 1970."""
 
@@ -161,6 +172,8 @@ class Group(Struct, frozen=True, array_like=True):
     """Rises whenever the group is abandoned: restarted empty, because no replica survived."""
     inherited: int = 0
     """The highest generation that a partition had when it arrived here."""
+    floor: int = 0
+    """The offset at which its partitions restarted when it was last abandoned; 0 below feature level 10."""
 
     @property
     def highest_generation(self) -> int:

@@ -146,6 +146,7 @@ def abandon(tables: Tables, command: AbandonGroup) -> GroupReply:
         joining=nodes[1:],
         since=replicas[0].replica,
         generation=command.generation,
+        floor=command.floor,
     )
     tables.put_group(group)
     lost_moves.abandoned(tables, group.group)

@@ -27,7 +27,9 @@ from raftq.base.placement.federation import ClusterRecord, QueueRecord
 from raftq.base.security.records import AccessKeyRow, Account, CreatorRow, QuotaRow, SecurityState, TokenRow
 from raftq.broker.metadata import plain
 from raftq.broker.metadata.records import (
+    WHOLE_CLUSTER,
     Backup,
+    Floor,
     Group,
     Handover,
     HistoryBackfill,
@@ -83,6 +85,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "partition_moves": PartitionMove,
     "backups": Backup,
     "standbys": Standby,
+    "floors": Floor,
 }
 """Tables added after feature level 1, with their row type. Each is an attribute of `Tables`: a dict
 of frozen, array-like rows keyed by their first field."""
@@ -137,6 +140,7 @@ class Tables:
         self.partition_moves: dict[int, PartitionMove] = {}
         self.backups: dict[int, Backup] = {}
         self.standbys: dict[QueueId, Standby] = {}  # Passive copies of other clusters' queues.
+        self.floors: dict[QueueId, Floor] = {}
         self.queue_changes: list[QueueChange] = []
         """Changes made by the command being applied. The state machine empties the list."""
         self.decided_moves: list[PartitionMove] = []
@@ -247,6 +251,10 @@ class Tables:
         self.standbys[standby.queue] = standby
         self.version += 1
 
+    def put_floor(self, floor: Floor) -> None:
+        self.floors[floor.queue] = floor
+        self.version += 1
+
     def security_changed(self, state: SecurityState | None = None) -> None:
         """Raise the security revision. Call it after every change to accounts, tokens, access keys or quotas."""
         state = state or self.security
@@ -316,6 +324,7 @@ class Tables:
         del self.names[queue.name]
         self.transaction_use.pop(queue.queue, None)
         self.standbys.pop(queue.queue, None)
+        self.floors.pop(queue.queue, None)
         self._count(queue, -1)
         self.version += 1
 
@@ -340,6 +349,11 @@ class Tables:
     @property
     def security(self) -> SecurityState:
         return self.security_state.get(0) or SecurityState()
+
+    def floor_of(self, queue: QueueId) -> int:
+        """The offset at which the queue's new partitions begin."""
+        rows = (self.floors.get(queue), self.floors.get(WHOLE_CLUSTER))
+        return max((row.offset for row in rows if row is not None), default=0)
 
     def check_not_standby(self, queue: Queue) -> None:
         """Raise QueueInStandby if the queue is a standby that has not been promoted."""

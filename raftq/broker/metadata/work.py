@@ -23,6 +23,8 @@ class ReplicaWork(NamedTuple):
     """Whether it joins an active group. Otherwise `nodes` lists the group's initial members."""
     generation: int = 0
     """If not 0, the replica restarts a lost group empty, as its only voter, with this `Group.generation`."""
+    floor: int = 0
+    """That restart's `Group.floor`."""
 
 
 class NodeWork(NamedTuple):
@@ -96,7 +98,7 @@ def for_node(tables: Tables, name: str, incarnation: NodeIncarnation) -> NodeWor
         is_active = group.state == "active"
         work = ReplicaWork(number, replica.replica, group.nodes, joins=is_active)
         if replica is group.founder:
-            create.append(work._replace(generation=group.generation))
+            create.append(work._replace(generation=group.generation, floor=group.floor))
         elif replica.state == "pending":
             create.append(work)
         elif replica.state == "created":

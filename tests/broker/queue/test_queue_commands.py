@@ -29,6 +29,7 @@ from raftq.broker.queue.commands.forward import (
     encode_missing_target,
 )
 from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
+from raftq.broker.queue.commands.jump import JumpGroup, at_floor, encode_jump
 from raftq.broker.queue.commands.lead import SetLead, encode_set_lead
 from raftq.broker.queue.commands.losses import DiscardLost, encode_discard_lost
 from raftq.broker.queue.commands.matches import MatchStored, encode_match_stored
@@ -118,6 +119,8 @@ HEADERS = {
     "restart_partition": encode_restart_partition(
         4, commands.core.encode_add_partition(7, 3, 2, LIMITED, [SubscriptionSpec("a")])
     ),
+    "jump": encode_jump(2**52),
+    "open_at_floor": at_floor(2**52, commands.encode_configure(7, 3, 2, LIMITED)),
     "drop": commands.encode_drop(7, 3, force=True),
     "subscribe_earliest": commands.encode_subscribe(BY, **WHERE),
     "subscribe_latest": commands.encode_subscribe(BY, **WHERE, start="latest"),
@@ -196,6 +199,8 @@ MEANINGS = {
     "add_partition": commands.Configure(7, 3, 2, LIMITED, False, (SubscriptionSpec("a"), SubscriptionSpec("b", 9))),
     "configure": commands.Configure(7, 3, 2**33, LIMITED),
     "restart_partition": RestartPartition(4, commands.Configure(7, 3, 2, LIMITED, False, (SubscriptionSpec("a"),))),
+    "jump": JumpGroup(2**52),
+    "open_at_floor": commands.Configure(7, 3, 2, LIMITED, floor=2**52),
     "drop": commands.Drop(7, 3, force=True),
     "subscribe_earliest": commands.Subscribe(CommandSender(*BY), 7, 3, "billing", "earliest"),
     "subscribe_latest": commands.Subscribe(CommandSender(*BY), 7, 3, "billing", "latest"),

@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 
 from raftq.base.batch import CODECS
 from raftq.base.endings import KEY_DELETED, SETTLED_BEFORE, SUPERSEDED
+from raftq.base.ids import GENERATION_OFFSETS, QueueId
 from raftq.base.ids import Partition as PartitionNumber
-from raftq.base.ids import QueueId
 from raftq.base.jumps import Jumps
 from raftq.base.queue_options import SubscriptionPolicy
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
@@ -319,6 +319,17 @@ class Partition:
     @property
     def has_had_messages(self) -> bool:
         return self.jumps.skip(0) < self.next_offset
+
+    @property
+    def first_generation(self) -> int:
+        """The generation in which it began, if it was restarted empty below feature level 10; otherwise 0."""
+        first_end = self.jumps[0].start if self.jumps else self.next_offset
+        return first_end // GENERATION_OFFSETS
+
+    @property
+    def published(self) -> int:
+        """The number of messages that it has had."""
+        return self.messages_from(self.first_generation * GENERATION_OFFSETS)
 
     def messages_from(self, start: int) -> int:
         """The number of messages that were published from this offset on."""

@@ -25,6 +25,7 @@ from raftq.broker.server.controller.lost_groups import (
 )
 from raftq.broker.server.controller.planning import ClusterView
 from raftq.broker.server.controller.replica_search import ReplicaFindings, ReplicaSearch
+from raftq.broker.server.controller.restart import restart_floor
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, InvalidArgument
@@ -51,7 +52,8 @@ class AbandonOperation:
         reasons = {record.group: reason_to_keep(machine, record, findings, lost) for record in records}
         reasons |= _awaiting_subscriptions(machine, reasons, leaderless, findings, lost)
         chosen, kept = _choose(records, reasons, is_named=bool(named))
-        commands = _commands(self.controller.view(machine), chosen)
+        floor = restart_floor(machine, call.context.environment.clock.wall())
+        commands = _commands(self.controller.view(machine), chosen, floor)
         response = _response(machine, commands, kept)
         for command in () if fields.get("dry_run") else commands:
             await call.change(command)  # Proposes it to the metadata group.
@@ -128,7 +130,7 @@ def _needs_subscriptions(queue: Queue, group: GroupId, why: str) -> str:
     return f"it needs the subscriptions of queue {queue.name!r} from group {group}, which has no leader: {why}"
 
 
-def _commands(view: ClusterView, records: list[Group]) -> list[AbandonGroup]:
+def _commands(view: ClusterView, records: list[Group], floor: int) -> list[AbandonGroup]:
     """Place new replicas for each group and build its command. Raises: InvalidArgument if no node fits."""
     placement = {number: group.planned_nodes for number, group in view.groups.items() if number}
     placement |= {record.group: () for record in records}
@@ -145,6 +147,7 @@ def _commands(view: ClusterView, records: list[Group]) -> list[AbandonGroup]:
                 generation=record.highest_generation + 1,
                 highest=max(record.nodes),
                 nodes=nodes[first:] + nodes[:first],
+                floor=floor,
             )
         )
     return commands
@@ -170,7 +173,7 @@ def _response(machine: MetadataMachine, commands: list[AbandonGroup], kept: dict
                 "group": command.group,
                 "generation": command.generation,
                 "nodes": sorted(command.nodes),
-                "first_offset": command.generation * GENERATION_OFFSETS,
+                "first_offset": command.floor or command.generation * GENERATION_OFFSETS,
                 "partitions": partitions[command.group],
             }
             for command in commands

@@ -22,6 +22,7 @@ from raftq.broker.metadata.commands import PartitionsAdded
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.core import encode_add_partition
 from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
+from raftq.broker.queue.commands.jump import at_floor
 from raftq.broker.queue.commands.offsets import encode_set_cursor
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.server.admin.all_readers import cursors_of_all_readers
@@ -53,7 +54,8 @@ class QueueGrowth:
 
     async def _grow(self, queue: Queue) -> None:
         with suppress(*WIRE_ERRORS):
-            await _add_partitions(self._cluster, queue, await self._inherited_cursors(queue))
+            cursors = await self._inherited_cursors(queue)
+            await _add_partitions(self._cluster, queue, cursors, self._router.metadata().floor_of(queue.queue))
         self._running.discard(queue.queue)
 
     async def _inherited_cursors(self, queue: Queue) -> list[str]:
@@ -63,7 +65,7 @@ class QueueGrowth:
         return await cursors_of_all_readers(self._cluster, queue)
 
 
-async def _add_partitions(cluster: NodeCalls, queue: Queue, cursors: list[str]) -> None:
+async def _add_partitions(cluster: NodeCalls, queue: Queue, cursors: list[str], floor: int) -> None:
     replies = await cluster.gather([ops.GROUP_SUBSCRIPTIONS(**part) for part in by_group(queue)])
     subscriptions = newest_of_each(SubscriptionSpec.of_row(row) for reply in replies for row in reply["subscriptions"])
     targets = dict(pair for reply in replies for pair in reply.get("holds", ()))
@@ -73,7 +75,7 @@ async def _add_partitions(cluster: NodeCalls, queue: Queue, cursors: list[str]) 
     # `adding` has the group of each new partition.
     for at, group in enumerate(queue.adding, len(queue.groups)):
         new = (queue.queue, Partition(at))
-        header = encode_add_partition(*new, queue.version, config, subscriptions)
+        header = at_floor(floor, encode_add_partition(*new, queue.version, config, subscriptions))
         creations.append(ops.GROUP_PROPOSE(group=group, header=header))
         for name, target in targets.items():
             header = encode_set_hold(SetHold(*new, name, 0, target))

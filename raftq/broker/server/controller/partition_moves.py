@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.base.backoff import Backoff
-from raftq.base.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, MAX_GENERATION, GroupId, Micros, Partition, QueueId
+from raftq.base.ids import GENERATION_EPOCHS, MAX_GENERATION, GroupId, Micros, Partition, QueueId
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
@@ -183,7 +183,7 @@ def _generation(group: Group, row: PartitionMove) -> int:
     A partition's generation rises each time it restarts empty. The partitions may be from another cluster.
     """
     generations = [
-        max(each.next_offset // GENERATION_OFFSETS, each.epoch // GENERATION_EPOCHS)
+        max(each.first_generation, each.epoch // GENERATION_EPOCHS)
         for part in row.parts
         for each in _live(group, part.queue, part.partition)
     ]

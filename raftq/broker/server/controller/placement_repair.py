@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftq.base.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Micros, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, GroupId, Micros, Partition, QueueId
 from raftq.base.observability.logs import logger
 from raftq.base.placement.partitions import Part
 from raftq.base.wire import operations as ops
@@ -30,7 +30,7 @@ from raftq.broker.queue.state.transit import COPYING, FENCED, GONE, OPEN, VERIFI
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.partition_moves import promoted_by
 from raftq.broker.server.controller.replica_search import ReplicaSearch
-from raftq.broker.server.controller.restart import restart_command
+from raftq.broker.server.controller.restart import restart_command, restart_floor
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.router import Router
@@ -97,7 +97,7 @@ def differences(metadata: MetadataMachine, group: GroupId, machine: QueueMachine
 def _is_unused(partition: PartitionState | None) -> bool:
     if partition is None:
         return True
-    return not partition.last_move and not partition.next_offset % GENERATION_OFFSETS
+    return not partition.last_move and not partition.published
 
 
 def _without_unused(copies: Mapping[GroupId, PartitionPresence]) -> Mapping[GroupId, PartitionPresence]:
@@ -230,7 +230,8 @@ class PlacementRepair:
         generation = _highest_generation(metadata) + 1
         _log.error("partition lost in a recovery restarts empty", partition=part, group=host)
         await self._calls.propose(RepairPartition(repair.number, *part, host, generation))
-        header = restart_command(queue, part[1], generation, subscriptions)
+        floor = restart_floor(metadata, self._context.environment.clock.wall())
+        header = restart_command(queue, part[1], generation, subscriptions, floor=floor)
         try:
             await self._calls.call(ops.GROUP_PROPOSE(group=host, header=header))
         except InvalidArgument:

@@ -41,6 +41,7 @@ from raftq.broker.metadata import (
 )
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration.withholding import withholding_command
+from raftq.broker.queue.commands.jump import at_floor
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.replies import DropWaits
 from raftq.broker.server.context import NodeContext, machine_of
@@ -351,6 +352,8 @@ class Reconciler:
                     self._withhold_expired(group, work)
                 # A seal, the first step of an unforced deletion, makes the partition refuse publishes.
                 header = commands.encode_configure(*partition, work.version, config, sealed=isinstance(work, Seal))
+                if machine_of(group).partition_state(*partition) is None:
+                    header = at_floor(machine.floor_of(work.queue), header)
                 self._execute(group, work, header, ready)
 
     def _withhold_expired(self, group: Group, work: Configure | Seal) -> None:

@@ -7,14 +7,18 @@ They open each partition empty, with the subscriptions that the queue has in oth
 import asyncio
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.filters.revisions import newest_of_each
 from raftq.base.ids import Partition
+from raftq.base.jumps import LAST_FLOOR, floor_at, stop_after
 from raftq.base.limits import LOWEST_LIVE_LEVEL, SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.metadata import Group, MetadataMachine, Queue, ReplicaWork
+from raftq.broker.metadata.records import WHOLE_CLUSTER
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.core import encode_add_partition
+from raftq.broker.queue.commands.jump import at_floor
 from raftq.broker.queue.commands.restart import encode_restart_partition
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.server.context import NodeContext
@@ -60,8 +64,7 @@ class GroupRestarts:
         for queue in queues:
             subscriptions = found.subscriptions.get(queue.queue)
             headers += [
-                # The generation rises with each restart, and puts the new offsets above all lost ones.
-                restart_command(queue, Partition(number), work.generation, subscriptions)
+                restart_command(queue, Partition(number), work.generation, subscriptions, floor=work.floor)
                 for number, group in enumerate(queue.groups)
                 if group == work.group
             ]
@@ -110,11 +113,19 @@ def _must_wait(machine: MetadataMachine, sources: list[Group], found: ReplicaFin
 
 
 def restart_command(
-    queue: Queue, number: Partition, generation: int, subscriptions: list[SubscriptionSpec] | None
+    queue: Queue, number: Partition, generation: int, subscriptions: list[SubscriptionSpec] | None, *, floor: int
 ) -> bytes:
-    """The command that opens one partition empty."""
+    """The command that opens one partition empty: at the floor, or if that is 0, at the generation's first offset."""
     config = QueueConfig.from_map(queue.config)
     specs = newest_of_each(subscriptions or [SubscriptionSpec(DEFAULT_SUBSCRIPTION)])
     # One version behind, so that the leader applies whatever the queue's state asks for.
     add = encode_add_partition(queue.queue, number, queue.version - 1, config, specs)
-    return encode_restart_partition(generation, add)
+    return at_floor(floor, encode_restart_partition(generation, add))
+
+
+def restart_floor(machine: MetadataMachine, wall_micros: int) -> int:
+    """The offset at which a lost partition restarts now; 0 below feature level 10."""
+    if not levels.JUMPS.at(machine.level):
+        return 0
+    earlier = max(machine.floor_of(WHOLE_CLUSTER), *(group.floor for group in machine.groups()))
+    return min(stop_after(earlier, floor_at(wall_micros)), LAST_FLOOR)
