@@ -38,6 +38,7 @@ Reason = Literal[
     "store_unreachable",
     "too_slow",
     "unknown_operation",
+    "would_expire",
 ]
 
 REASONS: Final[Mapping[Reason, str]] = {
@@ -54,6 +55,7 @@ REASONS: Final[Mapping[Reason, str]] = {
     "store_unreachable": "The object store cannot be reached.",
     "too_slow": "The node has closed a connection whose handshake or frame was not finished in time.",
     "unknown_operation": "The node has no operation of this name.",
+    "would_expire": "Unfinished messages have expired since the backup, so its restore needs `if_expired`.",
 }
 """What each reason means. They are sent over the wire, and never changed."""
 

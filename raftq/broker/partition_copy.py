@@ -59,8 +59,6 @@ class PartitionCopy:
         self._choose_shift = choose_shift
         self.stream = 0
         """The encoding of the state that the target has."""
-        self.state_shift = 0
-        """What the target adds to the state's times. It is an estimate if an earlier run sent the state."""
         self.offset = 0
         self.end = 0
         self.is_verified = False
@@ -87,7 +85,6 @@ class PartitionCopy:
         self.offset, self.end, self.is_verified = before["copied"], probe["end"], before["verified"]
         self._copied = before["copied"]
         self.stream = before["stream"]
-        self.state_shift = self._shift
         self.has_all_batches = self.is_verified or before["size"] > 0
 
     async def _export(self, start: int) -> ops.ExportedBatches:
@@ -157,9 +154,9 @@ class PartitionCopy:
             await self.copy_batches()
         while not self.is_verified:
             stream, measured = await self._copy_state()
-            self.state_shift = self._choose_shift(measured)
+            shift = self._choose_shift(measured)
             while not self.is_verified:
-                reply = await self._target(ops.VERIFY_IMPORT(stream=stream, shift=self.state_shift, **self._to))
+                reply = await self._target(ops.VERIFY_IMPORT(stream=stream, shift=shift, **self._to))
                 self.is_verified = reply["verified"]
                 self.stream = reply["stream"]
                 if self.stream != stream:

@@ -9,12 +9,15 @@ from hashlib import sha256
 
 import pytest
 
+from raftq.cli.backup import commands
 from raftq.cli.framework.next_steps import step_maps
 from raftq.copies.backup import create, manifest, prune, restore
+from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.manifest import Manifest, SavedQueue
 from raftq.copies.backup.next_steps import NextStep
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.stores.directory_store import DirectoryStore
+from raftq.embedded import Node
 from raftq.embedded.launcher.processes import Processes
 
 
@@ -172,8 +175,8 @@ def test_a_restore_reports_due_times_and_its_next_backup_works(tmp_path, run, ob
 
     def restored(url):
         command = ("backup", "restore", store, "--to", url)
-        (kept,) = objects(*command, "--keep-due-times")
-        assert (kept["scheduled_messages"], kept["postponed_messages"]) == (1, 0)
+        (kept,) = objects(*command)
+        assert (kept["scheduled_messages"], kept["expired_messages"]) == (1, 0)
         (job,) = objects("job", "list", "q", "--url", url)
         assert job["due"] == due
         assert job["sent_at"] < job["enqueued_at"]
@@ -181,7 +184,7 @@ def test_a_restore_reports_due_times_and_its_next_backup_works(tmp_path, run, ob
         next_backup = kept["next_steps"][0]["command"]
         assert run(*shlex.split(next_backup)[1:]).exit_code == 0
         text = run(*command, "--queue", "q", "--as", "late").stdout
-        assert "postponed 1 scheduled message by" in text
+        assert "kept the due times of 1 scheduled message" in text
         assert next_backup in text
 
     async def main():
@@ -194,6 +197,32 @@ def test_a_restore_reports_due_times_and_its_next_backup_works(tmp_path, run, ob
 
     due = int(time.time()) + 86_400
     asyncio.run(main())
+
+
+def test_a_terminal_is_asked_about_expired_messages_and_a_script_is_refused(tmp_path, run, monkeypatch):
+    def restore(name, *flags, answer=""):
+        where = (tmp_path / "backup", "--to", node.url, "--queue", "q", "--as", name)
+        return run("backup", "restore", *where, *flags, input=answer)
+
+    async def an_hour_later(self):
+        found, now = await catalog(self)
+        return found, now + 3_600_000_000
+
+    catalog = ClusterRequests.catalog
+    with Node(data=tmp_path / "node") as node, node.client(timeout=60) as client:
+        client.create_queue("q")
+        client.send("q", b"code", ttl=1_800)
+        assert run("backup", "create", tmp_path / "backup", "--url", node.url).exit_code == 0
+        monkeypatch.setattr(ClusterRequests, "catalog", an_hour_later)
+        assert "1 unfinished message would expire on arrival (1 in 'q')" in restore("a", answer="shift\n").stderr
+
+        monkeypatch.setattr(commands, "can_ask", lambda: True)
+        assert '"error": "InvalidArgument"' in restore("a", "--json", answer="shift\n").stderr
+        for answer in "yes\n", "":
+            assert restore("a", answer=answer).exit_code != 0
+        assert [each.name for each in client.list_queues()] == ["q"]
+        assert "shifted the times of 1 message" in restore("a", answer="shift\n").stdout
+        assert "1 unfinished message expired" in restore("b", "--if-expired", "expire").stdout
 
 
 def test_a_next_step_shows_no_login():

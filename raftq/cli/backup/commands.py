@@ -22,9 +22,10 @@ from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.next_steps import print_next_steps, step_maps
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, TimeoutOption, ToOption
-from raftq.cli.framework.output import iso, print_json, print_result, print_text, print_warning
+from raftq.cli.framework.output import iso, print_json, print_note, print_result, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
+from raftq.cli.queues.deletion import can_ask
 from raftq.client.client import AsyncClient
 from raftq.client.ports import real_outside
 from raftq.copies.backup import create as creating
@@ -35,9 +36,10 @@ from raftq.copies.backup.credentials import read_users
 from raftq.copies.backup.damage import choose_backup
 from raftq.copies.backup.manifest import Manifest, check_complete, lacking
 from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.times import IfExpired
 from raftq.copies.backup.transfers import THREADS
 from raftq.copies.backup.unfinished import interrupted_backup
-from raftq.errors import Corrupted
+from raftq.errors import Corrupted, InvalidArgument
 
 app = App(help="Back up a running cluster, and restore queues into one.")
 
@@ -54,11 +56,11 @@ KeepDeadLetterQueueOption = Annotated[
         help="Let a copy made with --as forward to the dead-letter queue of its live original.",
     ),
 ]
-KeepDueTimesOption = Annotated[
-    bool,
+IfExpiredOption = Annotated[
+    IfExpired | None,
     typer.Option(
-        "--keep-due-times",
-        help="Deliver scheduled messages and retries at their original times, and overdue ones at once.",
+        help="If unfinished messages have expired since the backup: let them expire, or shift all times of expiry "
+        "by the backup's age. Default: ask."
     ),
 ]
 AcceptLossOption = Annotated[
@@ -282,7 +284,7 @@ def restore(
     ] = True,
     skip_existing: Annotated[bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")] = False,
     keep_dead_letter_queue: KeepDeadLetterQueueOption = False,
-    keep_due_times: KeepDueTimesOption = False,
+    if_expired: IfExpiredOption = None,
     accept_loss: AcceptLossOption = False,
     passphrase_file: PassphraseOption = None,
     timeout: TimeoutOption = DEFAULT_SERVERS.timeout,
@@ -290,8 +292,8 @@ def restore(
 ) -> None:
     """Verify a backup, and restore its queues into a running cluster of any size. It overwrites nothing.
 
-    Scheduled messages are postponed by the backup's age, unless you give --keep-due-times. Nothing
-    expires on arrival. It ends with the next steps, such as the tokens to replace and the next backup.
+    Messages are due and expire at their original times. If unfinished ones have expired since the backup, it asks
+    what to do, or without a terminal needs --if-expired. It ends with the next steps, such as the tokens to replace.
 
     If damage has cost messages that are still needed, it lists them, and changes nothing without --accept-loss.
 
@@ -299,7 +301,7 @@ def restore(
     Versions, offsets and stored positions from before the restore are invalid, because later offsets are used again.
 
     ```
-    raftq backup restore /backups/raftq --to raftq://new1:7400 --keep-due-times
+    raftq backup restore /backups/raftq --to raftq://new1:7400
     raftq backup restore /backups/raftq --queue orders --as orders-restored
     ```
     """
@@ -309,7 +311,7 @@ def restore(
     with suppress(Corrupted):  # An unknown backup is refused without waiting for a cluster.
         repository.manifest(backup)
 
-    async def work(client: AsyncClient) -> tuple[restoring.RestoreResult, Manifest]:
+    async def work(choice: IfExpired | None, client: AsyncClient) -> tuple[restoring.RestoreResult, Manifest]:
         set_threads(THREADS)
         begun = None if backup else await interrupted_backup(client, repository, names)
         manifest, passed_over = await offload(
@@ -325,16 +327,31 @@ def restore(
                 passphrase=passphrase,
                 skip_existing=skip_existing,
                 keeps_dead_letter_queue=keep_dead_letter_queue,
-                keep_due_times=keep_due_times,
+                if_expired=choice,
                 accept_loss=accept_loss,
                 progress=_shown(bar),
             )
         result.lost_backups = passed_over
         return result, manifest
 
-    result, manifest = with_client(ServerOptions(url, timeout), work)
+    servers = ServerOptions(url, timeout)
+    try:
+        result, manifest = with_client(servers, partial(work, if_expired))
+    except InvalidArgument as refusal:
+        if refusal.reason != "would_expire" or as_json or not can_ask():
+            raise
+        result, manifest = with_client(servers, partial(work, _ask_about_expired(refusal)))
     _warn_of_incomplete(manifest, as_json=as_json)
     _show_restored(result, url, as_json=as_json)
+
+
+def _ask_about_expired(refusal: InvalidArgument) -> IfExpired:
+    """Show the count, and return the user's choice. Raises: InvalidArgument if it is neither."""
+    print_note(f"{refusal}.")
+    answer = typer.prompt("Type expire or shift", err=True).strip().lower()
+    if answer not in tuple(IfExpired):
+        raise InvalidArgument("that is neither expire nor shift; nothing was restored")
+    return IfExpired(answer)
 
 
 def _restored_names(queues: list[str], new_names: list[str] | None) -> dict[str, str] | None:
@@ -380,8 +397,6 @@ def _show_restored(result: restoring.RestoreResult, url: str, *, as_json: bool) 
     for kind, found in lists.items():
         if found:
             print_text(f"{kind}: {', '.join(found)}")
-    for line in result.describe_loss():
+    for line in (*result.describe_loss(), *result.describe_times()):
         print_text(line)
-    if due_times := result.due_times_text():
-        print_text(due_times)
     print_next_steps(result.next_steps, url)

@@ -14,6 +14,7 @@ talks to the cluster as a client; see docs/decisions/0020-online-backup.md.
     history      since when a cluster has not gone back in time
     saving       stores one partition's batches and state
     survey       reads what a restore needs, and works out what damage costs
+    times        what becomes of messages that have expired since the backup
     salvage      finds the intact batches in a damaged piece
     damage       lists a restore's loss, and the remedies
     source       reads a saved partition back, for a restore

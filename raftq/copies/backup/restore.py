@@ -9,19 +9,18 @@ Users get their grants only once all queues exist, because their programs can th
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, Literal, cast
 
 from raftq.base.env.offload import offload
-from raftq.base.limits import LOWEST_LIVE_LEVEL, SECOND
+from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.queue_options import LINK_OPTIONS, exported_options
 from raftq.base.reserved_names import RESTORE_LABEL
 from raftq.base.task_groups import together
 from raftq.base.text import going_back
 from raftq.base.text.commands import queue_command
-from raftq.base.text.parsing import exact_duration
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
@@ -36,8 +35,9 @@ from raftq.copies.backup.manifest import Manifest, SavedQueue
 from raftq.copies.backup.next_steps import Credential, NextStep, after_restore
 from raftq.copies.backup.placement import RestorePlacement
 from raftq.copies.backup.repository import BackupRepository
-from raftq.copies.backup.source import STREAM_BITS, SavedSource, has_other_loss, keeps_due_times
+from raftq.copies.backup.source import STREAM_BITS, SavedSource, has_other_loss, keeps_expiries
 from raftq.copies.backup.survey import SurveyedQueues, survey_queues
+from raftq.copies.backup.times import IfExpired, would_expire
 from raftq.copies.backup.unfinished import restore_notes
 from raftq.errors import (
     Corrupted,
@@ -80,9 +80,10 @@ class RestoreResult(RestoreLosses):
     warnings: list[str] = field(default_factory=list)
     scheduled_messages: int = 0
     """The restored messages that were waiting for a due time or a retry."""
-    postponed_messages: int = 0
-    """Those of them that are now due later, by at most `postponed_seconds`."""
-    postponed_seconds: float = 0.0
+    expired_messages: int = 0
+    """The unfinished messages that have expired on arrival."""
+    shifted_messages: int = 0
+    """Those that would have, but got the time to live that they had left."""
     # The saved tokens and access keys that the cluster lacks.
     left_out: list[Credential] = field(default_factory=list)
     next_steps: list[NextStep] = field(default_factory=list)
@@ -91,18 +92,14 @@ class RestoreResult(RestoreLosses):
     positions_warning: str | None = None
     """Says that stored positions can name other messages now; None if no queue was restored."""
 
-    def due_times_text(self) -> str | None:
-        """Says what became of the scheduled messages, if there are any."""
-        if self.postponed_messages:
-            messages = counted(self.postponed_messages, "scheduled message")
-            distance = exact_duration(max(round(self.postponed_seconds), 1))
-            return (
-                f"postponed {messages} by {distance}, the age of the backup; to keep the original "
-                "times, delete the restored queues before clients use them, and repeat with --keep-due-times"
-            )
+    def describe_times(self) -> Iterator[str]:
+        """Say what became of the scheduled and the expired messages, if there are any."""
         if self.scheduled_messages:
-            return f"kept the due times of {counted(self.scheduled_messages, 'scheduled message')}"
-        return None
+            yield f"kept the due times of {counted(self.scheduled_messages, 'scheduled message')}"
+        if self.expired_messages:
+            yield f"{counted(self.expired_messages, 'unfinished message')} expired on arrival"
+        if self.shifted_messages:
+            yield f"shifted the times of {counted(self.shifted_messages, 'message')} that would have expired"
 
 
 @dataclass
@@ -128,20 +125,24 @@ async def restore(
     passphrase: Passphrases = None,
     skip_existing: bool = False,
     keeps_dead_letter_queue: bool = False,
-    keep_due_times: bool = False,
+    if_expired: IfExpired | Literal["expire", "shift"] | None = None,
     accept_loss: bool = False,
     progress: Progress = no_progress,
 ) -> RestoreResult:
     """Restore the queues in `names` under their new names; by default all, with users and settings.
 
     A copy beside its original does not forward to that one's dead-letter queue, unless
-    `keeps_dead_letter_queue`. Scheduled messages and retries are postponed by the backup's age, unless
-    `keep_due_times`. Either way, times to live and retention resume from the time of the backup.
+    `keeps_dead_letter_queue`.
+
+    Messages are due and expire at their original times, and a log's retention keeps the time that it had left.
+    If unfinished messages have expired since the backup, `if_expired` must say whether to "expire" them, or to
+    "shift" all times of expiry by the backup's age. Without it, the restore raises InvalidArgument with the reason
+    "would_expire".
 
     Damage that costs needed messages or the users raises Corrupted. With `accept_loss`, everything else is
     restored, and the result lists the loss.
 
-    Raises: RaftqError, OSError. Nothing has changed after Corrupted, QueueExists or a wrong passphrase.
+    Raises: RaftqError, OSError. Nothing has changed after Corrupted, QueueExists, that refusal or a wrong passphrase.
     """
     cluster, is_whole = ClusterRequests(client), names is None
     if names is None:
@@ -150,6 +151,8 @@ async def restore(
     _check_saved(manifest, names)
     if len(set(names.values())) < len(names):
         raise InvalidArgument("two queues cannot be restored under one name")
+    if if_expired not in (None, *IfExpired):
+        raise InvalidArgument(f"if_expired is 'expire' or 'shift', not {if_expired!r}")
     await require_live_level(client)
     catalog, now = await cluster.catalog()
     if is_whole and with_users and manifest.is_secured and not catalog["is_secured"]:
@@ -157,7 +160,7 @@ async def restore(
             "the backup is of a secured cluster, and this one is open; create its administrator "
             "first, or restore with --no-users"
         )
-    run = _RestoreRun(cluster, repository, manifest, names, progress, keep_due_times=keep_due_times)
+    run = _RestoreRun(cluster, repository, manifest, names, progress, if_expired=if_expired, now=now)
     result = run.result
     is_secured = catalog["is_secured"]
     restores_users = is_whole and with_users
@@ -228,9 +231,12 @@ class _RestoreRun:
         names: Mapping[str, str],
         progress: Progress,
         *,
-        keep_due_times: bool,
+        if_expired: str | None,
+        now: int,
     ) -> None:
-        self._keep_due_times = keep_due_times
+        self._is_expiry_decided = if_expired is not None
+        self._shifts_expiries = if_expired == IfExpired.SHIFT
+        self._began_at = now
         self._verified = SurveyedQueues()
         self._finished: list[SavedQueue] = []
         """The skipped queues that an earlier run has restored from this backup."""
@@ -288,7 +294,7 @@ class _RestoreRun:
     ) -> SavedUsers:
         """Read the users and all objects of the queues, and put what their damage costs into the result.
 
-        Raises: Corrupted, UnsupportedVersion, AuthenticationFailed, and what the store raises.
+        Raises: Corrupted, UnsupportedVersion, AuthenticationFailed, InvalidArgument, and what the store raises.
         """
         report = DamageReport(self._repository, self._manifest, self.result, self.result.warnings)
         saved_users = await offload(partial(report.read_users, passphrase, needs_users=needs_users))
@@ -296,11 +302,24 @@ class _RestoreRun:
         if accept_loss:
             # An interrupted run has not listed the loss of the queues that it finished.
             queues += self._finished
-        self._verified = await survey_queues(self._repository, queues, self._progress)
+        check_expiry = partial(self._check_expiry_is_decided, targets)
+        self._verified = await survey_queues(
+            self._repository, queues, self._progress, now=self._began_at, check_states=check_expiry
+        )
         report.add(list(self._verified.damage.values()))
         if not accept_loss:
             await offload(report.require_no_loss)
+        check_expiry(self._verified)  # It now has the damaged partitions too.
         return saved_users
+
+    def _check_expiry_is_decided(self, targets: list[_RestoredQueue], surveyed: SurveyedQueues) -> None:
+        """Raise InvalidArgument if messages would expire on arrival, and the caller has not said what to do."""
+        expired: Counter[int] = Counter()
+        for (queue, _), count in surveyed.expired.items():
+            expired[queue] += count
+        by_name = {each.saved.name: expired[each.saved.id] for each in targets if expired[each.saved.id]}
+        if by_name and not self._is_expiry_decided:
+            raise would_expire(by_name)
 
     async def check_level(self, client: AsyncClient) -> None:
         """Refuse what the cluster could not import, before a queue is left half made. Raises: UnsupportedVersion."""
@@ -381,7 +400,7 @@ class _RestoreRun:
                 await accounts.complete_creators()
             await self._switch(some)
             for target in some:
-                self._count_scheduled(target)
+                self._count_timed(target)
                 target.copies.clear()
 
     def note_reused_offsets(self) -> None:
@@ -392,31 +411,27 @@ class _RestoreRun:
         if restored or self._finished:
             result.positions_warning = going_back.reused_offsets("restore", are_versions_void=result.versions_void)
 
-    def _postponed(self, target: _RestoredQueue) -> list[tuple[int, int]]:
-        """The number of postponed messages and the microseconds, for each partition that has any."""
-        return [
-            # `state_shift` is what the target has added to the saved times.
-            (count, copy.state_shift)
-            for number, copy in target.copies.items()
-            if (count := self._verified.delayed[target.saved.id, number])
-            if copy.state_shift > 0 and not keeps_due_times(copy.stream)
-        ]
-
-    def _count_scheduled(self, target: _RestoredQueue) -> None:
+    def _count_timed(self, target: _RestoredQueue) -> None:
         result = self.result
         for number in target.copies:
             result.scheduled_messages += self._verified.delayed[target.saved.id, number]
-        for count, micros in self._postponed(target):
-            result.postponed_messages += count
-            result.postponed_seconds = max(result.postponed_seconds, micros / SECOND)
+            expired = self._verified.expired[target.saved.id, number]
+            if self._shifts_expiries:
+                result.shifted_messages += expired
+            else:
+                result.expired_messages += expired
 
-    def _check_due_times(self, targets: list[_RestoredQueue]) -> None:
-        """Refuse to open queues whose messages an interrupted restore has postponed for good."""
-        if names := [each.name for each in targets if self._postponed(each)]:
-            raise MoveFailed(
-                f"the restore of {', '.join(names)} began without --keep-due-times; delete each "
-                "with `raftq queue delete NAME --force`, and repeat"
-            )
+    def _check_expiries(self, targets: list[_RestoredQueue]) -> None:
+        """Refuse to open a queue for whose expired messages an interrupted restore has made the other choice."""
+        for target in targets:
+            for number, copy in target.copies.items():
+                began_with = IfExpired.EXPIRE if keeps_expiries(copy.stream) else IfExpired.SHIFT
+                is_same = (began_with == IfExpired.SHIFT) == self._shifts_expiries
+                if self._verified.expired[target.saved.id, number] and not is_same:
+                    raise MoveFailed(
+                        f"the restore of {target.name!r} began as with `--if-expired {began_with}`; repeat it with "
+                        f"that, or first run `{queue_command('delete', target.name, '--force')}`"
+                    )
 
     def _check_losses(self, targets: list[_RestoredQueue]) -> None:
         """Refuse to open a queue with a loss that an interrupted restore has accepted, and this one would not list."""
@@ -453,8 +468,7 @@ class _RestoreRun:
         except Corrupted as error:
             raise MoveFailed(f"{error}; {_START_AGAIN}") from error
         self._check_losses(targets)
-        if self._keep_due_times:
-            self._check_due_times(targets)
+        self._check_expiries(targets)
         for target in targets:
             link = self._link(target, _FORWARDING)
             if link and not keeps_dead_letter_queue and await self._is_shared(target, _FORWARDING):
@@ -558,7 +572,8 @@ class _RestoreRun:
                 number,
                 self._cluster.outside.entropy.bits(STREAM_BITS),
                 state=self._verified.states.pop((target.saved.id, number), None),
-                target_time=partial(self._log_time, side) if self._keep_due_times else None,
+                target_time=partial(self._log_time, side),
+                shifts_expiries=self._shifts_expiries,
                 damage=self._verified.damage.get((target.saved.id, number)),
             )
             target.copies[number] = PartitionCopy(

@@ -1,8 +1,9 @@
 """Serves a backup's saved partition as the source of a `PartitionCopy`, so that a restore can import it like a
 partition that moves.
 
-The target adds the backup's age to every time in the state, so that nothing expires on arrival. To keep the
-due times, the source subtracts that same age from them first. So the nodes need no rule for it.
+The target adds the backup's age to every time in the state and in the batches. So a log's retention, a subscription's
+expiry and a dedup window keep the time that they had left. Messages keep their own times, because the source subtracts
+that same age from those first. So the nodes need no rule for it.
 """
 
 from bisect import bisect_right
@@ -12,6 +13,7 @@ from typing import Any, Final
 from xxhash import xxh3_64_intdigest
 
 from raftq.base.env.offload import offload
+from raftq.base.ids import NEVER
 from raftq.base.limits import KIB
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.moving import pieces, state_stream
@@ -28,7 +30,7 @@ from raftq.errors import Corrupted
 
 _STATE_BYTES: Final = 256 * KIB
 STREAM_BITS: Final = 62
-"""The random bits of a stream's number. The next bit is set if its state keeps the due times."""
+"""The random bits of a stream's number. The next bit is set if its state keeps the times of expiry."""
 _LOSS_MARK: Final = 0x6C6F73
 """The first 24 of those bits if the state has a loss. The next 16 are then a hash of that loss."""
 _LOSS_HASH_BITS: Final = 16
@@ -52,8 +54,8 @@ def has_other_loss(stream: int, damage: PartitionDamage | None) -> bool:
     return label >> _LOSS_HASH_BITS == _LOSS_MARK and label != _loss_label(damage)
 
 
-def keeps_due_times(stream: int) -> bool:
-    """Whether this encoding of a state keeps its due times. It may be that of an interrupted restore."""
+def keeps_expiries(stream: int) -> bool:
+    """Whether this encoding of a state keeps the times of expiry. It may be that of an interrupted restore."""
     return bool(stream >> STREAM_BITS)
 
 
@@ -66,7 +68,8 @@ class SavedSource:
         number: The partition.
         stream: A random number of `STREAM_BITS`. It names an encoding of the state, so a copy can resume it.
         state: The importable state, if it is decoded already.
-        target_time: Reads the target's log time. With it, the state keeps its due times.
+        target_time: Reads the target's log time.
+        shifts_expiries: Whether messages get the time to live that they had left at the backup.
         damage: The damage in the partition's files, if any.
     """
 
@@ -78,25 +81,26 @@ class SavedSource:
         stream: int,
         *,
         state: DetachedPartition | None = None,
-        target_time: Callable[[], Awaitable[int]] | None = None,
+        target_time: Callable[[], Awaitable[int]],
+        shifts_expiries: bool,
         damage: PartitionDamage | None = None,
     ) -> None:
         self._repository = repository
         self._queue = queue
         self._number = number
         self._damage = damage
-        """The feature level that the target has reported during the import."""
         self._saved = queue.partitions[number]
         # A piece is an object with a range of the partition's batches.
         self._pieces = damage.pieces() if damage else self._saved.pieces
         self._reads = ReadAhead(repository, self._pieces, self._read_piece)
         self._decoded = state
         self._target_time = target_time
+        self._shifts_expiries = shifts_expiries
         self._subtracted = 0
         if label := _loss_label(damage):
             # The highest random bit stays clear, because each new encoding adds one.
             stream = label << _LOSS_AT_BIT | stream % (1 << _LOSS_AT_BIT - 1)
-        self._stream = stream | 1 << STREAM_BITS if target_time else stream
+        self._stream = stream if shifts_expiries else stream | 1 << STREAM_BITS
         self._position = 0
         self._encoded: Iterator[bytes] | None = None
         self._buffer = bytearray()
@@ -119,10 +123,15 @@ class SavedSource:
             restorable_state, self._repository, self._queue, self._number, self._damage
         )
         self._decoded = None
-        if self._target_time is not None:
-            # A negative age means that a clock is wrong. The remaining delays are then the better guide.
-            self._subtracted = max(await self._target_time() - self._saved.log_time, 0)
-            await offload(run, DueTimeShift(-self._subtracted).partition(state.partition))
+        # A negative age means that a clock is wrong. The remaining times are then the better guide.
+        self._subtracted = max(await self._target_time() - self._saved.log_time, 0)
+        backwards = DueTimeShift(-self._subtracted)
+        await offload(run, backwards.partition(state.partition))
+        if not self._shifts_expiries:
+            await offload(run, backwards.expiries(state.partition))
+        if state.partition.timers.next_expiry() is not None:
+            # Otherwise a receive before the target's first tick would get expired messages.
+            state = state._replace(unfinished_tick=NEVER)
         return state_stream.encode(state)
 
     def _read_piece(self, piece: SavedPiece) -> bytes:

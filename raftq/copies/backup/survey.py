@@ -5,7 +5,7 @@ A damaged state costs its partition. Without the state, a waiting message cannot
 acknowledged, cancelled or erased, so the partition begins empty, after its last saved offset.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -39,6 +39,8 @@ class SurveyedQueues:
 
     delayed: dict[_Key, int] = field(default_factory=dict)
     """The number of messages that wait for a due time."""
+    expired: dict[_Key, int] = field(default_factory=dict)
+    """The number of unfinished messages that have expired since the backup."""
     states: dict[_Key, DetachedPartition] = field(default_factory=dict)
     """Some of the importable states. Whoever uses one removes it."""
     damage: dict[_Key, PartitionDamage] = field(default_factory=dict)
@@ -48,12 +50,25 @@ class SurveyedQueues:
 
 
 async def survey_queues(
-    repository: BackupRepository, queues: Sequence[SavedQueue], progress: Progress
+    repository: BackupRepository,
+    queues: Sequence[SavedQueue],
+    progress: Progress,
+    *,
+    now: int,
+    check_states: Callable[[SurveyedQueues], None],
 ) -> SurveyedQueues:
-    """Read all that a restore of the queues would read. Raises: UnsupportedVersion, and what the store raises."""
-    survey = _Survey(repository, queues)
+    """Read all that a restore of the queues at the time `now` would read.
+
+    `check_states` gets what the intact states say, so that it can refuse before all messages are downloaded.
+
+    Raises: UnsupportedVersion, and what the store and `check_states` raise.
+    """
+    survey = _Survey(repository, queues, now)
     checks = verify.checks_of(queues, survey.check_piece, survey.check_state)
-    await verify.failures_of(checks, progress)
+    states = [each for each in checks if each.is_state]
+    await verify.failures_of(states, lambda _, done, total: progress("reading states", done, total))
+    check_states(survey.found)
+    await verify.failures_of([each for each in checks if not each.is_state], progress)
     for queue in queues:
         if any((queue.id, number) in survey.damage for number in range(len(queue.partitions))):
             await offload(survey.assess, queue)
@@ -83,8 +98,9 @@ def _state_parts(repository: BackupRepository, saved: SavedPartition) -> list[by
 class _Survey:
     """One survey in progress. The checks run on threads, and `assess` after all of them."""
 
-    def __init__(self, repository: BackupRepository, queues: Sequence[SavedQueue]) -> None:
+    def __init__(self, repository: BackupRepository, queues: Sequence[SavedQueue], now: int) -> None:
         self._repository = repository
+        self._now = now
         self._kept = set(_worth_keeping(queues))
         self._subscriptions: dict[_Key, list[SubscriptionSpec]] = {}
         self._refusals: dict[str, Exception] = {}
@@ -162,6 +178,8 @@ class _Survey:
         for name in partition.subscriptions_needing_level_10():
             self.found.needing_level_10.add((queue.name, name))
         self.found.delayed[key] = backups.delayed_messages(partition)
+        saved_at = queue.partitions[partition.number].log_time
+        self.found.expired[key] = backups.expiring_messages(partition, after=saved_at, until=self._now)
         if key in self._kept:
             self.found.states[key] = state
 

@@ -34,6 +34,7 @@ class ObjectCheck(NamedTuple):
     size: int
     memory: int
     run: Callable[[], object]
+    is_state: bool = False
 
 
 def verify(repository: BackupRepository, manifest: Manifest, progress: Progress = no_progress) -> None:
@@ -125,7 +126,7 @@ def checks_of(
                 stop = piece.stop
             size = saved.state_bytes
             load = partial(read_state, queue, number)
-            found.append(ObjectCheck(where, saved.state, size, size * _STATE_EXPANSION, load))
+            found.append(ObjectCheck(where, saved.state, size, size * _STATE_EXPANSION, load, is_state=True))
     return found
 
 

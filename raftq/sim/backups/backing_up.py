@@ -101,5 +101,5 @@ class SimBackups:
             manifest,
             names=names,
             skip_existing=True,
-            keep_due_times=bool(manifest.cut_at % 2),  # A repeated restore makes the same choice.
+            if_expired="shift" if manifest.cut_at % 2 else "expire",  # A repeated restore makes the same choice.
         )

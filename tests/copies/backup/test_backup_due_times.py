@@ -1,4 +1,4 @@
-"""When the scheduled messages of a restored queue become due."""
+"""When the scheduled messages of a restored queue become due, and when they expire."""
 
 import asyncio
 from random import Random
@@ -16,7 +16,7 @@ from raftq.copies.backup import verify
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
-from raftq.errors import MoveFailed
+from raftq.errors import InvalidArgument, MoveFailed
 
 DAY = 24 * HOUR
 SEEDS = [1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 8))]
@@ -82,8 +82,8 @@ def test_a_restored_queue_is_due_when_its_untouched_twin_is(node, kind, seed):
         for old, new in "ab", "bc":
             manifest = await create(client, repository)
             await asyncio.sleep(8)
-            result = await restore(client, repository, manifest, names={old: new}, keep_due_times=True)
-            assert result.scheduled_messages > result.postponed_messages == 0
+            result = await restore(client, repository, manifest, names={old: new})
+            assert result.scheduled_messages
         for pause in 0.2, 25:
             await asyncio.sleep(pause)
             for subscription in "default", "other":
@@ -151,7 +151,8 @@ def later_cluster(seconds, *names, **config):
 
 
 @pytest.mark.parametrize("level", [9, 10])
-def test_nothing_expires_on_arrival_and_all_replicas_agree(node, level):
+@pytest.mark.parametrize("choice", ["expire", "shift"])
+def test_messages_expire_on_arrival_only_by_choice_and_all_replicas_agree(node, level, choice):
     repository = new_repository()
     queues = {"own": {}, "native": {"message_ttl": 600}}
     queues["sqs"] = {"semantics": "sqs", "message_ttl": 600}
@@ -160,16 +161,31 @@ def test_nothing_expires_on_arrival_and_all_replicas_agree(node, level):
         for name, options in queues.items():
             await client.create_queue(name, **options)
             ttl = {} if options else {"ttl": 600}
+            await client.send(name, b"acknowledged", **ttl)
+            await client.ack(await client.receive(name))
             await client.send(name, b"ready", **ttl)
             await client.send(name, b"overdue", delay=300, **ttl)
+        await client.subscribe("own", "counts-no-message-twice", start="earliest")
+        await client.cancel("own", [await client.send("own", b"cancelled", ttl=600, delay=60)])
         await client.send("own", b"next month", deliver_at=now(client) + 30 * DAY)
-        return (await statuses(client, "own", 3))[2]
+        await client.send("own", b"lasting", ttl=10 * DAY)
+        return (await statuses(client, "own", 5))[4]
 
     async def check(client):
-        await restore(client, repository, repository.manifest(), keep_due_times=True)
+        with pytest.raises(
+            InvalidArgument, match=r"^6 unfinished .* \(2 in 'own', 2 in 'native', 2 in 'sqs'\)"
+        ) as raised:
+            await restore(client, repository, repository.manifest())
+        assert raised.value.reason == "would_expire"
+        assert "--if-expired expire" in str(raised.value)
+        assert "--if-expired shift" in str(raised.value)
+        assert await client.list_queues() == []
+        result = await restore(client, repository, repository.manifest(), if_expired=choice)
+        assert (result.expired_messages, result.shifted_messages) == ((6, 0) if choice == "expire" else (0, 6))
+        expected = [] if choice == "expire" else [b"ready", b"overdue"]
         for name in queues:
-            assert await drain(client, name) == [b"ready", b"overdue"]
-        return (await statuses(client, "own", 3))[2]
+            assert sorted(await drain(client, name)) == sorted(expected + [b"lasting"] * (name == "own"))
+        return (await statuses(client, "own", 5))[4]
 
     waiting = run(node, fill)
     back_up(node, repository)
@@ -178,6 +194,75 @@ def test_nothing_expires_on_arrival_and_all_replicas_agree(node, level):
         world.kill("n2")
         world.start("n2")
         world.until(lambda: world.digests_agree(1))
+
+
+def test_a_message_that_has_time_left_expires_at_its_original_time(node):
+    async def scenario(client):
+        repository = new_repository()
+        await client.create_queue("q")
+        await client.send("q", b"code", ttl=30)
+        manifest = await create(client, repository)
+        await asyncio.sleep(20)
+        for name in "early", "late":
+            await restore(client, repository, manifest, names={"q": name})
+        early = await drain(client, "early")
+        await asyncio.sleep(11)
+        return early, await drain(client, "late")
+
+    assert run(node, scenario) == ([b"code"], [])
+
+
+def test_a_receive_that_waits_for_the_restore_gets_no_expired_message(node):
+    async def scenario(client):
+        repository = new_repository()
+        await client.create_queue("q")
+        await client.send_many("q", [b"code"] * 3, ttl=5)
+        await client.send("q", b"lasting")
+        manifest = await create(client, repository)
+        await asyncio.sleep(6)
+        exists = asyncio.Event()
+
+        def progress(phase, *_):
+            if phase == "restoring":
+                exists.set()
+
+        options = {"names": {"q": "r"}, "if_expired": "expire", "progress": progress}
+        restored = asyncio.ensure_future(restore(client, repository, manifest, **options))
+        await exists.wait()
+        received = await client.receive("r", max_messages=10, wait=10)
+        await restored
+        return [each.body for each in received]
+
+    assert run(node, scenario) == [b"lasting"]
+
+
+def test_a_logs_retention_keeps_the_time_that_it_had_left(node):
+    repository = new_repository()
+
+    async def fill(client):
+        await client.create_queue("log", retain="log", retain_seconds=60)
+        await client.send("log", b"event")
+        await client.ack(await client.receive("log"))
+        await create(client, repository)
+
+    async def check(client):
+        await restore(client, repository, repository.manifest())
+        await asyncio.sleep(30)
+        return (await client.describe_queue("log")).partitions[0].first_offset
+
+    run(node, fill)
+    with later_cluster(7 * DAY, "n1") as world:
+        assert run(world, check) == 0
+
+
+def test_an_unknown_choice_is_refused(node):
+    async def scenario(client):
+        repository = new_repository()
+        manifest = await scheduled_backup(client, repository)
+        with pytest.raises(InvalidArgument, match="'expire' or 'shift'"):
+            await restore(client, repository, manifest, names={"q": "r"}, if_expired="keep")
+
+    run(node, scenario)
 
 
 def test_a_clock_that_is_behind_does_not_let_a_message_expire_before_it_is_due(node):
@@ -189,7 +274,7 @@ def test_a_clock_that_is_behind_does_not_let_a_message_expire_before_it_is_due(n
         await create(client, repository)
 
     async def check(client):
-        await restore(client, repository, repository.manifest(), keep_due_times=True)
+        await restore(client, repository, repository.manifest())
         assert await drain(client, "q") == []
         assert await client.receive("q", wait=6)
 
@@ -205,7 +290,7 @@ def test_restored_messages_precede_those_with_later_timestamps(node):
         await client.send("q", b"first", timestamp=now(client))
         manifest = await create(client, repository)
         await asyncio.sleep(6)
-        await restore(client, repository, manifest, names={"q": "r"}, keep_due_times=True)
+        await restore(client, repository, manifest, names={"q": "r"})
         await client.send("r", b"second", timestamp=now(client) - 3)
         await asyncio.sleep(11)
         return await drain(client, "r")
@@ -213,7 +298,7 @@ def test_restored_messages_precede_those_with_later_timestamps(node):
     assert run(node, scenario) == [b"first", b"second"]
 
 
-def test_postponed_messages_are_counted_once_with_their_distance(node):
+def test_scheduled_messages_are_counted_once(node):
     async def scenario(client):
         repository = new_repository()
         await client.create_queue("q")
@@ -225,11 +310,9 @@ def test_postponed_messages_are_counted_once_with_their_distance(node):
         manifest = await create(client, repository)
         await asyncio.sleep(10)
         result = await restore(client, repository, manifest, names={"q": "r"})
-        [before], [after] = [await statuses(client, name, 1) for name in "qr"]
-        assert result.postponed_seconds == pytest.approx(after.until - before.until, abs=1e-5)
-        return result.due_times_text()
+        return list(result.describe_times())
 
-    assert run(node, scenario).startswith("postponed 4 scheduled messages by 10 seconds")
+    assert run(node, scenario) == ["kept the due times of 4 scheduled messages"]
 
 
 async def scheduled_backup(client, repository):
@@ -254,7 +337,7 @@ def test_due_times_are_kept_after_an_interruption_at_any_request(node, monkeypat
         monkeypatch.setattr(ClusterRequests, "call", failing)
         for allowed in range(3, 100):
             name, remaining[:] = f"q{allowed}", [allowed]
-            options = {"names": {"q": name}, "keep_due_times": True, "skip_existing": True}
+            options = {"names": {"q": name}, "skip_existing": True}
             try:
                 await restore(client, repository, manifest, **options)
             except InterruptedError:
@@ -276,22 +359,24 @@ def test_a_repeated_restore_notices_that_the_first_made_the_other_choice(node, m
         raise InterruptedError
 
     async def scenario(client):
-        manifest = await scheduled_backup(client, repository)
+        await client.create_queue("q")
+        await client.send("q", b"m", ttl=10)
+        manifest = await create(client, repository)
+        await asyncio.sleep(11)
 
         def attempt(name, **options):
             return restore(client, repository, manifest, names={"q": name}, **options)
 
         with monkeypatch.context() as patch:
             patch.setattr(restoring._RestoreRun, "_switch", interrupted)
-            for name in "kept", "late":
+            for choice in "expire", "shift":
                 with pytest.raises(InterruptedError):
-                    await attempt(name, keep_due_times=name == "kept")
-        assert (await attempt("kept")).postponed_messages == 0
-        with pytest.raises(MoveFailed, match="late began without --keep-due-times"):
-            await attempt("late", keep_due_times=True)
-        await client.delete_queue("late", force=True)
-        await attempt("late", keep_due_times=True)
-        assert await statuses(client, "late", 1) == await statuses(client, "q", 1)
+                    await attempt(choice, if_expired=choice)
+        for first, second in ("expire", "shift"), ("shift", "expire"):
+            with pytest.raises(MoveFailed, match=f"began as with `--if-expired {first}`"):
+                await attempt(first, if_expired=second)
+            await attempt(first, if_expired=first)
+        assert (await drain(client, "expire"), await drain(client, "shift")) == ([], [b"m"])
 
     run(node, scenario)
 
@@ -306,7 +391,7 @@ def test_a_large_state_is_decoded_once_by_the_tool(node, monkeypatch):
         manifest = await create(client, repository)
         await asyncio.sleep(2)
         monkeypatch.setattr(verify, "importable_parts", lambda *a: decoded.append(1) or decode(*a))
-        await restore(client, repository, manifest, names={"q": "r"}, keep_due_times=True)
+        await restore(client, repository, manifest, names={"q": "r"})
         assert await statuses(client, "r", len(delays)) == await statuses(client, "q", len(delays))
 
     run(node, scenario)

@@ -198,6 +198,29 @@ def _detached(state: QueueGroupState, partition: Partition, now: int) -> Detache
     return detached
 
 
+def expiring_messages(partition: Partition, *, after: int, until: int) -> int:
+    """Count the unfinished messages that expire between these log times, each once for all subscriptions."""
+    expiring = _expired_at(partition, until)
+    for expired_earlier in _expired_at(partition, after):
+        expiring.take(*expired_earlier)
+    return union(
+        unfinished
+        for subscription in partition.subscriptions.values()
+        for part in expiring.covered(subscription.start, partition.next_offset)
+        for unfinished in subscription.finished.missing(*part)
+    ).count()
+
+
+def _expired_at(partition: Partition, time: int) -> RangeSet:
+    expired = []
+    for schedule, cutoff in partition.timers.expiry_cutoffs(time):
+        for entry_time, start, stop in schedule:
+            if entry_time > cutoff:
+                break
+            expired.append((start, stop))
+    return union(expired)
+
+
 def delayed_messages(partition: Partition) -> int:
     """Count the messages that wait for a due time or a retry, each once for all subscriptions."""
     waiting = [each for each in partition.subscriptions.values() if each.delayed_messages]

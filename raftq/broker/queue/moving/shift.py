@@ -237,6 +237,12 @@ class DueTimeShift(LogTimeShift):
             if isinstance(subscription.ready_queue, TimestampQueue):
                 yield from self._ready(subscription.ready_queue)
 
+    def expiries(self, partition: Partition) -> Steps:
+        """Convert the times that decide when a message expires, which `partition` leaves alone."""
+        for schedule in partition.timers.lifetimes, partition.timers.arrivals:
+            if schedule:
+                yield from self._schedule(schedule)
+
     def _span(self, span: MessageSpan) -> MessageSpan:
         """Leave the span as it is, since a delivery history has no due time."""
         return span

@@ -1,0 +1,34 @@
+"""Decides what a restore does about the time that has passed since its backup. Pure.
+
+Messages are due and expire at their original times, as after an outage. But an old backup may consist of expired
+messages, and restoring it would then restore nothing. So the operator chooses what becomes of them.
+"""
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Final
+
+from raftq.base.text.plurals import abridged, counted
+from raftq.errors import InvalidArgument
+
+_QUEUES_SHOWN: Final = 10
+
+
+class IfExpired(StrEnum):
+    """What to do if unfinished messages have expired since the backup."""
+
+    EXPIRE = "expire"
+    """They expire on arrival: they are discarded or dead-lettered, as their queue says."""
+    SHIFT = "shift"
+    """Every restored message gets the time to live that it had left at the backup."""
+
+
+def would_expire(queues: Mapping[str, int]) -> InvalidArgument:
+    """The refusal of a restore that needs this choice. `queues` has the number of such messages in each."""
+    messages = counted(sum(queues.values()), "unfinished message")
+    counts = abridged([f"{count} in {name!r}" for name, count in queues.items()], _QUEUES_SHOWN)
+    return InvalidArgument(
+        f"{messages} would expire on arrival ({counts}), so the restore has not begun. `--if-expired expire` lets "
+        "them expire. `--if-expired shift` gives all messages the time to live that they had left at the backup",
+        reason="would_expire",
+    )
