@@ -324,10 +324,10 @@ def test_backups_restore_every_feature_into_new_clusters(commit, notes, tmp_path
     # A key is costly to derive, and both commands need the same.
     monkeypatch.setattr(credentials, "derive_key", cache(credentials.derive_key))
     passphrase = ("--passphrase-file", tmp_path / "passphrase")
-    with clusters(tmp_path / "new") as (east, west), Site(east.url, west.url, tmp_path) as site:
+    with soon_after(notes), clusters(tmp_path / "new") as (east, west), Site(east.url, west.url, tmp_path) as site:
         for name, url in (("east", east.url), ("west", site.west_admin_url)):
             command(url, "backup", "verify", tmp_path / f"backup-{name}", *passphrase)
-            command(url, "backup", "restore", tmp_path / f"backup-{name}", *passphrase)
+            command(url, "backup", "restore", tmp_path / f"backup-{name}", "--if-expired", "shift", *passphrase)
         for phase in PHASES:
             queue_features(compat_features.check, east.url, phase)
             check_users(site, f"users-{phase}", notes["kept"][phase]["users"])

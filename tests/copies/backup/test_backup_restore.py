@@ -95,14 +95,14 @@ def test_a_purged_queue_comes_back_beside_the_live_one_with_its_remaining_times(
 
         await client.create_queue("q")
         await client.send("q", b"expires", ttl=30)
-        await client.send("q", b"waits", delay=40)
+        await client.send("q", b"waits", delay=100)
         await asyncio.sleep(20)
         manifest = await create(client, repository)
         await client.purge_queue("q")
         await asyncio.sleep(60)
         with pytest.raises(QueueExists):
             await restore(client, repository, manifest)
-        await restore(client, repository, manifest, names={"q": "copy"})
+        await restore(client, repository, manifest, names={"q": "copy"}, if_expired="shift")
         seen = []
         for seconds in 9, 2, 8, 2:
             await asyncio.sleep(seconds)
