@@ -13,9 +13,9 @@ registry, in the metadata of the home cluster, stores each queue's layout: its p
 - `admin`: adding, draining and removing clusters.
 - `sharding`, `rebuilding`, `adopting`: spreading the registry over several clusters (its shards), and what
   follows the loss and the return of one.
-- `moves/`: moves a part to another cluster.
+- `moves/`: moves a part to another cluster, or closes it.
 - `mirrors/`: keeps a continuous copy of a queue on another cluster.
-- `copying/`: copies a partition by publishing its messages again, for mirrors and for some moves.
+- `copying/`: copies a partition by publishing its messages again, for mirrors.
 - `clusters/`: the registry of member clusters, and their health.
 - `member`: the connection to one cluster. `part_producer` follows a part to its new cluster.
 - `following`: settles messages whose queue has moved since they were received.

@@ -315,8 +315,7 @@ class BaseFederatedClient(
     ) -> list[LeaseResult]:
         """Acknowledge leased messages.
 
-        A lease survives a move that keeps the queue's state. After one that publishes the messages again, its
-        result is "expired".
+        A lease survives a move of the queue.
         """
         return await settle_leases(
             self._registry,

@@ -28,9 +28,7 @@ from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueN
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.clusters.slot_markers import SlotMarker, are_complete, noted_layout, read_notes
 from raftq.federation.member import DepartureStatus, MemberClient
-from raftq.federation.moves import ending, orphans
-from raftq.federation.moves.reopening import reopen_source
-from raftq.federation.moves.republishing import adopt_copy, is_unfinished_copy
+from raftq.federation.moves import ending, legacy, orphans
 
 _AT_ONCE: Final = 32
 _NAMES_SHOWN: Final = 20
@@ -197,7 +195,7 @@ async def inspect(registry: Registry, member: MemberClient, queue: QueueSummary)
         found.cursors.extend(await member.cursors(queue.name))
         found.notes.extend(read_notes(registry.shards.home, member, queue.id, found.cursors))
         if not (found.notes or departure.destination):
-            found = found._replace(is_federated=await is_unfinished_copy(member, queue.name))
+            found = found._replace(is_federated=await legacy.is_unfinished_copy(member, queue.name))
     return found
 
 
@@ -267,8 +265,8 @@ async def end_move(registry: Registry, queue: QueueRecord) -> None:
     queue = await ending.finish_decided(registry, queue)
     for member in map(registry.member, queue.layout.parts):
         with suppress(QueueNotFound):
-            await reopen_source(registry, queue, member)
-            await adopt_copy(member, queue.name)
+            await orphans.reopen_source(registry, queue, member)
+            await legacy.adopt_copy(member, queue.name)
 
 
 async def end_moves(registry: Registry, shards: ShardMap) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, overload
 
 from raftq.base.outcomes import combined
-from raftq.base.placement.federation import Layout
+from raftq.base.placement.federation import Layout, Move
 from raftq.base.task_groups import finish_all
 from raftq.base.text.commands import raftq_command
 from raftq.client.producing.many import Results
@@ -292,8 +292,20 @@ class FederatedSender:
                 call.is_final = not may_retry
 
 
+def republishing_error(queue: str, move: Move) -> Busy:
+    """The error about a stored move that publishes the messages again (`moves/legacy.py`)."""
+    command = raftq_command("federation move", queue, options=["--from", move.source, "--to", move.target])
+    return Busy(
+        f"queue {queue!r} is being moved by an earlier release, in a way that this one cannot continue; "
+        f"both queues are kept, so if the move was interrupted, finish it with `{command}` of raftq 0.9.0"
+    )
+
+
 def moving_error(queue: str, layout: Layout) -> Busy:
-    target = layout.move.target if layout.move else "NAME"
+    move = layout.move
+    if move and move.source in layout.parts and move.phase != "preparing":
+        return republishing_error(queue, move)
+    target = move.target if move else "NAME"
     return Busy(
         f"queue {queue!r} is being moved; if the move was interrupted, finish it with "
         f"`{raftq_command('federation move', queue, options=['--to', target])}`"

@@ -17,7 +17,7 @@ from raftq.federation.adopting import Adoption, adopt
 from raftq.federation.clusters.health import ShardRow, probe_shards
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.live_level import require_live_level
-from raftq.federation.moves.republishing import Progress
+from raftq.federation.moves.exact import Progress
 from raftq.federation.rebuilding import RebuiltQueue, Unnoted, end_moves, rebuild
 
 _POLL_SECONDS: Final = 0.1

@@ -2,11 +2,13 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
-from raftq.federation.member import MemberClient
-from raftq.federation.moves import republishing
-from raftq.federation.moves.republishing import RepublishingMove
+from raftq.base.placement.federation import Move
+from raftq.base.wire import operations as ops
+
+REPUBLISHING_STEPS = ["preparing", "copying", "switching", "closed", "unsubscribed", "deleted"]
 
 
 class InterruptedMoveError(Exception):
@@ -22,27 +24,32 @@ async def interrupt_move(client, phase, to="b", **options):
         await client.move_queue("q", to, progress=progress, **options)
 
 
-async def interrupt_switch(client, monkeypatch, step, **options):
-    """Interrupt a move to b before a `step` of its last phase."""
-    owner, name = {
-        "copy": (RepublishingMove, "_copy"),
-        "unsubscribe": (MemberClient, "unsubscribe"),
-        "delete": (MemberClient, "call"),
-        "adopt": (republishing, "adopt_copy"),
-    }[step]
-    original = getattr(owner, name)
-    phases = [""]
+async def store_republishing_move(client, step, copies=()):
+    """Leave what a move of 0.9.0 that publishes again has made from a to b by this step.
 
-    async def fail_in_switch(*arguments, **keywords):
-        is_step = step != "delete" or arguments[1]["do"] == "delete_queue"
-        if is_step and phases[-1].endswith("switching"):
-            raise InterruptedMoveError
-        return await original(*arguments, **keywords)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(owner, name, fail_in_switch)
-        with pytest.raises(InterruptedMoveError):
-            await client.move_queue("q", "b", progress=lambda text, *_: phases.append(text), **options)
+    `copies` are the bodies that it has copied. `tests/compat/test_compat_moves.py` runs the real one.
+    """
+    registry, done = client._registry, REPUBLISHING_STEPS[: REPUBLISHING_STEPS.index(step) + 1]
+    queue, a, b = await registry.fetch("q"), registry.member("a"), registry.member("b")
+    await registry.update(queue, move=Move("a", "b", done[:3][-1]))
+    source = await a.describe_queue("q")
+    is_merge = "b" in queue.layout.parts
+    if not is_merge:
+        await b.create_queue("q")
+        await b.subscribe("q", "raftq-move")
+        await b.unsubscribe("q", "default", force=True)
+    if "switching" in done:
+        for name in () if is_merge else source.subscriptions:
+            await b.subscribe("q", name)
+        await b.send_many("q", copies)
+    if "closed" in done:
+        await a.call(ops.CLOSE_QUEUE(name="q", id=source.id, destination=msgspec.to_builtins(b.destination())))
+        await a.subscribe("q", "raftq-move-1", start="latest")
+    if "unsubscribed" in done:
+        for name in source.subscriptions:
+            await a.unsubscribe("q", name, force=True)
+    if "deleted" in done:
+        await a.delete_queue("q")
 
 
 def copy_of_disk(world, host):

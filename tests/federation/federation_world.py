@@ -3,10 +3,9 @@
 import asyncio
 import contextvars
 from collections import Counter
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
-from unittest.mock import patch
 
 from support import waiting
 from xxhash import xxh3_64_intdigest
@@ -16,7 +15,6 @@ from raftq.base.limits import SECOND
 from raftq.broker.server.context import Address, NodeConfig
 from raftq.broker.server.node import Node
 from raftq.embedded.cluster_link import dial
-from raftq.federation import admin
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.comparison import MirrorComparison
 from raftq.federation.mirrors.mirror import producer_name
@@ -92,19 +90,13 @@ def fail(error):
     raise error
 
 
-async def never_exact(_source, _target):
-    return "the user lacks the admin permission"
-
-
-def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=None, republishes=False, **config):
+def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=None, **config):
     """Run `scenario(world, client)` with the members registered.
 
     The `outsiders` run too, but are not registered. `skew` shifts wall clocks, by host.
-    With `republishes`, moves publish the messages again.
     """
     config.setdefault("tuning", SHORT_LOGS)
-    obstacle = patch.object(admin, "obstacle", never_exact) if republishes else nullcontext()
-    with obstacle, SimLoop(seed=seed) as loop:
+    with SimLoop(seed=seed) as loop:
         world, results = (SimulatedFederation(loop, seed, homes, members + outsiders, config, skew or {}), [])
 
         async def main():
@@ -123,11 +115,6 @@ def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=Non
         loop.run_until_true(lambda: bool(results), limit=400 * SECOND)
         if results[0] is not None:
             raise results[0]
-
-
-def republishing(scenario):
-    """Make a test of a scenario in which moves publish the messages again."""
-    return lambda: simulate(scenario, republishes=True)
 
 
 def simulated(scenario):

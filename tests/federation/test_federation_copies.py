@@ -1,12 +1,12 @@
-"""Mirrors, and moves that publish the messages again, interrupted at random, in the simulator."""
+"""Mirrors and moves, interrupted at random, in the simulator."""
 
 import asyncio
 import random
 from contextlib import suppress
-from unittest.mock import AsyncMock
 
 import pytest
-from federation_world import bodies, numbered, republishing, simulate, simulated, take_all, under_load, until
+from federation_interruptions import interrupt_move
+from federation_world import bodies, numbered, simulate, simulated, take_all, under_load, until
 
 import raftq
 from raftq.base.wire import operations as ops
@@ -36,47 +36,22 @@ def test_an_interrupted_move_keeps_every_message_once_and_in_order(seed, monkeyp
 
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a", "b"], partitions=2, ordering="key")
-        target = "bc"[seed % 2]
         async with under_load(client, client, keyed=True, pause=0.2) as load:
-            while "a" in (await client.get_queue("q")).clusters:
-                budget[0] = choose.randrange(8, 60)
+            while (queue := await client.get_queue("q")).state == "moving" or "a" in queue.clusters:
+                budget[0] = choose.randrange(8, 120)
                 with suppress(Crash, raftq.InvalidArgument):
                     async with world.client(timeout=31) as mover:
-                        await mover.move_queue("q", target, source="a")
+                        await mover.move_queue("q", "c", source="a")
         load.assert_key_order()
         assert (await client.describe_queue("q")).subscriptions.keys() == {"default"}
         async with world.direct("a") as a:
             assert await a.list_queues() == []
 
     monkeypatch.setattr(ClusterClient, "_call", crashing)
-    simulate(scenario, seed=seed, republishes=True)
+    simulate(scenario, seed=seed)
 
 
-@pytest.fixture
-def unclosed_source(monkeypatch):
-    """A move's source goes on taking messages, so that only the guard subscription protects them."""
-    monkeypatch.setattr("raftq.federation.moves.republishing.close_part", AsyncMock())
-
-
-@pytest.mark.usefixtures("unclosed_source")
-def test_a_message_sent_just_before_the_source_is_deleted_is_moved(monkeypatch):
-    call, late = ClusterClient.call, numbered(3)
-
-    async def racing(self, request):
-        if request["do"] == "delete_queue" and late:
-            await self.send("q", late.pop(0))
-        return await call(self, request)
-
-    async def scenario(world, client):
-        await client.create_queue("q", clusters=["a"])
-        assert await client.move_queue("q", "b") == 3
-        assert bodies(await take_all(client)) == numbered(3)
-
-    monkeypatch.setattr(ClusterClient, "call", racing)
-    simulate(scenario, republishes=True)
-
-
-@republishing
+@simulated
 async def test_a_move_keeps_delays_and_skips_settled_messages(world, mover):
     async with world.client(encryption_keys={"q": bytes(32)}) as client:
         await client.create_queue("q", clusters=["a"], priorities=2, encrypted=True, protected=True)
@@ -87,13 +62,11 @@ async def test_a_move_keeps_delays_and_skips_settled_messages(world, mover):
         await client.ack(taken[1:])
         await taken[0].nack(reject=True)
         await client.send("q", b"urgent", priority=1, key=b"k", headers={"h": 1})
-        with pytest.raises(raftq.InvalidArgument, match="dead letters"):
-            await mover.move_queue("q", "b")
-        assert await mover.move_queue("q", "b", redrive=True) == 5
+        assert await mover.move_queue("q", "b") == 5
         assert await mover.move_queue("q", "a") == 5
         await client.send("q", b"new")
         found = await take_all(client)
-        assert bodies(found) == [b"urgent", b"0", b"4", b"5", b"new"]
+        assert bodies(found) == [b"urgent", b"4", b"5", b"new"]
         assert (found[0].key, found[0].headers) == (b"k", {"h": 1})
         assert bodies(await client.receive("q", wait=20)) == [b"later"]
         assert asyncio.get_running_loop().time() - sent == pytest.approx(15, abs=1)
@@ -110,24 +83,22 @@ def test_a_move_keeps_each_subscriptions_position(retain):
         async with world.direct("a") as a, world.direct("b") as b:
             position = {"partition": 0, "offset": 4, "reads_all": True}
             await a.call(ops.COMMIT_CURSOR(name="q", cursor="report", **position))
-            assert await client.move_queue("q", "b") == (10 if retain == "log" else 8)
-            assert await b.cursors("q") == ({"report": {0: 4}} if retain == "log" else {})
+            assert await client.move_queue("q", "b") == 8
+            assert await b.cursors("q") == {"report": {0: 4}}
             listed = await b.call(ops.CURSORS(name="q"))
-            assert listed.get("reading_all") == (["report"] if retain == "log" else None)
+            assert listed.get("reading_all") == ["report"]
         assert bodies(await take_all(client)) == numbered(10, 7)
         assert bodies(await take_all(client, subscription="slow")) == numbered(10, 2)
 
-    simulate(scenario, republishes=True)
+    simulate(scenario)
 
 
-@republishing
+@simulated
 async def test_cancel_drain_and_remove(world, client):
     await client.create_queue("dead", clusters=["a"])
     await client.create_queue("q", clusters=["a"], dead_letter_queue="dead")
     await client.send_many("q", numbered(5))
-    with suppress(TimeoutError):
-        async with asyncio.timeout(1.5):
-            await client.move_queue("q", "b")
+    await interrupt_move(client, "copying")
     with pytest.raises(raftq.Busy, match="--to b"):
         await client.purge_queue("q")
     await client.cancel_move("q")
@@ -226,25 +197,3 @@ def test_a_mirror_delivers_reused_dedup_ids_and_no_repeats(options):
             assert counts.dead == counts.delayed == 0
 
     simulate(scenario)
-
-
-@pytest.mark.usefixtures("unclosed_source")
-def test_a_move_keeps_a_message_that_reuses_a_copied_dedup_id(monkeypatch):
-    call, late = ClusterClient.call, [b"reused"]
-
-    async def racing(self, request):
-        if request["do"] == "delete_queue" and late:
-            await asyncio.sleep(10)
-            await self.send("q", late.pop(), dedup_id="id")
-        return await call(self, request)
-
-    async def scenario(world, client):
-        await client.create_queue("q", clusters=["a"], dedup_window=20)
-        await client.send("q", b"first", dedup_id="id")
-        await asyncio.sleep(10)
-        await client.move_queue("q", "b")
-        await client.send("q", b"repeat", dedup_id="id")
-        assert bodies(await take_all(client)) == [b"first", b"reused"]
-
-    monkeypatch.setattr(ClusterClient, "call", racing)
-    simulate(scenario, republishes=True)

@@ -20,7 +20,6 @@ from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.federation.moves import ending
 from raftq.federation.moves.exact import ExactMove
-from raftq.federation.moves.republishing import RepublishingMove
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 61))]
 
@@ -217,10 +216,9 @@ def test_a_send_that_is_lost_at_the_fence_is_stored_once(lost):
     simulate(scenario, members="ab")
 
 
-@pytest.mark.parametrize("merges", [False, True])
-def test_direct_clients_are_told_where_the_queue_went(merges):
+def test_direct_clients_are_told_where_the_queue_went():
     async def scenario(world, client):
-        await client.create_queue("q", clusters=["a", "b"] if merges else ["a"])
+        await client.create_queue("q", clusters=["a"])
         moved = pytest.raises(raftq.QueueNotFound, match="moved to cluster 'b' at raftq://b:7400")
         async with world.direct("a") as a, world.direct("a") as idle:
             sent = [b"idle"]
@@ -233,7 +231,7 @@ def test_direct_clients_are_told_where_the_queue_went(merges):
                     await asyncio.sleep(0.05)
 
             writing = asyncio.create_task(write())
-            assert (await client.move_queue("q", "b")).is_exact != merges
+            await client.move_queue("q", "b")
             for call in (writing, idle.send("q", b"x"), a.receive("q"), a.describe_queue("q")):
                 with moved:
                     await call
@@ -559,16 +557,20 @@ async def secured(world):
     yield admin, user
 
 
-def test_without_the_admin_permission_messages_are_published_again(caplog):
+def test_a_move_needs_the_admin_permission(caplog):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["b"])
         await client.send("q", b"0")
         async with secured(world) as (admin, user), world.client(**user) as shop:
-            assert not (await shop.move_queue("q", "a")).is_exact
-            assert "because the user lacks the admin permission" in caplog.text
+            before = await shop.get_queue("q")
+            with pytest.raises(raftq.AccessDenied, match="needs the admin permission on cluster"):
+                await shop.move_queue("q", "a")
+            assert await shop.get_queue("q") == before
+            async with world.client(**admin) as operator:
+                await operator.move_queue("q", "a")
             [held] = await shop.receive("q")
             await killed_move(world, **admin)
-            with pytest.raises(raftq.AccessDenied, match="cannot be continued"):
+            with pytest.raises(raftq.AccessDenied, match="needs the admin permission"):
                 await shop.move_queue("q", "b")
             await shop.get_queue("q")
             async with shop.consumer("q"):
@@ -579,31 +581,6 @@ def test_without_the_admin_permission_messages_are_published_again(caplog):
 
     with caplog.at_level(logging.WARNING, "raftq.federation"):
         simulate(scenario, members="ab")
-
-
-@pytest.mark.parametrize("sequel", ["repeat", "cancel"])
-@pytest.mark.parametrize("step", ["_enter", "_wait_for_consumers"])
-def test_a_move_that_began_the_old_way_ends_that_way(step, sequel, without_admin, monkeypatch):
-    async def scenario(world, client):
-        await client.create_queue("q", clusters=["a"])
-        await client.send_many("q", numbered(3))
-        original = getattr(RepublishingMove, step)
-
-        async def dying(self, *phase):
-            await (original(self, *phase) if phase == ("preparing",) else kill())
-
-        monkeypatch.setattr(RepublishingMove, step, dying)
-        with pytest.raises(Killed):
-            await client.move_queue("q", "b")
-        monkeypatch.undo()
-        if sequel == "repeat":
-            assert not (await client.move_queue("q", "b")).is_exact
-        else:
-            await client.cancel_move("q")
-        await assert_only_on(world, client, "b" if sequel == "repeat" else "a")
-        assert bodies(await take_all(client)) == numbered(3)
-
-    simulate(scenario, members="ab")
 
 
 @simulated
@@ -625,15 +602,17 @@ async def test_a_mirror_continues_from_the_new_cluster(world, client):
 
 
 @simulated
-async def test_a_drain_moves_a_queue_and_merges_its_dead_letter_queue(world, client):
+async def test_a_drain_moves_a_queue_and_closes_its_dead_letter_queue(world, client):
     await client.create_queue("dead", clusters=["a"])
     await client.create_queue("q", clusters=["a"], dead_letter_queue="dead")
     await client.send_many("q", numbered(3))
     first, second = await client.receive("q", max_messages=2)
     await first.nack(reject=True)
     await client.remove_cluster("c")
-    assert await client.drain_cluster("a") == {"q": "b", "dead": "b"}
+    with pytest.raises(raftq.QueueNotEmpty, match="closed its parts of dead to sends"):
+        await client.drain_cluster("a")
+    assert bodies(await take_all(client, "dead")) == [b"0"]
     await client.remove_cluster("a")
     await second.nack(reject=True)
     assert bodies(await take_all(client)) == [b"2"]
-    assert sorted(bodies(await take_all(client, "dead"))) == numbered(2)
+    assert bodies(await take_all(client, "dead")) == [b"1"]

@@ -40,17 +40,6 @@ def test_standbys_and_exact_moves_keep_versions_and_splits_and_mirrors_refuse():
     simulate(scenario)
 
 
-@pytest.mark.usefixtures("without_admin")
-def test_a_move_that_republishes_is_refused():
-    async def scenario(world, client):
-        async with world.direct("a") as a:
-            await fill(client, a)
-            with pytest.raises(raftq.InvalidArgument, match="only an exact move"):
-                await client.move_queue("q", to="b")
-
-    simulate(scenario)
-
-
 def test_a_mirror_that_does_not_check_keys_stops_at_a_foreign_one_and_loses_nothing(monkeypatch):
     keys = numbered(20)
     own = [key for key in keys if partition_for(key, 2) == 0]

@@ -3,23 +3,24 @@
 import asyncio
 
 import pytest
-from federation_world import bodies, numbered, republishing, simulate, take_all
+from federation_world import bodies, numbered, simulate, simulated, take_all
 
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.mirrors.mirror import Mirror
-from raftq.federation.moves.republishing import RepublishingMove
+from raftq.federation.moves.exact import ExactMove
 
 RETAIN = pytest.mark.parametrize("retain", ["until_settled", "log"])
 
 
-def before_switching(monkeypatch, action):
-    switch = RepublishingMove._switch
+def before_fencing(monkeypatch, action):
+    call, actions = ExactMove._call, [action]
 
-    async def delayed(self):
-        await action()
-        await switch(self)
+    async def delayed(self, member, request):
+        if request["do"] == "fence_partition" and actions:
+            await actions.pop()()
+        return await call(self, member, request)
 
-    monkeypatch.setattr(RepublishingMove, "_switch", delayed)
+    monkeypatch.setattr(ExactMove, "_call", delayed)
 
 
 @RETAIN
@@ -60,7 +61,7 @@ def test_a_mirror_cancels_its_own_copies_only(retain):
     simulate(scenario, members="", outsiders="ab")
 
 
-@republishing
+@simulated
 async def test_a_cancelled_message_stays_cancelled_when_a_log_moves_twice(world, client):
     await client.create_queue("q", clusters=["a"], retain="log")
     async with world.direct("a") as a:
@@ -68,6 +69,7 @@ async def test_a_cancelled_message_stays_cancelled_when_a_log_moves_twice(world,
         await a.cancel("q", [sent[0], sent[2]])
     await client.move_queue("q", "b")
     await client.move_queue("q", "c")
+    await asyncio.sleep(1)  # The delay, in simulated time.
     assert bodies(await take_all(client)) == [b"1"]
     await client.subscribe("q", "replay")
     assert bodies(await take_all(client, subscription="replay")) == [b"1"]
@@ -87,24 +89,25 @@ def test_a_move_follows_a_cancellation_and_new_subscriptions(retain, monkeypatch
                 await a.subscribe("q", "end", start="latest")
                 assert await a.cancel("q", later) == 1
 
-            before_switching(monkeypatch, change)
+            before_fencing(monkeypatch, change)
             await client.move_queue("q", "b")
         assert bodies(await take_all(client, subscription="middle")) == numbered(6, 4)
         assert await take_all(client, subscription="end") == []
         assert (await client.describe_queue("q")).delayed == 0
 
-    simulate(scenario, republishes=True)
+    simulate(scenario)
 
 
-@republishing
-async def test_a_move_takes_all_that_auto_ack_has_not_yielded(world, client):
+@simulated
+async def test_a_move_lets_auto_ack_yield_each_message_once(world, client):
     await client.create_queue("q", clusters=["a"])
     await client.send_many("q", numbered(40))
     async with client.consumer("q", auto_ack=True, prefetch=40) as consumer, asyncio.timeout(30):
         found = [await anext(consumer) for _ in range(9)]
-        assert await client.move_queue("q", "b") == 31
+        await client.move_queue("q", "b")
         found += [await anext(consumer) for _ in range(31)]
     assert bodies(found) == numbered(40)
+    assert await take_all(client) == []
 
 
 def test_an_unexpected_error_ends_a_consumers_iteration(monkeypatch):

@@ -2,26 +2,9 @@
 
 import asyncio
 
-import pytest
 from federation_interruptions import interrupt_move
 from federation_world import numbered, simulate
 from support.late_requests import hold_first_request
-
-
-@pytest.mark.parametrize("clusters", [["a"], ["a", "b"]])
-def test_a_late_request_does_not_bring_a_subscription_back(clusters, monkeypatch):
-    deliver = hold_first_request(monkeypatch, b"subscribe_partition", is_cut=True)
-
-    async def scenario(_world, client):
-        await client.create_queue("q", clusters=clusters)
-        await client.move_queue("q", "b")
-        await client.subscribe("q", "other")
-        await client.unsubscribe("q", "default")
-        deliver()
-        await asyncio.sleep(3)
-        assert list((await client.describe_queue("q", subscription="other")).subscriptions) == ["other"]
-
-    simulate(scenario, members="ab", republishes=True)
 
 
 def test_a_late_request_does_not_begin_the_export_of_a_cancelled_move(monkeypatch):

@@ -22,8 +22,7 @@ async def test_a_subscription_starts_at_an_offset_only_in_a_queue_of_one_part(wo
 
 
 @pytest.mark.parametrize("is_subscribed", [False, True])
-@pytest.mark.parametrize("is_exact", [False, True])
-def test_a_move_deletes_its_source_although_that_retains_messages(is_subscribed, is_exact):
+def test_a_move_deletes_its_source_although_that_retains_messages(is_subscribed):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"], retain="log")
         if not is_subscribed:
@@ -34,7 +33,7 @@ def test_a_move_deletes_its_source_although_that_retains_messages(is_subscribed,
             assert await a.list_queues() == []
             assert len([each async for each in b.reader("q", follow=False)]) == 20
 
-    simulate(scenario, members="ab", republishes=not is_exact)
+    simulate(scenario, members="ab")
 
 
 @simulated

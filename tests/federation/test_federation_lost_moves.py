@@ -6,23 +6,14 @@ Giving up a cluster ends a move in the same way, whether the registry still has 
 import asyncio
 
 import pytest
-from federation_interruptions import InterruptedMoveError, interrupt_move, interrupt_switch
+from federation_interruptions import InterruptedMoveError, interrupt_move, store_republishing_move
 from federation_world import bodies, numbered, simulate, take_all, until
 
-from raftq import QueueExists
 from raftq.base.wire import operations as ops
 from raftq.federation import sharding
 from raftq.federation.moves import ending
 
 pytestmark = pytest.mark.simulation
-
-
-@pytest.fixture
-def republishing_moves(monkeypatch):
-    async def obstacle(*_):
-        return "the test says so"
-
-    monkeypatch.setattr("raftq.federation.admin.obstacle", obstacle)
 
 
 async def give_up(world, client, cluster, shard):
@@ -109,18 +100,14 @@ def test_a_rebuild_finishes_an_exact_move_whose_copy_has_lost_its_label(monkeypa
     simulate(scenario)
 
 
-@pytest.mark.usefixtures("republishing_moves")
-@pytest.mark.parametrize("step", ["before", "copy", "unsubscribe", "delete", "adopt"])
+@pytest.mark.parametrize("step", ["switching", "closed", "unsubscribed", "deleted"])
 @pytest.mark.parametrize(("lost", "shard"), [("a", "a"), ("a", "c"), ("c", "c")])
-def test_a_move_that_publishes_again_leaves_no_subscription_behind(lost, shard, step, monkeypatch):
+def test_a_move_that_publishes_again_leaves_no_subscription_behind(lost, shard, step):
     async def scenario(world, client):
         await client.add_shard(shard)
         await client.create_queue("q", clusters=["a"])
         await client.send_many("q", numbered(20))
-        if step == "before":
-            await interrupt_move(client, "switching")
-        else:
-            await interrupt_switch(client, monkeypatch, step)
+        await store_republishing_move(client, step, numbered(20))
         await give_up(world, client, lost, shard)
         assert set(bodies(await take_all(client))) == set(numbered(20))
         await check_works(world, client)
@@ -128,7 +115,6 @@ def test_a_move_that_publishes_again_leaves_no_subscription_behind(lost, shard, 
     simulate(scenario)
 
 
-@pytest.mark.usefixtures("republishing_moves")
 def test_a_repeated_rebuild_ends_the_moves_that_the_first_has_left(monkeypatch):
     rebuild = sharding.rebuild
 
@@ -144,7 +130,7 @@ def test_a_repeated_rebuild_ends_the_moves_that_the_first_has_left(monkeypatch):
     async def scenario(world, client):
         await client.add_shard("c")
         await client.create_queue("q", clusters=["a"])
-        await interrupt_switch(client, monkeypatch, "copy")
+        await store_republishing_move(client, "closed")
         world.power_loss("c")
         with monkeypatch.context() as patch:
             patch.setattr(sharding, "rebuild", rebuild_until_stored)
@@ -155,29 +141,6 @@ def test_a_repeated_rebuild_ends_the_moves_that_the_first_has_left(monkeypatch):
         await check_works(world, client)
 
     simulate(scenario)
-
-
-@pytest.mark.usefixtures("republishing_moves")
-@pytest.mark.parametrize("phase", ["preparing", "copying", "switching"])
-def test_a_repeated_move_replaces_a_deleted_copy_but_not_a_queue_of_the_target(phase):
-    async def scenario(world, client):
-        await client.create_queue("q", clusters=["a"])
-        await client.send_many("q", numbered(20))
-        await interrupt_move(client, phase)
-        async with world.direct("b") as b:
-            if phase != "preparing":
-                await b.delete_queue("q", force=True)
-            await b.create_queue("q")
-            await b.send("q", b"own")
-            with pytest.raises(QueueExists, match="of its own"):
-                await client.move_queue("q", "b")
-            assert bodies(await take_all(b)) == [b"own"]
-            await b.delete_queue("q")
-        await client.move_queue("q", "b")
-        assert bodies(await take_all(client)) == numbered(20)
-        await check_works(world, client)
-
-    simulate(scenario, members="ab")
 
 
 def test_a_queue_of_the_target_does_not_replace_a_lost_source():

@@ -8,11 +8,7 @@ import raftq
 from raftq.federation.mirrors.mirror import Mirror
 
 
-@pytest.mark.parametrize("is_exact", [True, False])
-def test_a_paused_queue_is_declared_and_moved_and_stays_paused(request, is_exact):
-    if not is_exact:
-        request.getfixturevalue("without_admin")
-
+def test_a_paused_queue_is_declared_and_moved_and_stays_paused():
     async def scenario(_, client):
         options = {"clusters": ["a", "b"], "fair": True, "delivery_rate": "6000/m"}
         await client.create_queue("q", **options)

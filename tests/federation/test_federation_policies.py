@@ -1,6 +1,5 @@
 """A subscription has its own options in every part of a federated queue, and keeps them in a move."""
 
-import pytest
 from federation_world import numbered, simulate, take_all
 
 POLICY = {"paused": True, "backoff": 2}
@@ -27,8 +26,7 @@ def test_a_change_reaches_every_part():
     simulate(scenario, members="ab")
 
 
-@pytest.mark.parametrize("republishes", [False, True])
-def test_a_move_keeps_the_policies(republishes):
+def test_a_move_keeps_the_policies():
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])
         await client.subscribe("q", "billing", **POLICY)
@@ -37,7 +35,7 @@ def test_a_move_keeps_the_policies(republishes):
         await client.move_queue("q", "b")
         assert await policies_on(world, "b") == {"billing": POLICY, "default": {"delivery_rate": 50}}
 
-    simulate(scenario, members="ab", republishes=republishes)
+    simulate(scenario, members="ab")
 
 
 def test_a_new_part_of_a_dead_letter_queue_gets_the_policies():

@@ -39,8 +39,9 @@ def test_a_mirror_keeps_and_follows_the_retries(expected):
 
 
 @LEVELS
-@pytest.mark.parametrize("republishes", [False, True])
-def test_a_move_keeps_the_retries(expected, republishes):
+def test_a_move_keeps_the_retries(
+    expected,
+):
     async def scenario(_, client):
         for name, options, config in ("new", {}, expected), ("old", OLD, {}):
             await client.create_queue(name, clusters=["a"], **options)
@@ -49,7 +50,7 @@ def test_a_move_keeps_the_retries(expected, republishes):
             assert (await client.get_queue(name)).config == config
             assert [each.body for each in await client.receive(name, wait=5)] == [b"order"]
 
-    simulate(scenario, members="ab", republishes=republishes)
+    simulate(scenario, members="ab")
 
 
 @LEVELS

@@ -4,12 +4,10 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from federation_interruptions import copy_of_disk, interrupt_move, interrupt_switch, restart
-from federation_world import FORGETFUL, bodies, never_exact, numbered, simulate, take_all, until
+from federation_interruptions import copy_of_disk, interrupt_move, restart, store_republishing_move
+from federation_world import FORGETFUL, bodies, numbered, simulate, take_all, until
 
-from raftq import InvalidArgument, OffsetOutOfRange, QueueExists
-from raftq.base.limits import SECOND
-from raftq.broker.queue.state import producers
+from raftq import OffsetOutOfRange, QueueExists
 from raftq.federation.mirrors.mirror import Mirror
 
 
@@ -63,36 +61,16 @@ def test_a_mirror_goes_on_after_restarts_of_its_source(options):
     simulate(scenario, members="ab")
 
 
-def test_a_move_is_refused_while_its_source_has_messages_at_offsets_that_it_has_copied():
-    async def scenario(world, client):
-        await client.create_queue("q", clusters=["a", "b"])
-        async with world.direct("a") as a:
-            await asyncio.sleep(1)
-            earlier = copy_of_disk(world, "a")
-            await a.send_many("q", numbered(5))
-            await interrupt_move(client, "switching")
-            await restart(world, "a", earlier)
-        async with world.direct("a") as a:
-            await a.send_many("q", numbered(105, 100))
-            with pytest.raises(InvalidArgument, match="has lost messages"):
-                await client.move_queue("q", "b")
-            assert bodies(await take_all(a)) == numbered(105, 100)
-        await client.move_queue("q", "b")
-        assert bodies(await take_all(client)) == numbered(5)
-
-    simulate(scenario, members="ab")
-
-
-@pytest.mark.parametrize("step", ["copy", "unsubscribe", "delete", "adopt"])
+@pytest.mark.parametrize("step", ["closed", "unsubscribed", "deleted"])
 @pytest.mark.parametrize("clusters", [["a"], ["a", "b"], ["a", "b", "c"]])
-def test_a_queue_works_after_the_target_of_its_last_step_is_given_up(clusters, step, monkeypatch):
+def test_a_queue_works_after_the_target_of_its_last_step_is_given_up(clusters, step):
     async def scenario(world, client):
         await client.create_queue("q", clusters=clusters)
         await client.send_many("q", numbered(12))
-        await interrupt_switch(client, monkeypatch, step, source="a")
+        await store_republishing_move(client, step)
         world.power_loss("b")
         await client.remove_cluster("b", force=True)
-        if step == "adopt" and "c" not in clusters:
+        if step == "deleted" and "c" not in clusters:
             assert await client.list_queues() == []
             return
         await take_all(client)
@@ -101,11 +79,10 @@ def test_a_queue_works_after_the_target_of_its_last_step_is_given_up(clusters, s
         left = (await client.describe_queue("q")).subscriptions
         assert {name: counts.depth for name, counts in left.items()} == {"default": 0}
 
-    simulate(scenario, republishes=clusters == ["a"])
+    simulate(scenario)
 
 
-@pytest.mark.parametrize("republishes", [False, True])
-def test_an_interrupted_move_leaves_the_targets_own_queue_alone(republishes):
+def test_an_interrupted_move_leaves_the_targets_own_queue_alone():
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])
         await client.send("q", b"federated")
@@ -119,25 +96,20 @@ def test_an_interrupted_move_leaves_the_targets_own_queue_alone(republishes):
             assert bodies(await take_all(b)) == [b"own"]
         assert bodies(await take_all(client)) == [b"federated"]
 
-    simulate(scenario, members="ab", republishes=republishes)
+    simulate(scenario, members="ab")
 
 
 @pytest.mark.parametrize("receiver", ["receive", "consumer"])
-@pytest.mark.parametrize("step", ["copying", "copy", "adopt"])
+@pytest.mark.parametrize("step", ["copying", "closed"])
 @pytest.mark.parametrize("clusters", [["a"], ["a", "b"]])
-def test_a_subscription_in_use_outlasts_a_move_that_pauses_delivery(clusters, step, receiver, monkeypatch):
-
-    monkeypatch.setattr("raftq.federation.admin.obstacle", never_exact)
-
+def test_a_subscription_in_use_outlasts_a_stored_move_that_pauses_delivery(clusters, step, receiver):
     async def scenario(world, client):
         await client.create_queue("q", clusters=clusters)
         await client.subscribe("q", "s", expires_after=8)
-        await client.send_many("q", numbered(10))
+        async with world.direct("a") as a:
+            await a.send_many("q", numbered(10))
         await take_all(client)
-        if step == "copying":
-            await interrupt_move(client, step)
-        else:
-            await interrupt_switch(client, monkeypatch, step)
+        await store_republishing_move(client, step)
         found = []
 
         async def receive(other):
@@ -151,7 +123,7 @@ def test_a_subscription_in_use_outlasts_a_move_that_pauses_delivery(clusters, st
         async with world.client("receiver") as other:
             receiving = asyncio.create_task(receive(other))
             await asyncio.sleep(25)
-            await client.move_queue("q", "b")
+            await client.remove_cluster("b", force=True)
             await asyncio.sleep(4)
             receiving.cancel()
             with suppress(asyncio.CancelledError):
@@ -159,20 +131,6 @@ def test_a_subscription_in_use_outlasts_a_move_that_pauses_delivery(clusters, st
         assert sorted(bodies(found)) == numbered(10)
 
     simulate(scenario, members="ab")
-
-
-def test_a_move_continues_after_its_target_has_forgotten_the_producer(monkeypatch):
-    monkeypatch.setattr(producers, "PRODUCER_EXPIRES_MICROS", 5 * SECOND)
-
-    async def scenario(_world, client):
-        await client.create_queue("q", clusters=["a"], partitions=2)
-        await client.send_many("q", numbered(10), keys=numbered(10))
-        await interrupt_move(client, "switching")
-        await asyncio.sleep(45)
-        await client.move_queue("q", "b")
-        assert sorted(bodies(await take_all(client))) == numbered(10)
-
-    simulate(scenario, members="ab", republishes=True)
 
 
 @pytest.mark.parametrize("sent_later", [0, 2])

@@ -15,7 +15,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.metadata import commands, encode
 from raftq.broker.server.registry.fence import ShardFence
 from raftq.broker.server.registry.links import ShardLinks
-from raftq.federation.moves import ending, republishing
+from raftq.federation.moves import ending
 
 pytestmark = pytest.mark.simulation
 
@@ -541,37 +541,6 @@ def test_a_rebuild_ends_an_exact_move(monkeypatch, has_switched):
         moving.cancel()
 
     interrupted = []
-    simulate(scenario)
-
-
-def test_a_rebuild_reopens_the_source_of_a_move_that_publishes_again(monkeypatch):
-    async def obstacle(*_):
-        return "the test says so"
-
-    async def scenario(world, client):
-        async def close_and_stop(*arguments):
-            await close_part(*arguments)
-            closed.append(True)
-            await asyncio.sleep(1_000)
-
-        await client.add_shard("b")
-        await client.create_queue("q", clusters=["a"])
-        await client.send_many("q", numbered(20))
-        monkeypatch.setattr("raftq.federation.admin.obstacle", obstacle)
-        with monkeypatch.context() as patch:
-            patch.setattr(republishing, "close_part", close_and_stop)
-            moving = asyncio.create_task(client.move_queue("q", "c"))
-            await until(lambda: closed)
-        world.power_loss("b")
-        async with world.client(timeout=5) as admin:
-            await admin.remove_shard("b", force=True)
-            await admin.send_many("q", numbered(30, 20))
-            await admin.move_queue("q", "c")
-            assert (await admin.get_queue("q")).clusters == ("c",)
-            assert set(bodies(await take_all(admin))) == set(numbered(30))
-        moving.cancel()
-
-    closed, close_part = [], republishing.close_part
     simulate(scenario)
 
 

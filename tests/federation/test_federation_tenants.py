@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager
 
 import pytest
-from federation_world import simulate, simulated
+from federation_world import simulated
 
 import raftq
 from raftq.base.wire import operations as ops
@@ -48,21 +48,6 @@ async def test_an_exact_move_keeps_the_creator_and_the_quota(world, client):
         await b.set_quota(queue="q", messages_per_second=None)
         await admin.move_queue("q", "a")
         assert await rates(a) == []
-
-
-def test_publishing_again_keeps_the_quota():
-    async def scenario(world, client):
-        await client.create_queue("q", clusters=["a"])
-        for name in ("home", "a", "b"):
-            async with world.direct(name) as direct:
-                await direct.create_user(*ADMIN.values())
-        async with world.direct("a", **ADMIN) as a, world.direct("b", **ADMIN) as b:
-            await a.set_quota(queue="q", messages_per_second=50)
-            async with world.client(**ADMIN) as admin:
-                assert not (await admin.move_queue("q", "b")).is_exact
-            assert await rates(b) == [50]
-
-    simulate(scenario, members="ab", republishes=True)
 
 
 @simulated

@@ -1,4 +1,4 @@
-"""Twin tests: two queues get the same random options and operations, and one of them is copied.
+"""Twin tests: two queues get the same random options and operations, and one of them is mirrored.
 
 Consumers must then get the same messages from the copy as from the twin. The intended differences:
 
@@ -6,16 +6,12 @@ Consumers must then get the same messages from the copy as from the twin. The in
 2. A mirror copies what was sent, not what became of it: acknowledgements, purges and subscriptions
    stay behind, and so do the options in `_NOT_MIRRORED`. So the mirror's twin has neither those
    options nor consumers, and a third queue shows that the mirror leaves its source alone.
-3. A moved subscription gets a message again that it had settled ahead of an older one, if the
-   message is copied for another subscription or as a log's history.
-4. A move may be refused. The queue then stays equal to its twin.
-5. Messages that waited for their time may be ordered differently among those of other keys.
-6. A cancellation cannot reach a copy that is due already, so here the mirror catches up in time.
+3. Messages that waited for their time may be ordered differently among those of other keys.
+4. A cancellation cannot reach a copy that is due already, so here the mirror catches up in time.
 """
 
 import asyncio
 import random
-from collections import Counter
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -242,41 +238,3 @@ def test_a_mirror_delivers_what_its_twin_does_and_leaves_its_source_alone(seed):
             assert (await audit(a, b)).keys() <= {"matched", "expired", "unverified"}
 
     simulate(scenario, seed=seed, members="", outsiders="ab", tuning=FORGETFUL)
-
-
-@pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.usefixtures("without_admin")
-def test_a_republished_queue_delivers_what_its_twin_does(seed):
-    async def scenario(world, client):
-        async with world.direct("a") as a:
-            twins = [Twin(world, a, "q"), Twin(world, a, "twin")]
-            script = Script(seed, twins)
-            for each in twins:
-                await client.create_queue(f"{each.name}-dead", clusters=["a"])
-                await client.create_queue(each.name, clusters=["a"], **each.options(script.options))
-            for _ in range(script.choose.randint(1, 4)):
-                await script.next_step()
-                await script.round()
-            await script.next_step()
-            if script.choose.random() < 0.8:
-                await on_both(twins, "purge_dead")
-            queue = await a.describe_queue("q")
-            try:
-                await client.move_queue("q", "b")
-            except raftq.InvalidArgument as error:
-                assert "cannot leave" in str(error)  # noqa: PT017
-                assert (await client.get_queue("q")).state == "active"
-                await on_both(twins, "counts")
-        await asyncio.sleep(MEDIUM)
-        await script.next_step()
-        may_repeat = len(queue.subscriptions) > 1 or queue.config.get("retain") == "log"
-        assert (await client.get_queue("q")).config == queue.config
-        for name in queue.subscriptions:
-            moved, twin = await asyncio.gather(seen(client, "q", name), seen(client, "twin", name))
-            if may_repeat:
-                moved = {key: [each for each in moved.get(key, ()) if each in twin[key]] for key in twin}
-            assert comparable(moved, script.options) == comparable(twin, script.options)
-        letters = [Counter(each.body for each in await take_all(client, f"{name}-dead")) for name in ("q", "twin")]
-        assert letters[0] >= letters[1] if may_repeat else letters[0] == letters[1]
-
-    simulate(scenario, seed=seed, members="ab", tuning=FORGETFUL)

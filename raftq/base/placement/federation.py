@@ -3,8 +3,7 @@
 A federated queue consists of *parts*: one ordinary queue on each of several clusters. Its `Layout` lists
 them. The metadata stores these records, and federated clients route by them.
 
-A part moves to another cluster either by an *exact move*, which copies its partitions with their offsets and
-delivery state, or by publishing its messages again.
+A part moves to another cluster by an *exact move*, which copies its partitions with their offsets and delivery state.
 """
 
 from collections.abc import Iterable
@@ -43,8 +42,8 @@ class Move(Struct, frozen=True, forbid_unknown_fields=True):
     """The move of a part to another cluster. Clients stop receiving when "copying", and sending when
     "switching".
 
-    Registries store these phases. An exact move is "preparing" until it is decided,
-    or "copying" if it pauses delivery; then see `Layout.is_switching_exactly` and `Layout.is_cancelling`.
+    A move is "preparing" until it is decided; then see `Layout.is_switching_exactly` and `Layout.is_cancelling`.
+    Only the stored moves of earlier releases are "copying", or "switching" while their source is still a part.
     """
 
     source: ClusterName
@@ -56,7 +55,7 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True):
     """The clusters that have a part of a federated queue, and how keys map to them."""
 
     parts: Annotated[dict[ClusterName, int], Meta(max_length=MAX_CLUSTERS)]
-    """The queue's id on each cluster. A part without a slot only collects dead letters."""
+    """The queue's id on each cluster. A part without a slot takes no sends: it is closed, or collects dead letters."""
     slots: Annotated[tuple[ClusterName, ...], Meta(min_length=1, max_length=MAX_CLUSTERS)]
     """Keys hash to slots. A move reassigns slots and never changes their number."""
     prefer: Preference = "order"
@@ -117,7 +116,7 @@ class Destination(Struct, frozen=True):
     cluster_id: Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
     url: PublicUrl
     queue: Annotated[int, Meta(ge=0, lt=1 << 32)] = 0
-    """Its id there after an exact move; 0 if its messages are published again."""
+    """Its id there; 0 if an earlier release has published its messages again."""
     revision: Annotated[int, Meta(ge=0, le=1 << 62)] = 0
     """Identifies an exact move: the revision of the layout that it began with."""
 

@@ -42,7 +42,6 @@ shard = App(help="Spread the registry over member clusters, by consistent hashin
 app.add_typer(shard, name="shard")
 
 _Name = Annotated[str, typer.Argument(metavar="NAME", help="The cluster's name.")]
-_Redrive = Annotated[bool, typer.Option("--redrive", help="If messages are published again, include dead letters.")]
 
 
 def _run(servers: ServerOptions, work: Callable[[AsyncFederatedClient], Awaitable[Result]]) -> Result:
@@ -246,19 +245,21 @@ def remove_shard(
 def drain(
     name: _Name,
     cancel: Annotated[bool, typer.Option("--cancel", help="Accept new queues again.")] = False,
-    redrive: _Redrive = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Close a cluster to new queues and move its queues to the least utilized clusters.
+
+    If every other cluster has a part of a queue, its part here is closed to sends instead. The command
+    then fails until such parts are consumed; repeat it.
 
     ```
     raftq federation drain east
     ```
     """
     with ProgressBar() as progress:
-        how: dict[str, Any] = {"redrive": redrive, "progress": None if as_json else steps(progress)}
-        moved = _run(servers, lambda client: client.drain_cluster(name, cancel=cancel, **how))
+        report = None if as_json else steps(progress)
+        moved = _run(servers, lambda client: client.drain_cluster(name, cancel=cancel, progress=report))
     text = f"cluster {name} accepts queues" if cancel else f"drained cluster {name}"
     print_result(as_json, text, name=name, draining=not cancel, moved=moved)
 
@@ -269,15 +270,17 @@ def move(
     to: Annotated[str | None, typer.Option(metavar="NAME", help="The target cluster.")] = None,
     source: Annotated[str | None, typer.Option("--from", metavar="NAME", help="Only the part on this cluster.")] = None,
     cancel: Annotated[bool, typer.Option("--cancel", help="Abandon an interrupted move.")] = False,
-    redrive: _Redrive = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Move a live queue to another cluster without loss.
 
-    An administrator's move is exact: the queue keeps all its state, and clients wait only for the
-    last step. Otherwise, and when two parts merge, the messages are published again and delivery
-    pauses meanwhile. If the command is killed, repeat or cancel it.
+    The queue keeps all its state, and clients wait only for the last step. If the command is killed,
+    repeat or cancel it. It needs the admin permission on both clusters.
+
+    If the target has a part of the queue already, that part gets the new messages, and the other is
+    closed to sends. Repeat the command to delete the closed part once it is consumed. This is refused
+    where it would break the queue's order or deduplication.
 
     ```
     raftq federation move orders --to west
@@ -291,11 +294,16 @@ def move(
         print_result(as_json, f"{queue} is not being moved", queue=queue, cancelled=True)
         return
     with ProgressBar() as progress:
-        how: dict[str, Any] = {"redrive": redrive, "progress": None if as_json else steps(progress)}
-        copied = _run(servers, lambda client: client.move_queue(queue, to, source=source, **how))
-    way = "and all its state" if copied.is_exact else "by publishing them again"
-    text = f"moved {queue} to {to}, with {counted(copied, 'message', grouped=True)}, {way}"
-    print_result(as_json, text, queue=queue, to=to, messages=int(copied), exact=copied.is_exact)
+        report = None if as_json else steps(progress)
+        copied = _run(servers, lambda client: client.move_queue(queue, to, source=source, progress=report))
+    if copied.closed:
+        text = (
+            f"closed {queue} to sends on {', '.join(copied.closed)}, which still holds messages; new ones go to {to}. "
+            "Repeat this command when they are consumed"
+        )
+    else:
+        text = f"moved {queue} to {to}, with {counted(copied, 'message', grouped=True)}, and all its state"
+    print_result(as_json, text, queue=queue, to=to, messages=int(copied), exact=True, closed=copied.closed)
 
 
 @app.command()

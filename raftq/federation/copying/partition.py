@@ -1,7 +1,5 @@
 """Copies one partition to another cluster by publishing its messages again, exactly once and in order.
 
-Mirrors use it, and so do moves between clusters that cannot copy a queue's state.
-
 The copy is written by a named producer whose sequence numbers are the source's offsets. So the
 target stores the position together with the messages, and opening the producer both fences an
 earlier copier and says where to continue. Bodies are copied as stored, without decryption.
@@ -69,17 +67,11 @@ class RepublishingCopy:
         """Called with offsets that the source no longer stores. They are skipped unless it raises."""
         self.on_skipped: Callable[[int], None] = lambda _position: None
         """Called once the target has stored a position that follows offsets which are not copied."""
-        self.check_expiry: Callable[[list[int] | None, int], None] = lambda _ends, _appended: None
-        """Called with the expiries of some messages and the time of their publish. They are copied unless it raises."""
         # Finds the messages that the source stores, but has discarded as duplicates.
         self.duplicates = DuplicateFinder(*source, partition)
         self.continuity = Continuity(*source, partition)
         # Its `pending` has the cancelled source offsets whose copies are not cancelled yet.
         self._cancellations = Cancellations(self._source, self._from.name, partition)
-        self.copied_ids: set[bytes] | None = None
-        """Every dedup id that the target was given. With None, no ids are copied."""
-        self.dedup_since = 0
-        """Batches appended before this time, in microseconds, lose their dedup ids."""
         self.superseding_end = 0
         """The messages that have superseded those that this copy left out are below this source offset."""
         self._spooled: AsyncGenerator[Stretch, None] | None = None
@@ -120,11 +112,6 @@ class RepublishingCopy:
                 return None
             offset = held[-1]
         return await copy_at(self._target, self.target_queue, self.partition, offset, self.producer)
-
-    async def recover_position(self) -> None:
-        """If the target has forgotten the idle producer, go on after its last message, provided that is a copy."""
-        if not self.position and (last := await self._last_copy()):
-            await self.start_at(last.offset + 1)
 
     async def start_at(self, offset: int) -> None:
         """Leave out the offsets below this one. Opening anew for that would fence a newer copier."""
@@ -291,17 +278,12 @@ class RepublishingCopy:
             gap = stored.base_offset + first - self.position
             self.position += gap
             columns = copied_columns(batch, appended, options, slice(first, last))
-            self.check_expiry(columns.expire, appended)
             self._check_keys(columns.keys or ())
             is_sqs = config.get("semantics") == self._from.config.get("semantics") == "sqs"
             if is_sqs and options.message_ttl_us:
                 columns = _with_age(columns, batch, appended, slice(first, last))
-            if batch.header.flags & DEDUP and config.get("dedup_window_us"):
-                if appended >= self.dedup_since:
-                    ids = self._new_ids(batch.dedup_hashes[first:last])
-                    columns = columns._replace(dedup_hashes=ids)
-                if duplicates:
-                    columns = _mark_duplicates(columns, self.position, duplicates)
+            if duplicates and batch.header.flags & DEDUP and config.get("dedup_window_us"):
+                columns = _mark_duplicates(columns, self.position, duplicates)
             copied = range(self.position, self.position + last - first)
             on_ack = partial(self._note_copied, copied, follows_gap=bool(gap))
             self._writer.write(self._schedule(columns), on_ack, gap=gap)
@@ -333,17 +315,6 @@ class RepublishingCopy:
             return columns
         dues = enumerate(columns.due or [0] * len(columns.bodies), self.position)
         return columns._replace(due=[DELAY_MICROS_MAX if at in cancelled else due or usual for at, due in dues])
-
-    def _new_ids(self, ids: list[bytes]) -> list[bytes | None] | None:
-        """Return the dedup ids to copy.
-
-        Each is copied once, or the target would discard a message that reuses it.
-        """
-        if self.copied_ids is None:
-            return None
-        new = [None if each in self.copied_ids else each for each in ids]
-        self.copied_ids.update(ids)
-        return new
 
 
 def copied_columns(batch: Batch, appended: int, options: PublishOptions, part: slice) -> Columns:
@@ -378,8 +349,7 @@ def _with_age(columns: Columns, batch: Batch, appended: int, part: slice) -> Col
 
 def _mark_duplicates(columns: Columns, first: int, offsets: set[int]) -> Columns:
     """Mark the messages at `offsets` as duplicates: they still take up an offset, but the target discards them."""
-    ids = columns.dedup_hashes or [None] * len(columns.bodies)
-    marked = [ALWAYS_REPEATED if at in offsets else each for at, each in enumerate(ids, first)]
+    marked = [ALWAYS_REPEATED if at in offsets else None for at in range(first, first + len(columns.bodies))]
     return columns._replace(dedup_hashes=marked)
 
 

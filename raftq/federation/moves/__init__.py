@@ -1,11 +1,10 @@
-"""Moves a part of a federated queue to another cluster.
+"""Takes a part of a federated queue off a cluster.
 
-- `exact`: moves it with its offsets and delivery state. `ending` commits or aborts such a move, and `stalled`
-  finishes one whose client has died.
-- `republishing`: moves it by publishing its messages again, where an exact move is impossible. `checks` first
-  finds what that would lose, and `copy_options` follows changes of the source's options.
-- `direct_messages`: finds messages that were sent to an unfinished copy, so that they are kept.
+- `exact`: moves it, with all its state, to a cluster that has no part. `ending` commits or aborts such a move, and
+  `stalled` finishes one whose client has died.
+- `closing`: gives its keys to another part instead, and deletes it once it is consumed.
+- `checks`: refuses either before anything has changed.
 - `missing`: corrects a layout whose part has moved or was deleted without the registry's knowledge.
-- `orphans`: keeps or deletes a copy whose source is lost.
-- `reopening`: puts a source back into service after its move has ended without it.
+- `orphans`: decides about the source or the copy of a move whose other side is lost.
+- `legacy`: recognizes an unfinished move of an earlier release that publishes the messages again.
 """

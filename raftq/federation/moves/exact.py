@@ -14,6 +14,7 @@ The queue's layout in the registry records the progress:
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -35,20 +36,14 @@ from raftq.federation.member import MemberClient, log
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.moves import ending
 from raftq.federation.moves.ending import attempt_of, copy_config, import_of, marked
-from raftq.federation.moves.republishing import Progress
 from raftq.federation.queues import extend_dead_letter_queue
+
+Progress = Callable[[str, int, int | None], None]
+"""Takes a description of the step, the messages copied so far, and their total if it is known."""
 
 _FENCED_SECONDS: Final = 10.0
 """While clients wait, a step that fails for this long cancels the move."""
 _RESTART_SECONDS: Final = Backoff(first=0.05, limit=51.2)
-
-
-async def obstacle(source: MemberClient, target: MemberClient) -> str | None:
-    """Why a part cannot move exactly between these clusters; None if it can."""
-    for member in (source, target):
-        if not (await member.whoami()).may("admin"):
-            return f"the user lacks the admin permission on cluster {member.name!r}"
-    return None
 
 
 async def move_exactly(

@@ -92,7 +92,7 @@ async def _locate(registry: Registry, name: str, part: _Part) -> _Part | None:
         seen.add(part)
         await member.reach()
         present = await find_queue(member, name)
-        # A move that publishes again records 0 as the id at its destination.
+        # An earlier release's move by publishing again has recorded 0 as the id at its destination.
         if present and part.queue in (0, present.id):
             return _Part(member.name, present.id)
         if not part.queue:

@@ -1,4 +1,4 @@
-"""Decides what becomes of a move's copy whose source is lost for good.
+"""Decides what becomes of a move's copy, or of its source, if the other side or the move's record is lost for good.
 
 Removing a cluster by force and rebuilding a lost shard both decide here, so that they keep the same messages.
 """
@@ -7,13 +7,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
-from raftq.base.placement.federation import Layout
+from raftq.base.placement.federation import Layout, QueueRecord
 from raftq.base.wire import operations as ops
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, InvalidArgument
+from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
-from raftq.federation.moves import ending
-from raftq.federation.moves.republishing import adopt_copy, is_own_queue
+from raftq.federation.moves import ending, legacy
 
 
 class Arrival(NamedTuple):
@@ -28,7 +28,7 @@ async def arrival_of(target: MemberClient, queue: int, sources: Iterable[str]) -
 
     The label cannot tell, because it is removed before the copy is opened.
     """
-    with suppress(AccessDenied):  # Such a user makes no exact move.
+    with suppress(AccessDenied):  # Such a user makes no move.
         if imported := await ending.import_of(target, queue):
             for source in sources:
                 if imported["note"] == ending.note_of(source):
@@ -44,10 +44,16 @@ async def keep_copy(target: MemberClient, copy: QueueInfo, layout: Layout) -> bo
     if ending.attempt_of(copy) is not None or await arrival_of(target, copy.id, [layout.move.source]):
         return await open_if_complete(target, copy)
     # The last step removes the placeholder, by which a copy is known.
-    if layout.move.phase != "switching" and await is_own_queue(target, copy):
+    if layout.move.phase != "switching" and await legacy.is_own_queue(target, copy):
         return False
-    await adopt_copy(target, copy.name)
+    await legacy.adopt_copy(target, copy.name)
     return True
+
+
+async def reopen_source(registry: Registry, queue: QueueRecord, member: MemberClient) -> None:
+    """Put a part back into service, if the registry has ended its move without telling it."""
+    await ending.clean_source(queue, member)
+    await legacy.reopen(registry, queue, member)
 
 
 async def open_if_complete(target: MemberClient, copy: QueueInfo) -> bool:

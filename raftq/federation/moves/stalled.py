@@ -10,11 +10,12 @@ from typing import Final
 
 from raftq.base.placement.federation import QueueRecord
 from raftq.base.redaction import printable
-from raftq.errors import QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, Busy, QueueNotFound, RaftqError
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import log
-from raftq.federation.moves import ending
-from raftq.federation.moves.exact import ExactMove, obstacle
+from raftq.federation.moves import ending, legacy
+from raftq.federation.moves.checks import check_admin
+from raftq.federation.moves.exact import ExactMove
 
 CHECK_SECONDS: Final = 5.0
 """A move has stalled if the queue is paused at two checks in a row."""
@@ -22,7 +23,7 @@ _WARN_SECONDS: Final = 60.0
 
 
 async def is_paused(registry: Registry, queue: QueueRecord) -> bool:
-    """Whether a move with all state may be keeping clients of this queue waiting. Raises: RaftqError."""
+    """Whether a move may be keeping clients of this queue waiting. Raises: RaftqError."""
     layout, move = queue.layout, queue.layout.move
     if ending.is_decided(queue):
         return True
@@ -44,6 +45,8 @@ async def watch(registry: Registry, queue: QueueRecord) -> None:
             is_stalled, was_paused = was_paused, await is_paused(registry, queue)
             if is_stalled and was_paused:
                 await _take_over(registry, queue)
+            elif queue.layout.move and queue.layout.move.phase != "preparing":
+                await _warn_if_republishing(registry, queue)
         except QueueNotFound:
             return
         except RaftqError as error:
@@ -52,11 +55,22 @@ async def watch(registry: Registry, queue: QueueRecord) -> None:
                 return
 
 
+async def _warn_if_republishing(registry: Registry, queue: QueueRecord) -> None:
+    """Say why the source delivers nothing. Receivers would otherwise wait in silence."""
+    try:
+        await legacy.check_not_republishing(registry, queue)
+    except Busy as error:
+        log.warning("%s", printable(error))
+        await asyncio.sleep(_WARN_SECONDS)
+
+
 async def _take_over(registry: Registry, queue: QueueRecord) -> None:
     move = queue.layout.move
     assert move is not None
     await registry.list_clusters()
-    if await obstacle(registry.member(move.source), registry.member(move.target)):
+    try:
+        await check_admin(map(registry.member, (move.source, move.target)))
+    except AccessDenied:
         log.warning("%s", ending.advice(queue.name, move.target))
         await asyncio.sleep(_WARN_SECONDS)
         return

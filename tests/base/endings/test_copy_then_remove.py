@@ -9,7 +9,7 @@ import asyncio
 import json
 import re
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from functools import partial
 from typing import NamedTuple
 from urllib.parse import urlencode
@@ -222,28 +222,6 @@ def exact_federation_move(site):
     return Move(move, store_in_partition(site))
 
 
-def republishing_federation_move(site):
-    """A target that has a part of the queue cannot take an exact move.
-
-    The message arrives just before the last pass. A pass begins with a commit on the target, so after an
-    earlier pass the move would wait for a quorum whatever the mode of the copy.
-    """
-
-    def interrupt(text, *_):
-        if text.endswith("switching"):
-            raise InterruptedError
-
-    def has_original():
-        with suppress(raftq.QueueNotFound):
-            return "default" in site.client.describe_queue("source").subscriptions
-
-    move = federation_move(site, ["east", "west"])
-    with pytest.raises(InterruptedError):
-        move(progress=interrupt)
-    site.client.send("source", BODY, acks="quorum")
-    return Move(move, has_original)
-
-
 PATHS = [
     dead_letter_forwarding,
     sqs_move_task,
@@ -258,7 +236,6 @@ PATHS = [
     mirror,
     partition_move,
     exact_federation_move,
-    republishing_federation_move,
 ]
 
 
