@@ -19,6 +19,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from raftq.base import levels, limits
+from raftq.base.labels import OwnLabels
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import FILTERS_LABEL, SQS_LABEL_PREFIX
 
@@ -360,12 +361,17 @@ def options_of(config: Mapping[str, Any]) -> dict[str, Any]:
         if name == FILTERS_KEY:
             continue
         if name.startswith(LABEL_PREFIX):
-            options.setdefault("labels", {})[name.removeprefix(LABEL_PREFIX)] = value
+            options.setdefault("labels", OwnLabels())[name.removeprefix(LABEL_PREFIX)] = value
         elif name.endswith("_us") and isinstance(value, int):
             options[name.removesuffix("_us")] = value / SECOND
         else:
             options[name] = value
     return options
+
+
+def labels_of(config: Mapping[str, Any]) -> dict[str, str]:
+    """All labels of a stored configuration, also the reserved ones."""
+    return {name.removeprefix(LABEL_PREFIX): text for name, text in config.items() if name.startswith(LABEL_PREFIX)}
 
 
 def wants_marked_bodies(config: Mapping[str, Any]) -> bool:
@@ -385,7 +391,7 @@ def filter_bits(config: Mapping[str, Any]) -> int:
 
 def exported_options(config: Mapping[str, Any]) -> dict[str, Any]:
     """The arguments that create the queue on another cluster, without its colocation."""
-    options: dict[str, Any] = {"labels": {}} | options_of(config)
+    options: dict[str, Any] = {"labels": OwnLabels()} | options_of(config)
     options.pop("colocate_with", None)
     if FILTERS_KEY in config:
         options["labels"][FILTERS_LABEL] = config[FILTERS_KEY]

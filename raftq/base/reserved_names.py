@@ -172,7 +172,8 @@ RESTORE_LABEL: Final = _declare(ReservedName(
 ))
 APPLICATION_LABEL: Final = _declare(ReservedName(
     "label", "raftq-jobs", owner="jobs",
-    meaning="A `Jobs` application has created this queue. The value is its `queue_prefix`.",
+    meaning="A `Jobs` application has created this queue. The value is its `queue_prefix`. "
+            "You may give it to a queue that lacks it.",
     is_copied=True,
 ))
 SQS_LABEL_PREFIX: Final = _declare(ReservedName(
@@ -202,7 +203,7 @@ KOMBU_NAME_LABEL: Final = _declare(ReservedName(
 ))
 KOMBU_DECLARED_LABEL: Final = _declare(ReservedName(
     "label", "kombu-declared", owner="contrib.kombu",
-    meaning="Celery has created this queue, with this lifetime. Its `x-` arguments are labels too, under their names.",
+    meaning="Celery has created this queue, with this lifetime.",
     is_copied=True,
 ))
 KOMBU_PRIORITY_LABEL: Final = _declare(ReservedName(
@@ -210,6 +211,18 @@ KOMBU_PRIORITY_LABEL: Final = _declare(ReservedName(
     meaning="The declared `x-max-priority`, where that exceeds the priorities that a queue can have.",
     is_copied=True,
 ))
+KOMBU_ARGUMENT_LABELS: Final = tuple(
+    _declare(ReservedName(
+        "label", f"x-{argument}", owner="contrib.kombu",
+        meaning="The argument of this name, as Celery has last declared it.",
+        is_copied=True,
+    ))
+    for argument in (
+        "expires", "message-ttl", "max-length", "max-length-bytes", "overflow", "delivery-limit",
+        "dead-letter-exchange", "dead-letter-routing-key", "fair", "paused", "max-in-flight",
+        "max-in-flight-per-key", "delivery-rate", "delivery-rate-per-key", "delivery-burst", "delivery-burst-per-key",
+    )
+)
 
 # --- Headers -----------------------------------------------------------------------------------
 
@@ -325,6 +338,7 @@ class _NameSet:
 
 _CURSORS: Final = _NameSet([each for each in DECLARED if each.kind == "cursor"])
 _NODE_ONLY_CURSORS: Final = _NameSet([each for each in DECLARED if each.is_node_only])
+_LABELS: Final = _NameSet([each for each in DECLARED if each.kind == "label"])
 _UNCOMPARED_LABELS: Final = _NameSet([each for each in DECLARED if not each.is_compared])
 _UNCOPIED: Final = {
     kind: _NameSet([each for each in DECLARED if each.kind == kind and not each.is_copied]) for kind in get_args(Kind)
@@ -350,6 +364,10 @@ def node_only_prefix(cursor: str) -> str | None:
 def is_copied(kind: Kind, name: str) -> bool:
     """Whether the copies that `COPIES` names carry this name. They carry all of a user's names."""
     return name not in _UNCOPIED[kind]
+
+
+def is_reserved_label(label: str) -> bool:
+    return label in _LABELS
 
 
 def is_compared(label: str) -> bool:

@@ -3,6 +3,8 @@
 from collections.abc import Mapping, MutableSequence, MutableSet
 from typing import Final, TypeVar, cast
 
+from raftq.base.labels import OwnLabels
+
 Argument = TypeVar("Argument")
 
 _DEPTH_MAX: Final = 3
@@ -23,6 +25,8 @@ def _copied(value: object, depth: int) -> object:
         return memoryview(bytes(value))
     if not depth:
         return value
+    if isinstance(value, OwnLabels):
+        return OwnLabels(value)
     if isinstance(value, Mapping):
         return {name: _copied(item, depth - 1) for name, item in value.items()}
     if isinstance(value, MutableSequence):

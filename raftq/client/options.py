@@ -12,6 +12,7 @@ from math import isfinite
 from typing import Any, Final, Literal, NamedTuple, TypedDict, cast
 
 from raftq.base.env.clock import mocked_offset
+from raftq.base.labels import check_user_labels, user_labels
 from raftq.base.limits import DELAY_MICROS_MAX, OFFSET_MAX, VISIBILITY_MICROS_MAX
 from raftq.base.queue_options import OPTIONS, options_of
 from raftq.base.text.parsing import (
@@ -164,14 +165,14 @@ class QueueOptions(TypedDict, total=False):
     forget_keys: bool
     max_backoff: Duration | None
     implicit_limit: bool
-    labels: dict[str, str]
+    labels: Mapping[str, str | None]
 
 
 QueueOptions.__doc__ = "\n    ".join(
     (
         f"{cleandoc(QueueOptions.__doc__ or '')}\n\nAttributes:",
         *(f"{each.name}: {each.description}" for each in OPTIONS.values()),
-        "labels: Up to 64 names and values for your own use.",
+        "labels: Up to 64 names and values for your own use. An update keeps the others, and None removes one.",
     )
 )
 
@@ -238,6 +239,7 @@ def read_queue_options(options: Mapping[str, object]) -> dict[str, object]:
     Raises: InvalidArgument.
     """
     check_names(options, QueueOptions)
+    check_user_labels(options.get("labels"))
     config: dict[str, object] = {}
     for name, value in options.items():
         kind = "labels" if name == "labels" else OPTIONS[name].values.kind
@@ -260,9 +262,11 @@ def read_queue_options(options: Mapping[str, object]) -> dict[str, object]:
 def public_options(config: ops.StoredConfig) -> QueueOptions:
     """Convert a stored configuration to arguments of `create_queue`.
 
-    Unlike in `options_of`, rates are numbers per second, and no limit is None.
+    Unlike in `options_of`, rates are numbers per second, no limit is None, and raftq's own labels are left out.
     """
     options = options_of(config)
+    if labels := user_labels(options.pop("labels", {})):
+        options["labels"] = labels
     for name in options.keys() & OPTIONS.keys():
         value, allowed = options[name], OPTIONS[name].values
         if allowed.kind == "rate" and isinstance(value, str):

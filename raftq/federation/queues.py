@@ -17,7 +17,7 @@ from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
 from raftq.base.outcomes import combined
 from raftq.base.partial_effects import after_effect, apply_all
 from raftq.base.placement.federation import Layout, Preference, QueueRecord
-from raftq.base.queue_options import FILTERS_KEY, exported_options
+from raftq.base.queue_options import FILTERS_KEY, exported_options, options_of
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, parse_choice
 from raftq.base.wire import operations as ops
@@ -236,7 +236,7 @@ class QueueAdministration:
         await extend_dead_letter_queue(registry, options, clusters)
         if exist_ok:  # One part decides, so that concurrent calls leave all parts equal.
             first = registry.member(min(adopted or clusters))
-            agreed = (await first.create_queue(name, exist_ok=True, **options)).options
+            agreed = options_of((await first.create_queue(name, exist_ok=True, **options)).config)
             await extend_dead_letter_queue(registry, agreed, clusters)
             made = await apply_all(create_copy(each, name, agreed) for each in members)
         else:

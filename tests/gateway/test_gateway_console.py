@@ -15,6 +15,7 @@ from support.default_retries import RETRY_OPTIONS
 
 import raftq
 from raftq.base.env.entropy import RealEntropy
+from raftq.base.queue_options import labels_of
 from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.broker.queue.administration import details
 from raftq.client.encryption import Keyring
@@ -112,9 +113,9 @@ def test_a_created_queue_equals_one_from_the_gateway(site, name, kind, ending):
     assert "Message retention 4 days Delivery delay 1 minute" in page
     assert "_us" not in page
     create(site.client, f"{name}2{ending}", DelaySeconds=60)
-    ours, theirs = (site.admin.get_queue(f"{name}{each}{ending}").options for each in ("", "2"))
-    assert ours.pop("labels").keys() == theirs.pop("labels").keys()
-    assert ours == theirs
+    ours, theirs = (site.admin.get_queue(f"{name}{each}{ending}") for each in ("", "2"))
+    assert labels_of(ours.config).keys() == labels_of(theirs.config).keys()
+    assert ours.options == theirs.options
     assert site.visitor.post("/ui/create", **fields).status == 409
 
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from gateway_world import run
 
+from raftq.base.labels import OwnLabels
 from raftq.errors import InvalidArgument, NoQuorum, QueueExists, QueueFull
 from raftq.jobs.calls.forwarded import DeadLetterOrigin, SubscriptionReturn
 
@@ -203,7 +204,7 @@ def test_a_queue_is_declared_again_while_a_move_task_writes_its_records():
         async def record():
             for number in range(20):
                 records = dict.fromkeys(["aws:Move:0", "aws:Redriven:billing"], str(number))
-                await client.update_labels("q", records)
+                await client.update_labels("q", OwnLabels(records))
 
         recording = asyncio.create_task(record())
         while not recording.done():

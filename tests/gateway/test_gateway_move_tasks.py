@@ -12,6 +12,7 @@ import pytest
 from gateway_world import now, run
 
 from raftq.base.env.entropy import RealEntropy
+from raftq.base.labels import OwnLabels
 from raftq.base.task_groups import cancel_all
 from raftq.client.encryption import Keyring
 from raftq.errors import NoQuorum
@@ -261,7 +262,7 @@ def test_a_task_fails_if_it_cannot_decrypt_some_dead_letters():
 def test_a_task_that_reads_the_log_overtakes_no_message_that_it_cannot_decrypt():
     async def scenario(gateway):
         client = gateway.admin
-        await client.create_queue("dead", **FIFO, labels={"aws:CreatedTimestamp": "1"})
+        await client.create_queue("dead", **FIFO, labels=OwnLabels({"aws:CreatedTimestamp": "1"}))
         await client.create_queue("q", **FIFO, dead_letter_queue="dead")
         await client.subscribe("q", "billing", filter={"type": "refund"})
         unwanted = {"raftq-dead-queue": "q", "raftq-dead-subscription": "billing"}
@@ -282,7 +283,7 @@ def test_a_task_that_reads_the_log_overtakes_no_message_that_it_cannot_decrypt()
 def test_the_return_command_keeps_the_order_of_keys_only_in_an_ordered_queue(options, expected, obstacle):
     async def scenario(gateway):
         client = gateway.admin
-        await client.create_queue("dead", **options, labels={"aws:CreatedTimestamp": "1"})
+        await client.create_queue("dead", **options, labels=OwnLabels({"aws:CreatedTimestamp": "1"}))
         await client.create_queue("q", **options, dead_letter_queue="dead")
         headers = {"raftq-dead-queue": "q", "raftq-dead-subscription": "default"}
         first = b"1" if obstacle == "in flight" else Keyring({"q": bytes(32)}, RealEntropy()).seal_marked("q", b"1")

@@ -6,6 +6,8 @@ import pytest
 from gateway_world import Gateway, run
 
 from raftq import AsyncClient
+from raftq.base.labels import OwnLabels
+from raftq.base.queue_options import labels_of
 from raftq.gateway.sqs import call, scopes
 
 pytestmark = pytest.mark.simulation
@@ -64,7 +66,7 @@ def test_a_queue_without_a_free_label_still_changes_its_scope():
     async def scenario(gateway):
         other = another(gateway)
         await create(gateway, DeduplicationScope="queue")
-        free = 64 - len((await gateway.admin.get_queue(QUEUE)).options["labels"])
+        free = 64 - len(labels_of((await gateway.admin.get_queue(QUEUE)).config))
         await gateway.admin.update_labels(QUEUE, {str(number): "x" for number in range(free)})
         await put(other, "warm", "warm")
         await narrow_scope(gateway)
@@ -78,7 +80,7 @@ def test_repeating_an_interrupted_change_waits_for_the_caches():
         other = another(gateway)
         await create(gateway)
         original = await put(other, "a")
-        await gateway.admin.update_labels(QUEUE, {"aws:DeduplicationScope": "messageGroup"})
+        await gateway.admin.update_labels(QUEUE, OwnLabels({"aws:DeduplicationScope": "messageGroup"}))
         await narrow_scope(gateway)
         assert await put(other, "b") != original
 

@@ -11,6 +11,7 @@ import pytest
 from gateway_support import Site, bodies, create, delete, receive
 
 import raftq
+from raftq.base.labels import OwnLabels
 from raftq.broker.server.admin.keys import KeyReader
 from raftq.gateway.sqs import call, scopes
 
@@ -99,7 +100,7 @@ OPTIONS = {
     "ordering": "key",
     "dedup_window": 300,
     "semantics": "sqs",
-    "labels": {"aws:ContentBasedDeduplication": "true"},
+    "labels": OwnLabels({"aws:ContentBasedDeduplication": "true"}),
 }
 
 
@@ -172,7 +173,7 @@ def test_a_queue_is_created_again_with_fewer_partitions(site, monkeypatch):
     monkeypatch.setattr(call, "_CACHE_SECONDS", 60)
     monkeypatch.setattr(call, "CACHE_AGE_SECONDS", 60)
     sqs, name = site.sqs(site.gateway()), "fewer.fifo"
-    changed = {"labels": {scopes.CHANGED_LABEL: str(int(time.time()))}}
+    changed = {"labels": OwnLabels({scopes.CHANGED_LABEL: str(int(time.time()))})}
     with raftq.Client(site.url) as client:
         client.create_queue(name, partitions=8, **OPTIONS | changed)
         assert not put(sqs, name, "a")[1].endswith("0000")

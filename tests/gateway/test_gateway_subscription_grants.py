@@ -16,6 +16,7 @@ from gateway_support import Site, attributes_of, bodies, delete, failures, recei
 from starlette.routing import Route
 
 import raftq
+from raftq.base.queue_options import labels_of
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.requests import OPERATIONS
@@ -267,7 +268,7 @@ def test_the_records_of_redrives_take_few_labels(site, topic):
     for number in range(8):
         site.admin.subscribe(topic.name, f"s{number}")
         site.admin_sqs.start_message_move_task(SourceArn=f"{ARN}{topic.name}~s{number}")
-    assert len(site.admin.get_queue(topic.name).options["labels"]) == 5
+    assert len(labels_of(site.admin.get_queue(topic.name).config)) == 5
     assert site.admin_sqs.list_message_move_tasks(SourceArn=f"{ARN}{topic.name}~s7")["Results"]
 
 

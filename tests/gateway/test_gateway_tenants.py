@@ -20,6 +20,8 @@ from tenant_records import TIMESTAMPS, Mutator, nested, reserved_names
 from typer.testing import CliRunner
 
 import raftq
+from raftq.base.labels import OwnLabels
+from raftq.base.queue_options import labels_of
 from raftq.cli.main import app as command_line
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs import Jobs, Retry, current
@@ -213,14 +215,15 @@ def write_records(client, records, mutator):
 @contextmanager
 def arbitrary_labels(client, names, mutator):
     """Set labels for a while. Some of them close the shop's own queues."""
-    before = {name: client.get_queue(name).options.get("labels", {}) for name in names}
+    before = {name: labels_of(client.get_queue(name).config) for name in names}
     for name in names:
         chosen = [*mutator.random.sample(reserved_names("label"), 2), "note"]
         with suppress(InvalidArgument):
-            client.update_queue(name, labels={label: mutator.valid_text() for label in chosen})
+            client.update_queue(name, labels=OwnLabels({label: mutator.valid_text() for label in chosen}))
     yield
     for name, labels in before.items():
-        client.update_queue(name, labels=labels)
+        added = labels_of(client.get_queue(name).config)
+        client.update_labels(name, OwnLabels(dict.fromkeys(added) | labels))
 
 
 def write_claims(client, bank_jobs):

@@ -21,6 +21,7 @@ from raftq.base import batch
 from raftq.base.batch.format import checksum
 from raftq.base.env.entropy import RealEntropy
 from raftq.base.env.tls import certificates
+from raftq.base.labels import OwnLabels
 from raftq.base.wire.reading import StoredBatch
 from raftq.client.encryption import Keyring
 from raftq.errors import Corrupted
@@ -154,7 +155,7 @@ def test_keys_from_the_drivers_environment_reach_executors(cluster, monkeypatch)
 
 
 def test_messages_that_a_gateway_encrypted_are_decrypted(cluster):
-    name = cluster.queue(labels={"aws:CreatedTimestamp": "1"})
+    name = cluster.queue(labels=OwnLabels({"aws:CreatedTimestamp": "1"}))
     sealed = Keyring({name: KEY}, RealEntropy()).seal_marked(name, b"8")
     cluster.client.send_many(name, [b"7", sealed])
     with pytest.raises(raftq.AccessDenied):

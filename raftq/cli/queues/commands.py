@@ -112,6 +112,7 @@ def update(
     ```
     raftq queue update orders --visibility-timeout 2m
     raftq queue update orders --max-in-flight 50 --delivery-rate 0
+    raftq queue update orders --label team=shop --remove-label owner
     ```
     """
     changes = given(options)

@@ -46,6 +46,9 @@ _EXIST_OK: Final = optional(
 _FLAGS: Final = {each.name: _flag(each) for each in BY_GROUP} | {"label": _LABEL}
 CREATE_FLAGS: Final = {"exist_ok": _EXIST_OK} | _FLAGS
 UPDATE_FLAGS: Final = {name: flag for name, flag in _FLAGS.items() if name == "label" or not OPTIONS[name].fixed}
+UPDATE_FLAGS["remove_label"] = optional(
+    list[str], "Other", "Remove this label. Repeatable.", "--remove-label", metavar="NAME"
+)
 
 _POLICY_HELP: Final = {
     "paused": "Deliver nothing to it. A pause of the queue holds too.",
@@ -82,9 +85,12 @@ def given(options: dict[str, Any]) -> Any:
     Raises: InvalidArgument.
     """
     chosen = {name: value for name, value in options.items() if value is not None}
-    texts = chosen.pop("label", None)
-    if texts:
-        chosen["labels"] = dict(map(_label, texts))
+    labels = dict(map(_label, chosen.pop("label", ())))
+    removed = dict.fromkeys(chosen.pop("remove_label", ()))
+    if both := labels.keys() & removed:
+        raise InvalidArgument(f"the label {min(both)!r} is given to both --label and --remove-label")
+    if labels or removed:
+        chosen["labels"] = labels | removed
     return chosen
 
 

@@ -61,3 +61,17 @@ async def create_queue(router: Router, name: str, config: dict[str, object], sec
         with suppress(QueueExists):
             return await router.call(ops.CREATE_QUEUE(name=name, config=completed), seconds)
         raise
+
+
+async def update_merging_labels(router: Router, name: str, config: dict[str, Any], seconds: float) -> ops.Configured:
+    """Change options and merge labels: at once, or in two steps on a node of the last release, which would replace."""
+    try:
+        return await router.call(ops.UPDATE_QUEUE(name=name, config=config, merge_labels=True), seconds)
+    except InvalidArgument as error:
+        if "has no field 'merge_labels'" not in str(error):
+            raise
+    if others := {option: value for option, value in config.items() if option != "labels"}:
+        await router.call(ops.UPDATE_QUEUE(name=name, config=others), seconds)
+    reply = await router.call(ops.UPDATE_LABELS(name=name, changes=config["labels"], expected={}), seconds)
+    assert reply["queue"] is not None, "nothing was expected"
+    return {"queue": reply["queue"]}

@@ -15,8 +15,10 @@ from raftq.base.batch import Batch
 from raftq.base.filters import Filter, decode_filter
 from raftq.base.filters.text import mistaken_patterns
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.labels import OwnLabels, check_application_is_kept, check_user_labels
 from raftq.base.levels import CONSUMER_LISTS
-from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
+from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, labels_of
+from raftq.base.reserved_names import APPLICATION_LABEL
 from raftq.base.subscription_policy import overrides
 from raftq.base.text.parsing import Duration
 from raftq.base.wire import operations as ops
@@ -160,6 +162,7 @@ class Administration(ChosenMessages):
         """Change the given options of a queue and keep the others.
 
         Raising `partitions` moves some keys to the new partitions.
+        `labels` are added to the queue's, and a value of None removes one.
 
         Args:
             name: The name of the queue.
@@ -171,7 +174,11 @@ class Administration(ChosenMessages):
             QueueNotFound: The queue does not exist.
         """
         config = read_queue_options(options)
-        reply = await self._call(ops.UPDATE_QUEUE(name=name, config=config))
+        if "labels" not in options or isinstance(options["labels"], OwnLabels):
+            reply = await self._call(ops.UPDATE_QUEUE(name=name, config=config))
+        else:
+            await self._check_label_changes(name, config["labels"])
+            reply = await older_clusters.update_merging_labels(self._router, name, config, self._seconds)
         self._router.forget(name)
         if config.keys() & {"partitions", "max_partitions", "max_message_bytes"}:
             with suppress(RaftqError):  # Lets this client's producers use them at once.
@@ -240,11 +247,20 @@ class Administration(ChosenMessages):
             changes: New values; None removes a label.
             expected: Change nothing unless these labels have these values; None means absent.
 
-        Raises: QueueNotFound; InvalidArgument for too many or too long labels.
+        Raises: QueueNotFound; InvalidArgument for reserved, too many or too long labels.
         """
-        labels: dict[str, Any] = {"changes": changes, "expected": expected or {}}
-        request = ops.UPDATE_LABELS(name=name, **own_argument(labels))
-        return (await self._call(request))["queue"] is not None
+        labels: dict[str, Any] = own_argument({"changes": changes, "expected": expected or {}})
+        if not isinstance(changes, OwnLabels):
+            await self._check_label_changes(name, labels["changes"])
+        return (await self._call(ops.UPDATE_LABELS(name=name, **labels)))["queue"] is not None
+
+    async def _check_label_changes(self, name: str, changes: object) -> None:
+        """Refuse a user's change of raftq's own labels. Raises: InvalidArgument, QueueNotFound."""
+        if not isinstance(changes, Mapping):
+            raise InvalidArgument("labels must be a map of names to text; to remove a label, give it the value None")
+        check_user_labels(changes)
+        if APPLICATION_LABEL in changes:
+            check_application_is_kept(labels_of((await self.get_queue(name)).config), changes)
 
     async def delete_queue(self, name: str, *, force: bool = False) -> None:
         """Delete a queue and its messages.

@@ -11,8 +11,9 @@ from typing import Any, Final, Literal, Self
 
 from amqp.exceptions import PreconditionFailed
 
+from raftq.base.labels import OwnLabels
 from raftq.base.limits import MAX_DELIVERY_LIMIT, MAX_PRIORITIES, MIB, SECOND
-from raftq.base.queue_options import DEFAULTS
+from raftq.base.queue_options import DEFAULTS, labels_of
 from raftq.base.reserved_names import KOMBU_DECLARED_LABEL, KOMBU_NAME_LABEL, KOMBU_PRIORITY_LABEL
 from raftq.client.options import QueueOptions
 from raftq.contrib.kombu import legacy, limits
@@ -64,7 +65,7 @@ class QueueSettings:
     @classmethod
     def of(cls, name: str, config: Mapping[str, Any]) -> Self:
         """Read the configuration of the queue `name`. It omits options that have their default."""
-        labels = _labels_in(config)
+        labels = labels_of(config)
         numbers = {key: int(value) for key, value in labels.items() if value.isdecimal()}
         limit = config.get("delivery_limit", DEFAULTS["delivery_limit"]) or None
         is_limit_named = "delivery_limit" in config and not config.get("implicit_limit")
@@ -86,10 +87,6 @@ class QueueSettings:
             may_expire=may_expire(config),
             expires=numbers[_EXPIRES] / 1000 if _EXPIRES in numbers else None,
         )
-
-
-def _labels_in(config: Mapping[str, Any]) -> dict[str, str]:
-    return {key[6:]: value for key, value in config.items() if key.startswith("label:")}
 
 
 def checked(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -157,7 +154,7 @@ def new_options(
         options.update(_dead_lettering(relay_queue))
     if limit := overrides.get("delivery_limit"):
         labels.setdefault(_LIMIT, str(limit - 1))
-    options["labels"] = {**(overrides.get("labels") or {}), **labels}
+    options["labels"] = OwnLabels({**(overrides.get("labels") or {}), **labels})
     return options
 
 
@@ -165,7 +162,7 @@ def changed_options(
     name: str, arguments: Mapping[str, Any], overrides: QueueOptions, relay_queue: str, config: Mapping[str, Any]
 ) -> tuple[QueueOptions, list[str]]:
     """Return what a declaration changes in an existing queue, and the arguments that conflict."""
-    given, before = checked(arguments), _labels_in(config)
+    given, before = checked(arguments), labels_of(config)
     options, limit_labels = limits.changes(arguments, before)
     labels, conflicts = before | limit_labels, []
     if config.get("priorities", 1) > 1:
@@ -196,13 +193,13 @@ def changed_options(
         labels[KOMBU_NAME_LABEL] = name[:_LABEL_CHARACTERS]
         options.update(_dead_lettering(relay_queue))
     if labels != before:
-        options["labels"] = labels
+        options["labels"] = OwnLabels(labels)
     return options, conflicts
 
 
 def may_be_created_as(config: Mapping[str, Any], *lifetimes: Lifetime) -> bool:
     """Whether kombu has created the queue with one of these lifetimes, or with one that it did not record."""
-    return _labels_in(config).get(KOMBU_DECLARED_LABEL) in (*lifetimes, legacy.UNKNOWN_LIFETIME)
+    return labels_of(config).get(KOMBU_DECLARED_LABEL) in (*lifetimes, legacy.UNKNOWN_LIFETIME)
 
 
 def may_expire(config: Mapping[str, Any]) -> bool:
@@ -210,9 +207,9 @@ def may_expire(config: Mapping[str, Any]) -> bool:
 
 
 def was_created_as(config: Mapping[str, Any], lifetime: Lifetime) -> bool:
-    return _labels_in(config).get(KOMBU_DECLARED_LABEL) == lifetime
+    return labels_of(config).get(KOMBU_DECLARED_LABEL) == lifetime
 
 
 def was_declared(config: Mapping[str, Any]) -> bool:
     """Whether the labels record the arguments with which the queue was declared."""
-    return KOMBU_DECLARED_LABEL in _labels_in(config)
+    return KOMBU_DECLARED_LABEL in labels_of(config)

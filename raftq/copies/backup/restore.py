@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final, Literal, cast
 
 from raftq.base.env.offload import offload
+from raftq.base.labels import OwnLabels
 from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.queue_options import LINK_OPTIONS, exported_options
 from raftq.base.reserved_names import RESTORE_LABEL
@@ -508,7 +509,7 @@ class _RestoreRun:
         """Create the empty queue. Until it is complete it can be deleted, and has no dead-letter queue."""
         # The link options are those that name another queue.
         config = {k: v for k, v in target.saved.config.items() if k not in (*LINK_OPTIONS, "protected")}
-        options: dict[str, Any] = exported_options(config) | {"labels": {RESTORE_LABEL: target.note}}
+        options: dict[str, Any] = exported_options(config) | {"labels": OwnLabels({RESTORE_LABEL: target.note})}
         colocation: dict[str, Any] = self._link(target, "colocate_with")
         if colocation and await self._is_shared(target, "colocate_with"):
             reason = f"a copy would keep the live {colocation['colocate_with']!r} from growing"

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftq.base import last_release
+from raftq.base import labels, last_release
 from raftq.base.queue_options import FILTERS_KEY, OPTIONS, exported_options, filter_bits
 from raftq.client.administration.older_clusters import with_known_options
 from raftq.client.transport.queue_info import QueueInfo
@@ -95,7 +95,10 @@ async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, A
     if FILTERS_KEY in queue.config and not missing_bits:
         # The target keeps the names of its own filters, so no update could make the labels equal.
         config = {**config, FILTERS_KEY: queue.config.get(FILTERS_KEY)}
-    changes = changes_between(_changeable(queue.config), _changeable(config))
+    present, wanted = _changeable(queue.config), _changeable(config)
+    # The target keeps settings that its source lacks, so no update could make those equal either.
+    wanted["labels"] = labels.OwnLabels(labels.replaced(present["labels"], wanted["labels"]))
+    changes = changes_between(present, wanted)
     if not queue.config.get("index_keys"):
         changes = {name: value for name, value in changes.items() if name not in _NEEDING_INDEX}
     partitioning = _partitioning(config)

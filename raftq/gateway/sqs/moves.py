@@ -30,6 +30,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftq import AsyncClient
+from raftq.base.labels import OwnLabels
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_LABEL_PREFIX, SQS_MOVE_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
 from raftq.base.task_groups import cancel_all, shielded, start_task
@@ -118,7 +119,7 @@ async def _store(call: SqsCall, source: SqsQueue, task: _MoveRecord) -> bool:
     if len({*source.labels, task.label}) > MAX_LABELS and (earlier := _tasks(source)):
         changes[earlier[-1].label] = None
     expected = {label: source.labels.get(label) for label in changes}
-    return await call.client.update_labels(source.name, changes, expected=expected)
+    return await call.client.update_labels(source.name, OwnLabels(changes), expected=expected)
 
 
 async def _resource(call: SqsCall, name: str, parameter: str = "SourceArn") -> SqsQueue:

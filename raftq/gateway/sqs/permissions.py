@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq.base.labels import OwnLabels
 from raftq.base.observability.logs import logger
 from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.base.security.permissions import User
@@ -241,7 +242,7 @@ async def add_permission(call: SqsCall, request: _AddPermissionRequest) -> None:
         raise invalid(str(error)) from None
     label = SQS_LABEL_PREFIX + _PREFIX + request.label
     if any(each.get("Sid") == request.label for each in _statements(_stored(queue))) or (
-        not await call.client.update_labels(queue.name, {label: text}, expected={label: None})
+        not await call.client.update_labels(queue.name, OwnLabels({label: text}), expected={label: None})
     ):
         raise invalid_value("Label", request.label, "Already exists.")
     await grant(call, queue.name, grants)
@@ -262,7 +263,7 @@ async def remove_permission(call: SqsCall, request: _RemovePermissionRequest) ->
     if policy and kept != _statements(policy):
         text = msgspec.json.encode(policy | {"Statement": kept}).decode() if kept else ""
         changes |= documents.changes(queue, _DOCUMENT, text)
-    await call.client.update_labels(queue.name, changes)
+    await call.client.update_labels(queue.name, OwnLabels(changes))
 
 
 OPERATIONS: Final = (add_permission, remove_permission)

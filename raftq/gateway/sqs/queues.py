@@ -13,6 +13,7 @@ import msgspec
 
 from raftq.base.filters import Filter, encode_filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.labels import OwnLabels, check_user_labels, user_labels
 from raftq.base.observability.logs import logger
 from raftq.base.reserved_names import SQS_CREATED_LABEL, SQS_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
@@ -173,7 +174,7 @@ async def _create(call: SqsCall, request: _CreateQueueRequest, values: dict[str,
     if size > MAX_MESSAGE_BYTES:
         options["max_message_bytes"] = size
         await sse.prepare_targets(call, options["dead_letter_queue"], size, is_marked=is_marked)
-    options["labels"] = labels | request.tags
+    options["labels"] = OwnLabels(labels | request.tags)
     await call.client.create_queue(name, semantics="sqs", **options)
     call.cache.clear()
 
@@ -379,7 +380,7 @@ class _UntagQueueRequest(QueueRequest):
 
 
 def _tags(queue: SqsQueue) -> dict[str, str]:
-    return {key: text for key, text in queue.labels.items() if not key.startswith(SQS_LABEL_PREFIX)}
+    return user_labels(queue.labels)
 
 
 def _check_tags(tags: Mapping[str, str]) -> None:
@@ -393,6 +394,7 @@ def _check_tags(tags: Mapping[str, str]) -> None:
                 f"A tag's key has 1 to 128 characters and does not start with {SQS_LABEL_PREFIX!r}; "
                 "its value has at most 256."
             )
+    check_user_labels(tags)
 
 
 async def list_queue_tags(call: SqsCall, request: QueueRequest) -> Json:

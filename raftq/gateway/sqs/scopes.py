@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
+from raftq.base.labels import OwnLabels
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.gateway.federation import original_in
@@ -81,7 +82,7 @@ async def set_labels(call: SqsCall, queue: SqsQueue, labels: Mapping[str, str | 
     is_recorded = has_room and scope and (scope == "messageGroup") != _is_per_group(queue)
     for step in ({}, labels) if is_recorded else (labels,):
         changed = {CHANGED_LABEL: str(int(time.time()))} if is_recorded else {}
-        await call.client.update_labels(queue.name, {**step, **changed})
+        await call.client.update_labels(queue.name, OwnLabels({**step, **changed}))
         call.cache.clear()
         if scope:
             await asyncio.sleep(CACHE_AGE_SECONDS)

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from raftq.base.labels import OwnLabels
 from raftq.base.reserved_names import SQS_LABEL_PREFIX, SQS_REDRIVEN_LABEL_PREFIX
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.gateway.sqs.call import Json, SqsCall
@@ -104,4 +105,4 @@ async def _store(call: SqsCall, source: SqsSubscription, record: _RedriveRecord)
     changes[SQS_REDRIVEN_LABEL_PREFIX + source.name] = msgspec.json.encode(record).decode()
     opening = call.own_client() if call.user and call.own_client else nullcontext(call.client)
     async with opening as client:
-        await client.update_labels(source.queue.name, changes)
+        await client.update_labels(source.queue.name, OwnLabels(changes))

@@ -7,8 +7,8 @@ from math import isfinite
 from typing import Any, Final, NamedTuple
 
 from raftq import QueueDescription, QueueSummary
+from raftq.base.labels import user_labels
 from raftq.base.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option
-from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.base.retry_defaults import spared_by_limit
 from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.base.text.rates import exact_rate, parse_rate
@@ -197,7 +197,7 @@ def describe(description: QueueDescription) -> DescribedSettings:
     count = len(description.partitions)
     summary = QueueSummary(description.name, description.id, description.config, count, "")
     queue = SqsQueue(summary)
-    tags = {key: text for key, text in queue.labels.items() if not key.startswith(SQS_LABEL_PREFIX)}
+    tags = user_labels(queue.labels)
     groups: dict[str, list[tuple[str, str]]] = {each: [] for each in GROUPS}
     for group, label, text in _rows(queue, values_of(summary)):
         groups[group].append((label, text))

@@ -11,6 +11,7 @@ from typing import Final
 from raftq import AsyncClient, Receipt
 from raftq.base.ids import GENERATION_OFFSETS
 from raftq.base.limits import OFFSET_MAX
+from raftq.base.queue_options import labels_of
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_CREATED_LABEL
 from raftq.base.text.commands import raftq_command
 from raftq.client.internal.message_walk import MessageWalker
@@ -154,5 +155,5 @@ def _sqs_id(message: BaseMessage, identities: dict[str, str]) -> str:
 
 async def _sqs_identity(client: AsyncClient, queue: str) -> str:
     summary = await client.get_queue(queue)
-    labels = summary.options.get("labels") or {}
+    labels = labels_of(summary.config)
     return f"{queue} {summary.id} {labels.get(SQS_CREATED_LABEL, '')}"

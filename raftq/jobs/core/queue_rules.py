@@ -48,7 +48,7 @@ def _differences(queue: QueueSummary, given: dict[str, Any], subject: str) -> It
     local = {name: value for name, value in given.items() if name not in FEDERATED_QUEUE_OPTIONS}
     options: dict[str, Any] = read_queue_options(local)
     if "labels" in options:
-        # An update replaces all labels, and must keep those of raftq and others.
+        # Labels that others have added are no difference.
         options["labels"] = {**queue.options.get("labels", {}), **(options["labels"] or {})}
     changes = {name: value for name, value in options.items() if any(differences(queue, {name: value}))}
     found = list(differences(queue, changes))

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from raftq.base.ids import Offset, Partition
+from raftq.base.labels import OwnLabels
 from raftq.base.limits import SECOND
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
@@ -252,7 +253,7 @@ class LogRecreator(WorkloadWorker):
     async def _recreate(self, name: str) -> None:
         client = self.client
         # With this label, a body that starts with MARK has to be decrypted.
-        await client.create_queue(name, retain="log", labels={"aws:CreatedTimestamp": "0"})
+        await client.create_queue(name, retain="log", labels=OwnLabels({"aws:CreatedTimestamp": "0"}))
         for body in (b"plain", MARK, b"plain"):
             await client.send(name, body)
         reader = client.reader(name, cursor=self.name, follow=False)

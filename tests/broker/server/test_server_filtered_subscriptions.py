@@ -7,6 +7,7 @@ from support.recovery_world import Disaster
 from support.server_world import ServerCluster
 from support.waiting import until_async
 
+from raftq.base.labels import OwnLabels
 from raftq.base.queue_options import FILTERS_KEY
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.producing import admit, filter_admission, filtering
@@ -233,10 +234,10 @@ def test_the_label_is_hidden_and_survives_changes_of_the_queue(world):
         await create_topic(client, labels={"team": "a"})
         queue = await client.create_queue("q", labels={"team": "a"})
         assert queue.options["labels"] == {"team": "a"}
-        await client.update_labels("q", {"raftq:filters": None})
-        await client.update_queue("q", labels={"raftq:filters": "é"})
+        await client.update_labels("q", OwnLabels({"raftq:filters": None}))
+        await client.update_queue("q", labels=OwnLabels({"raftq:filters": "é"}))
         with pytest.raises(InvalidArgument, match="room for 63 labels"):
-            await client.update_queue("q", labels={str(number): "" for number in range(64)})
+            await client.update_queue("q", labels=OwnLabels({str(number): "" for number in range(64)}))
         assert filter_label.has_name((await client.get_queue("q")).config, "billing")
 
     world.carry_out(scenario)

@@ -17,6 +17,7 @@ from support.waiting import until
 
 import raftq
 from raftq.base.env.tls import certificates
+from raftq.base.labels import OwnLabels
 from raftq.base.wire.control import check_queue_name
 from raftq.contrib.kombu import deadlines, lengths, mapping, queues, relay, topology
 from raftq.contrib.kombu.arguments import QueueSettings
@@ -512,7 +513,7 @@ def test_an_exclusive_queue_is_emptied_for_its_next_owner(connect, node, prefix,
     crashed.transport._broker._abort()
     with node.client() as client:
         if is_of_release_0_8_0:
-            client.update_queue(f"{prefix}q", labels={"kombu-declared": "true"})
+            client.update_queue(f"{prefix}q", labels=OwnLabels({"kombu-declared": "true"}))
         until(lambda: not client.describe_queue(f"{prefix}kombu.lock.q").outlook.waiting_consumers)
     assert drain(declare(connect(), "q", exclusive=True)) == []
 

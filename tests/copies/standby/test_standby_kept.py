@@ -8,6 +8,7 @@ from support.recovery_world import Disaster
 from support.standby_world import Site, Sites, following, numbered, roll_back, states, sync
 
 from raftq import AsyncClient
+from raftq.base.labels import OwnLabels
 from raftq.base.reserved_names import RESTORE_LABEL
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
@@ -97,7 +98,7 @@ def test_the_standby_of_a_lost_queue_outlasts_the_next_user_of_its_id(sites):
 def test_a_single_run_fails_if_it_leaves_out_an_unfinished_restore(sites):
     async def scenario(east, west):
         await east.create_queue("q1")
-        await east.create_queue("q2", labels={RESTORE_LABEL: "backup"})
+        await east.create_queue("q2", labels=OwnLabels({RESTORE_LABEL: "backup"}))
         with pytest.raises(QueueNotFound, match="'q2' was left out"):
             await sync(east, west, "q*")
         await sync(east, west, "q1")

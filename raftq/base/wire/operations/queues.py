@@ -140,6 +140,10 @@ class QueueTies(TypedDict):
     reach: int
 
 
+class QueueUpdate(ConfigureQueue):
+    merge_labels: NotRequired[bool]
+
+
 class NewQueue(ConfigureQueue):
     creator: NotRequired[Word | None]
     ties: NotRequired[Annotated[QueueTies, Field("map")] | None]
@@ -151,8 +155,9 @@ CREATE_QUEUE = Operation("create_queue", NewQueue, Configured, "manage", "metada
 seconds. Naming a `dead_letter_queue` also needs the send permission on that queue. An
 administrator may name another user as the `creator`, and give the `ties` of a queue that is being restored.
 A new queue gets the default retries that `config` leaves out; at feature level 9, only with `default_retries`."""
-UPDATE_QUEUE = Operation("update_queue", ConfigureQueue, Configured, "manage", "metadata leader", linearizable=True)
-"""Changes the options in `config` and keeps the others."""
+UPDATE_QUEUE = Operation("update_queue", QueueUpdate, Configured, "manage", "metadata leader", linearizable=True)
+"""Changes the options in `config` and keeps the others. With `merge_labels`, its `labels` are added, and null removes
+one. Without, they replace the queue's, except that raftq's own settings stay if none is named."""
 
 
 class UpdateLabels(QueueRequest):

@@ -8,7 +8,8 @@ And the retries that a queue got by default depend on the release that created i
 from collections.abc import Mapping
 from typing import Any
 
-from raftq.base.queue_options import LABEL_PREFIX
+from raftq.base.labels import with_settings_of
+from raftq.base.queue_options import LABEL_PREFIX, labels_of
 from raftq.base.reserved_names import is_compared
 from raftq.base.retry_defaults import with_defaults_of
 from raftq.broker.queue.config import QueueConfig
@@ -16,11 +17,13 @@ from raftq.broker.server.subscriptions import filter_label
 
 
 def declared_again(options: Mapping[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the configuration for these options, with the present default retries and records.
+    """Return the configuration for these options, with the present default retries, settings and records.
 
     Raises: InvalidArgument.
     """
     declared = QueueConfig.from_user(with_defaults_of(options, present)).to_map()
+    labels = with_settings_of(labels_of(declared), labels_of(present))
+    declared |= {LABEL_PREFIX + name: text for name, text in labels.items()}
     config = {key: value for key, value in declared.items() if not _is_record(key)}
     config |= {key: value for key, value in present.items() if _is_record(key)}
     in_stored_order = QueueConfig.from_map(config).to_map()

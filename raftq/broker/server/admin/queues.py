@@ -13,9 +13,10 @@ from typing import Any, cast
 from msgspec import UNSET, UnsetType, ValidationError, convert
 from msgspec.structs import replace
 
-from raftq.base import levels, retry_defaults
+from raftq.base import labels, levels, retry_defaults
 from raftq.base.limits import LOWEST_LIVE_LEVEL, MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES, SECOND
 from raftq.base.placement.plan import NodeState
+from raftq.base.queue_options import labels_of
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.text.commands import queue_command, raftq_command
 from raftq.base.wire import cbor
@@ -137,18 +138,22 @@ class QueueOperations:
         return AvoidList(tuple(each.group for each in dead), tuple(nodes)) if dead or nodes else UNSET
 
     @serves(ops.UPDATE_QUEUE)
-    async def _update_queue(self, call: ServerCall, fields: ops.ConfigureQueue) -> ops.Configured:
-        return {"queue": await self._update(call, call.queue(fields["name"]), fields["config"])}
+    async def _update_queue(self, call: ServerCall, fields: ops.QueueUpdate) -> ops.Configured:
+        present, changes = call.queue(fields["name"]), fields["config"]
+        given = changes.get("labels") or {}
+        if "labels" in changes and isinstance(given, dict):
+            combine = labels.merged if fields.get("merge_labels") else labels.replaced
+            changes = changes | {"labels": combine(labels_of(present.config), given)}
+        return {"queue": await self._update(call, present, changes)}
 
     @serves(ops.UPDATE_LABELS)
     async def _update_labels(self, call: ServerCall, fields: ops.UpdateLabels) -> ops.Labelled:
         present = call.queue(fields["name"])
-        labels = QueueConfig.from_map(present.config).labels
-        merged = labels | fields["changes"]
-        changed = {name: value for name, value in merged.items() if value is not None}
-        is_expected = all(labels.get(name) == value for name, value in fields["expected"].items())
+        before = labels_of(present.config)
+        changed = labels.merged(before, fields["changes"])
+        is_expected = all(before.get(name) == value for name, value in fields["expected"].items())
         # A retry finds its own changes. The command's expected version catches concurrent ones.
-        if is_expected or changed == labels:
+        if is_expected or changed == before:
             return {"queue": await self._update(call, present, {"labels": changed})}
         return {"queue": None}
 
