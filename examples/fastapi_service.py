@@ -7,7 +7,8 @@
     curl -d 'two coffees' localhost:8001/orders
     curl -X POST localhost:8002/orders/next
 
-On separate machines, leave out LISTEN. A copy may have several workers (`--workers 2`).
+On separate machines, leave out LISTEN, and set RAFTQ_ADMIN_PASSWORD, RAFTQ_TLS_CA, RAFTQ_TLS_CERT and RAFTQ_TLS_KEY.
+A copy may have several workers (`--workers 2`).
 For more than three copies, see scaling_service.py.
 """
 
@@ -30,6 +31,9 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
         data=f"data/{name}",
         seeds=os.environ["SEEDS"],
         listen=os.environ.get("LISTEN", "0.0.0.0:7400"),
+        tls_ca=os.environ.get("RAFTQ_TLS_CA"),
+        tls_cert=os.environ.get("RAFTQ_TLS_CERT"),
+        tls_key=os.environ.get("RAFTQ_TLS_KEY"),
         shared=True,  # One node for all workers of this service.
     ) as node:
         await node.ready(seconds=120)  # The first start needs all three services.

@@ -8,7 +8,8 @@
     curl -d 'two coffees' localhost:8004/queues/orders
     curl -X POST localhost:8002/queues/orders/take
 
-On separate machines, leave out LISTEN. To begin with one replica, list only n1 in SEEDS.
+On separate machines, leave out LISTEN, and set RAFTQ_ADMIN_PASSWORD, RAFTQ_TLS_CA, RAFTQ_TLS_CERT and RAFTQ_TLS_KEY.
+To begin with one replica, list only n1 in SEEDS.
 """
 
 import os
@@ -27,7 +28,10 @@ LISTEN = os.environ.get("LISTEN", "0.0.0.0:7400")
 SEEDS = os.environ["SEEDS"].split(",")
 HOSTS = {name: peer.partition(":")[0] for name, peer in (seed.split("=") for seed in SEEDS)}
 PORT = LISTEN.rpartition(":")[2]
-URL = "raftq://" + ",".join(f"{host}:{PORT}" for host in HOSTS.values())
+PASSWORD = os.environ.get("RAFTQ_ADMIN_PASSWORD")
+TLS = {f"tls_{file}": os.environ.get(f"RAFTQ_TLS_{file.upper()}") for file in ("ca", "cert", "key")}
+LOGIN = {"user": "admin", "password": PASSWORD, "tls_ca": TLS["tls_ca"]} if PASSWORD else {}
+URL = ("raftqs://" if TLS["tls_ca"] else "raftq://") + ",".join(f"{host}:{PORT}" for host in HOSTS.values())
 QUEUES = ("orders", "invoices", "emails")
 
 
@@ -36,10 +40,10 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with AsyncExitStack() as stack:
         node = None
         if NAME in HOSTS:
-            node = Node(NAME, data=DATA, listen=LISTEN, seeds=SEEDS, shared=True)
+            node = Node(NAME, data=DATA, listen=LISTEN, seeds=SEEDS, shared=True, admin_password=PASSWORD, **TLS)
             await stack.enter_async_context(node)
             await node.ready(seconds=120)
-        client = await stack.enter_async_context(raftq.AsyncClient(URL))
+        client = await stack.enter_async_context(raftq.AsyncClient(URL, **LOGIN))
         for queue in QUEUES:
             await client.create_queue(queue, exist_ok=True)
         app.state.node, app.state.client = node, client

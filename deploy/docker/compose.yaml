@@ -1,4 +1,5 @@
 # Three nodes and a gateway on one host, without passwords: docker compose up --build --wait
+# RAFTQ_ALLOW_OPEN is safe only while the ports are published on loopback, and no other container joins the network.
 name: raftq
 
 x-container: &container
@@ -12,6 +13,8 @@ x-container: &container
   stop_grace_period: 30s
   ulimits:
     nofile: 65536
+    # A core dump would hold keys and passwords.
+    core: 0
 
 x-node: &node
   <<: *container
@@ -35,17 +38,17 @@ services:
     build:
       context: ../..
       dockerfile: deploy/docker/Dockerfile
-    environment: {RAFTQ_NAME: n1}
+    environment: {RAFTQ_NAME: n1, RAFTQ_ALLOW_OPEN: "1"}
     volumes: ["n1:/var/lib/raftq"]
     ports: ["127.0.0.1:7400:7400"]
   n2:
     <<: *node
-    environment: {RAFTQ_NAME: n2}
+    environment: {RAFTQ_NAME: n2, RAFTQ_ALLOW_OPEN: "1"}
     volumes: ["n2:/var/lib/raftq"]
     ports: ["127.0.0.1:7401:7400"]
   n3:
     <<: *node
-    environment: {RAFTQ_NAME: n3}
+    environment: {RAFTQ_NAME: n3, RAFTQ_ALLOW_OPEN: "1"}
     volumes: ["n3:/var/lib/raftq"]
     ports: ["127.0.0.1:7402:7400"]
   gateway:
@@ -53,6 +56,7 @@ services:
     command: [gateway, "--listen=0.0.0.0:9324"]
     environment:
       RAFTQ_URL: raftq://n1,n2,n3
+      RAFTQ_ALLOW_OPEN: "1"
     depends_on:
       n1: {condition: service_healthy}
     ports: ["127.0.0.1:9324:9324"]

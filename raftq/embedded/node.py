@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, get_args
 from raftq.base.env import Clock
 from raftq.base.env.process import process_id
 from raftq.base.env.reloading import wait_for_previous_worker
+from raftq.base.security.allow_open import is_open_allowed
 from raftq.base.text.parsing import Duration, Size, parse_choice, parse_duration, parse_path
 from raftq.broker.server import Node as ServerNode
 from raftq.client.transport.url import default_admin_password
@@ -110,6 +111,8 @@ class Node(Lifecycle[BlockingNode]):
         admin_password: Secures an open cluster by creating the user `admin`, as whom `client()`
             logs in. The default is RAFTQ_ADMIN_PASSWORD.
         reset_admin_password: Give `admin` that password even if the cluster is secured already.
+        allow_open: Listen beyond loopback without users, or without TLS for peers, on a network that you
+            trust. The default is RAFTQ_ALLOW_OPEN.
         clock: Replaces the system clock, for tests. Its jumps take effect at once.
 
     Raises:
@@ -159,6 +162,7 @@ class Node(Lifecycle[BlockingNode]):
         tls_mode: str | None = None,
         admin_password: str | None = None,
         reset_admin_password: bool = False,
+        allow_open: bool | None = None,
         clock: Clock | None = None,
     ) -> None:
         self._admin_password = default_admin_password() if admin_password is None else admin_password
@@ -198,6 +202,7 @@ class Node(Lifecycle[BlockingNode]):
             tls_mode=tls_mode,
             admin_password=self._admin_password,
             reset_admin_password=reset_admin_password,
+            allow_open=is_open_allowed(allow_open),
             clock=clock,
         )
         self._local = LoopRuntime(self._options, self._wording)
@@ -208,12 +213,17 @@ class Node(Lifecycle[BlockingNode]):
         given = self._local.given
         self._local.given = replace(given, groups=groups or None, peer_port=peer_port or None)
 
+    async def _check_exposure(self) -> None:
+        """Check as `start` will, for `raftq node`, which changes directories before that."""
+        await self._local.check_exposure()
+
     async def start(self) -> None:
         """Open the node's ports. This does not wait for other nodes; `ready` does.
 
         Raises:
             OSError: An address is in use, or the data directory cannot be written.
-            InvalidArgument: Another node has the data directory.
+            InvalidArgument: Another node has the data directory; the node would listen beyond loopback
+                without authentication; or the shared node runs with other security settings.
             ClusterMismatch: The data directory belongs to a node with another name or to another
                 cluster, the name is taken, or the node was removed.
             Corrupted: The data directory is damaged.
@@ -233,6 +243,7 @@ class Node(Lifecycle[BlockingNode]):
 
     async def _start_runtime(self) -> None:
         self._started_by = process_id()
+        await self._local.check_exposure()
         if not self._shared:
             await wait_for_previous_worker(self.data)  # gunicorn's reload overlaps two workers.
         if self._shared or self._run_in == "process":

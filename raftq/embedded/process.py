@@ -3,7 +3,7 @@
 Several processes of one user can share the node. They connect to it through `raftq.base.env.child_sockets`.
 A connection sends one line and gets JSON lines:
 
-    hold      keeps the node running until the connection ends; gets `addresses` or `error`,
+    hold      keeps the node running until the connection ends; gets `addresses` and `security`, or `error`,
               and `lost_majorities` if the node's stop has caused any
     status    gets `not_ready`
     ask NAME  gets the `answer` to one of `raftq.embedded.questions`, or `error`
@@ -30,17 +30,17 @@ from raftq.base.env.child_sockets import ChildEndpoint, Inherited, PrivateEndpoi
 from raftq.base.env.disk import RealDisk
 from raftq.base.env.loop import run
 from raftq.base.env.service_output import buffer_output, exit_at_once
-from raftq.base.env.signals import exit_after, stop_on_signal, survive_hangup
+from raftq.base.env.signals import SHUTDOWN_SECONDS, exit_after, stop_on_signal, survive_hangup
 from raftq.base.env.stdio import prepare_streams
 from raftq.base.env.threads import Promise, RealThread, unpatched_popen
 from raftq.base.installation import require_own_files, require_own_parent
 from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.observability.logs import configure, logger
+from raftq.embedded import shared_security
 from raftq.embedded.address import format_address, parse_address
 from raftq.embedded.runtime import (
     ASK_SECONDS,
     NOT_RUNNING,
-    SHUTDOWN_SECONDS,
     BoundAddresses,
     LoopRuntime,
     NodeOptions,
@@ -168,7 +168,9 @@ class ProcessRuntime:
                     )
                 if "lost_majorities" in reply:
                     warn_of(reply["lost_majorities"])
-                if self._child is None and not self.is_running:  # Another process has started this node.
+                elif self._child is None and not self.is_running:  # Another process has started this node.
+                    advertised = BoundAddresses(*reply["addresses"]).advertised
+                    shared_security.check_same(self._options, reply.get("security"), advertised)
                     self._request_level()
                 self.pid = reply["pid"]
                 if not self._started.is_done:
@@ -277,7 +279,7 @@ class _NodeProcess:
     """The child's side: runs the node until the last holder has disconnected."""
 
     def __init__(self, options: NodeOptions, inherited: Inherited) -> None:
-        self._name = options.name
+        self._options = options
         self._runtime = LoopRuntime(options, ArgumentWording)
         self._holders: list[asyncio.StreamWriter] = []
         self._last_holder: asyncio.StreamWriter | None = None
@@ -328,13 +330,18 @@ class _NodeProcess:
 
     def _started(self, addresses: BoundAddresses) -> None:
         self._greeting = {
-            "name": self._name,
+            "name": self._options.name,
             "pid": os.getpid(),
             "addresses": addresses,
             "network": network_namespace(),
         }
         for holder in self._holders:
-            _reply(holder, self._greeting)
+            self._greet(holder)
+
+    def _greet(self, holder: asyncio.StreamWriter) -> None:
+        if self._greeting and not holder.is_closing():
+            security = shared_security.describe(self._options, is_for_owner=self._endpoint.is_from_owner(holder))
+            _reply(holder, {**self._greeting, "security": security})
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError, ValueError):
@@ -373,8 +380,7 @@ class _NodeProcess:
         if not self._stopping.is_set():
             self._holders.append(writer)
             self._was_held.set()
-            if self._greeting:
-                _reply(writer, self._greeting)
+            self._greet(writer)
             with suppress(ConnectionError):
                 await reader.read(1)
             self._holders.remove(writer)

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -42,6 +43,7 @@ from raftq.broker.server import Node as ServerNode
 from raftq.broker.server.given_settings import GivenSettings
 from raftq.client.transport import own_loop
 from raftq.client.transport.url import parse_url
+from raftq.embedded import exposure
 from raftq.embedded.address import (
     format_address,
     free_addresses,
@@ -52,6 +54,7 @@ from raftq.embedded.address import (
     with_peer_advertise,
 )
 from raftq.embedded.cluster_link import dial
+from raftq.embedded.launcher import local_data
 from raftq.embedded.monitor import ReadinessLog
 from raftq.embedded.questions import answer
 from raftq.embedded.readiness import not_ready
@@ -72,8 +75,6 @@ ANY_LOCAL_PORT: Final = "127.0.0.1:0"
 NOT_RUNNING: Final = "the node is not running"
 ASK_SECONDS: Final = 15.0
 """How long an application waits for an answer from its node's thread or process."""
-SHUTDOWN_SECONDS: Final = 20.0
-"""A node in its own process exits this long after it began to stop, even if its disk hangs."""
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -112,6 +113,7 @@ class NodeOptions:
     seeds: str | Sequence[str] | None = None
     erase_within: Duration | None = None
     raise_level_to: int | None = None
+    allow_open: bool = False
 
 
 class BoundAddresses(NamedTuple):
@@ -149,6 +151,7 @@ class LoopRuntime:
         self._wording = wording(given_paths(options))
         with self._wording.applied():
             self._configure(options)
+        self._is_exposure_checked = False
         self._admin_port: AdminPort | None = None
         self._admin_listener: Listener | None = None
         self._node: ServerNode | None = None
@@ -230,7 +233,72 @@ class LoopRuntime:
         admin_listen = options.admin_listen
         self._admin_address = parse_address(admin_listen) if admin_listen is not None else None
 
+    async def check_exposure(self) -> None:
+        """Refuse ports beyond loopback without authentication, by the rules in `exposure.py`.
+
+        Raises: InvalidArgument; OSError if the host of a port does not resolve.
+        """
+        if self._options.allow_open or self._is_exposure_checked:
+            return
+        with self._wording.applied():
+            listen = self._config.listen
+            needs_users = self._options.admin_password is None and await self._is_exposed(listen, "`listen`")
+            open_clients = listen if needs_users and not await self._expects_users() else None
+            open_peers = await self._open_peer_address()
+            if open_clients or open_peers:
+                raise exposure.refusal(open_clients=open_clients, open_peers=open_peers)
+        self._config = replace(self._config, requires_login=needs_users)
+        self._is_exposure_checked = True
+
+    async def _is_exposed(self, address: Address, argument: str) -> bool:
+        try:
+            return await exposure.is_exposed(address)
+        except OSError as error:
+            self._wording.blame_address(error, argument)
+            raise
+
+    async def _expects_users(self) -> bool:
+        """Whether the node's cluster has users, or else the one that it is about to join."""
+        options, seconds = self._options, exposure.PROBE_SECONDS
+        if exposure.may_have_users(options.data):
+            return True
+        if options.join is not None:
+            found = await exposure.has_users([partial(self._admin_client, options.join, seconds)])
+            login = parse_url(options.join).with_login()
+            # A wiped member starts even while its URL is unreachable.
+            return bool(login.secret or login.provider) if found is None else found
+        seeds = [each for each in self._config.members if self._config.has_seeds and each.name != options.name]
+        return bool(await exposure.has_users([partial(self._seed_client, each.host, seconds) for each in seeds]))
+
+    @property
+    def _is_peer_port_secured(self) -> bool:
+        return self._tls is not None and self._tls.is_required_of_peers
+
+    async def _recheck_peer_port(self, address: Address) -> None:
+        """Check the address that will be bound, because the start may read a stored one that the check could not."""
+        is_accepted = self._options.allow_open or self._is_peer_port_secured
+        if not is_accepted and await self._is_exposed(address, self._peer_argument):
+            raise exposure.refusal(open_clients=None, open_peers=address)
+
+    async def _open_peer_address(self) -> Address | None:
+        """Return where the peer port would accept plain text from beyond loopback, if it would."""
+        if self._is_peer_port_secured:
+            return None
+        config = self._config
+        listed = next(Address(each.host, each.port) for each in config.members if each.name == config.name)
+        stored = local_data.members(self._options.data).get(config.name)
+        # As `NodeContext.peer_listen`, which is known only once the data directory has been written.
+        unless_given = config.new_peer_address or stored or listed
+        candidates = [config.peer_listen or unless_given]
+        if self._options.members is None and not listed.port:  # `_with_peer_port` replaces `peer_listen`.
+            candidates.append(unless_given)
+        for address in candidates:
+            if await self._is_exposed(address, self._peer_argument):
+                return address
+        return None
+
     async def start(self) -> BoundAddresses:
+        await self.check_exposure()
         with self._wording.applied():
             return await self._open()
 
@@ -323,6 +391,7 @@ class LoopRuntime:
         self._node.host.links.pending_limit = small_port_limit(config.open_files) // 2
         try:
             self._node.host.bootstrap_state.check_members(self._expected_members)
+            await self._recheck_peer_port(self._node.context.peer_listen())
             await self._start_server()
             if self._tls and (own := self._node.identity.member(config.name)):
                 advertised = self._node.context.advertised_address()

@@ -89,6 +89,10 @@ class NodeTls:
         """Whether the other nodes' client ports accept TLS, if they were set up like this one."""
         return self._public is not None and self._mode != "allow"
 
+    @property
+    def is_required_of_peers(self) -> bool:
+        return self._mode == "require"
+
     def facts(self) -> TlsFacts:
         """Describe the certificates in use, for `raftq cluster check`."""
         issuers = (each.current().chain.issuers_expire for each in self.identities)

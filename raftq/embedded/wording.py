@@ -11,12 +11,13 @@ from contextlib import contextmanager
 from typing import Final
 
 from raftq.base.observability.logs import reworded
+from raftq.base.security.allow_open import ALLOW_OPEN_VARIABLE, SWITCH
 from raftq.errors import RaftqError
 
 _SAME_NAME: Final = (
     *("name", "data", "listen", "advertise", "admin_listen", "peer_listen", "peer_advertise"),
     *("join", "seeds", "replication_factor", "groups", "max_feature_level"),
-    *("election_timeout", "heartbeat_interval", "reset_admin_password"),
+    *("election_timeout", "heartbeat_interval", "reset_admin_password", "allow_open"),
     *("metrics_max_queues", "audit_retention_bytes", "erase_within", "buffer_memory"),
     *("tls_cert", "tls_key", "tls_ca", "tls_mode", "peer_tls_cert", "peer_tls_key", "peer_tls_ca"),
 )
@@ -30,6 +31,7 @@ ARGUMENTS: Final = {
 """The argument of `Node` that does what each flag or variable does."""
 
 _PHRASES: Final = {
+    SWITCH: f"`allow_open=True` or {ALLOW_OPEN_VARIABLE}=1",
     "--admin-password-file or RAFTQ_ADMIN_PASSWORD": "`admin_password`",
     "RAFTQ_ADMIN_PASSWORD or --admin-password-file": "`admin_password`",
     "tls_ca, --tls-ca or RAFTQ_TLS_CA": "`tls_ca`",

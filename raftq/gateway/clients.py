@@ -8,20 +8,23 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, Final
 
 from async_lru import alru_cache
 
 from raftq import AsyncClient, SigningKey
+from raftq.base.env.network import is_beyond_loopback
+from raftq.base.security.allow_open import SWITCH, is_open_allowed
 from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import ControlRequests
 from raftq.client.internal.serving import ClientSweeper
 from raftq.client.internal.settings import ScopedKeys
 from raftq.client.internal.state import adaptive_timeout
-from raftq.errors import AccessDenied, QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 from raftq.federation.internal.serving import GatewayFederatedClient
 from raftq.gateway.federation import GatewayClient
-from raftq.gateway.settings import Settings
+from raftq.gateway.settings import Settings, cannot_listen
 
 _PROBE_SECONDS: Final = 2.0
 _CACHE_SECONDS: Final = 1.0
@@ -152,14 +155,30 @@ class GatewayClients:
     async def is_open(self) -> bool:
         """Whether the cluster has no users. Once it has some, it never opens again.
 
-        Raises: AuthenticationFailed or AccessDenied unless the gateway is an administrator.
+        Raises: AuthenticationFailed or AccessDenied unless the gateway is an administrator; InvalidArgument if
+        it must not serve an open cluster.
         """
         if not self._has_users:
             user = await self._whoami()
             if not user.may("admin"):
                 raise AccessDenied("the gateway must log in as an administrator")
             self._has_users = user.name is not None
+        # Not only at the start: a worker that is restarted may find another cluster at the same URL.
+        if not self._has_users and not self._may_serve_anyone:
+            raise InvalidArgument(
+                "the cluster has no users, so anyone who reaches the gateway beyond loopback could use every "
+                "queue. To secure it, run `raftq user create admin`, and give the gateway that login in RAFTQ_USER "
+                f"and RAFTQ_PASSWORD. On a network that you trust, start the gateway with {SWITCH}"
+            )
         return not self._has_users
+
+    @cached_property
+    def _may_serve_anyone(self) -> bool:
+        settings = self._settings
+        try:
+            return is_open_allowed(settings.allow_open) or not is_beyond_loopback(settings.host)
+        except OSError as error:
+            raise cannot_listen(settings, error) from error
 
     async def signing_key(self, access_key_id: str, date: str, region: str) -> SigningKey | None:
         """The key that verifies SQS requests in this scope, or None for an unknown access key."""

@@ -10,7 +10,6 @@ import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from functools import partial
-from ipaddress import ip_address
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, cast
@@ -22,7 +21,7 @@ from uvicorn.config import STARTUP_FAILURE
 from raftq.base.addresses import Address
 from raftq.base.env import loop
 from raftq.base.env.descriptors import raise_open_file_limit
-from raftq.base.env.network import listening_socket
+from raftq.base.env.network import is_beyond_loopback, listening_socket
 from raftq.base.env.service_manager import ServiceManager
 from raftq.base.env.service_output import buffer_output, exit_at_once
 from raftq.base.env.signals import exit_after, stop_on_signal
@@ -30,11 +29,11 @@ from raftq.base.env.stdio import prepare_streams
 from raftq.base.env.tls.reloads import reload_on_hangup
 from raftq.base.installation import require_own_parent
 from raftq.base.observability import logs
-from raftq.errors import InvalidArgument, UnsupportedVersion
+from raftq.errors import UnsupportedVersion
 from raftq.gateway.app import create_app
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.protocol import RESPONSE_SECONDS, Port
-from raftq.gateway.settings import Settings
+from raftq.gateway.settings import Settings, cannot_listen
 from raftq.gateway.supervisor import GatewaySupervisor, heartbeat_pipe, send_heartbeats
 from raftq.gateway.tls import load_identity
 from raftq.version import VERSION
@@ -151,23 +150,23 @@ def _freeze_start_up_objects() -> None:
 async def _prepare(settings: Settings) -> socket.socket:
     """Check the files and the login, so that a mistake fails the start; then listen."""
     load_identity(settings)
-    if settings.usage_log:
-        settings.usage_log.open("ab").close()
     clients = GatewayClients(settings)
     try:
         is_open = await clients.is_open()
     finally:
         await clients.close()
+    if settings.usage_log:
+        settings.usage_log.open("ab").close()
     address = Address(settings.host, settings.port)
     try:
         listener = listening_socket(*address, backlog=2048)
     except OSError as error:
-        raise InvalidArgument(f"the gateway cannot listen on {address}: {error}") from error
+        raise cannot_listen(settings, error) from error
     # Accepted sockets inherit both options.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(RESPONSE_SECONDS * 1000))
-    if is_open and not ip_address(listener.getsockname()[0]).is_loopback:
+    if is_open and is_beyond_loopback(listener.getsockname()[0]):
         _log.warning(
             "the cluster has no users: anyone who reaches the gateway can use every queue", listen=str(address)
         )

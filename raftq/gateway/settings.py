@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from raftq.base.addresses import GATEWAY_PORT
+from raftq.base.addresses import GATEWAY_PORT, Address
 from raftq.base.env.secret_files import decode_lines, read_file
 from raftq.errors import InvalidArgument
 
@@ -44,6 +44,7 @@ class Settings:
         encryption_keys: Keys by queue name, newest first; "*" stands for any encrypted queue.
         encrypt_by_default: With a key, also encrypt new queues that do not ask for it.
         usage_log: A file to which usage records are appended.
+        allow_open: Serve a cluster without users beyond loopback. The default is RAFTQ_ALLOW_OPEN.
 
     Raises:
         InvalidArgument: A value is malformed.
@@ -64,6 +65,7 @@ class Settings:
     encryption_keys: dict[str, list[bytes]] = field(default_factory=dict, repr=False)
     encrypt_by_default: bool = True
     usage_log: Path | None = None
+    allow_open: bool | None = None
 
     def __post_init__(self) -> None:
         if not re.fullmatch("[0-9]{12}", self.account):
@@ -83,6 +85,11 @@ class Settings:
     def has_key(self, queue: str) -> bool:
         """Whether the gateway can encrypt messages for this queue."""
         return queue in self.encryption_keys or ANY_QUEUE in self.encryption_keys
+
+
+def cannot_listen(settings: Settings, error: OSError) -> InvalidArgument:
+    """Return the error for an address that does not resolve or cannot be bound."""
+    return InvalidArgument(f"the gateway cannot listen on {Address(settings.host, settings.port)}: {error}")
 
 
 def _is_public_url(url: str) -> bool:

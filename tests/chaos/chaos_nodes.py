@@ -102,7 +102,7 @@ class Nodes(Processes):
         return self.data / f"{name}.boot"
 
     def command(self, name: str) -> list[str]:
-        prefix = [*self._network.inside(name), "env"]
+        prefix = [*self._network.inside(name), "env", "RAFTQ_ALLOW_OPEN=1"]
         if self._library is not None:
             self.saved_path(name).mkdir(exist_ok=True)
             self._lives[name] += 1

@@ -134,6 +134,7 @@ def test_a_wildcard_is_never_advertised(tmp_path, advertise):
             "advertise": advertise,
             "peer_listen": f"0.0.0.0:{peer}",
             "peer_advertise": "127.0.0.3:17500",
+            "allow_open": True,
         }
         expected = {None: f"127.0.0.3:{port}", "127.0.0.2": f"127.0.0.2:{port}"}.get(advertise, advertise)
         for _start in range(2):

@@ -114,6 +114,8 @@ class Namespace:
         return done
 
     def helm(self, verb, values, *options, chart=CHART, check=True):
+        if chart == CHART and "tls.secretName" not in values:
+            values = f"allowOpen=true,{values}"
         return self.run("helm", verb, "mq", chart, f"--set={values}", *options, check=check)
 
     def refusal(self, values, chart=CHART):

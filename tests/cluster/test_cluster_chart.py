@@ -80,6 +80,9 @@ def application(directory, chart, *dependencies):
     listed = [{"name": "raftq", "version": "*"} | each for each in dependencies]
     fields = {"apiVersion": "v2", "name": "app", "version": "1.0.0", "dependencies": listed}
     (directory / "Chart.yaml").write_text(json.dumps(fields))
+    if chart == CHART:
+        values = {each.get("alias", "raftq"): {"allowOpen": True} for each in dependencies}
+        (directory / "values.yaml").write_text(json.dumps(values))
     return directory
 
 

@@ -33,6 +33,7 @@ def output_of(*command):
 
 @cache
 def render(values):
+    values = values if values == SECURED else f"allowOpen=true,{values}"
     return output_of("helm", "template", "mq", CHART, "--namespace=shop", f"--set={values}")
 
 
@@ -95,13 +96,13 @@ def test_the_compose_nodes_differ_only_in_name_and_volume():
     for name, service in nodes.items():
         assert service["command"] == nodes["n1"]["command"]
         assert f"--seeds={','.join(nodes)}" in service["command"]
-        assert service["environment"] == {"RAFTQ_NAME": name}
+        assert service["environment"] == {"RAFTQ_NAME": name, "RAFTQ_ALLOW_OPEN": "1"}
         assert [(v["source"], v["target"]) for v in service["volumes"]] == [(name, "/var/lib/raftq")]
         assert "depends_on" not in service
 
 
 def test_the_chart_renders_valid_kubernetes_objects(tmp_path):
-    output_of("helm", "lint", "--strict", CHART)
+    output_of("helm", "lint", "--strict", CHART, f"--set={SECURED}")
     path = tmp_path / "objects.yaml"
     path.write_text("".join(map(render, ("replicas=3", SECURED, UNUSUAL))))
     report = output_of("kubernetes-validate", "--strict", path)
@@ -112,6 +113,41 @@ def test_the_chart_renders_valid_kubernetes_objects(tmp_path):
 def test_the_chart_refuses_a_misspelt_value(values):
     with pytest.raises(subprocess.CalledProcessError):
         render(values)
+
+
+@pytest.mark.parametrize(
+    ("values", "missing"),
+    [
+        ("replicas=3", "auth.secretName and tls.secretName"),
+        ("auth.secretName=admin", "tls.secretName"),
+        ("tls.secretName=tls,allowOpen=null", "auth.secretName"),
+        (f"{SECURED},tls.mode=prefer", "tls.mode=require"),
+    ],
+)
+def test_the_chart_needs_its_secrets_or_the_switch(values, missing):
+    need("helm")
+    command = ["helm", "template", "mq", CHART, f"--set={values}"]
+    refusal = subprocess.run(command, check=False, capture_output=True, text=True).stderr
+    assert f"Set {missing}," in refusal
+    assert "allowOpen=true" in refusal
+
+
+def test_only_an_open_chart_sets_the_switch():
+    assert all(spec["env"]["RAFTQ_ALLOW_OPEN"] == "1" for spec in chart_specs("gateway.enabled=true").values())
+    assert "RAFTQ_ALLOW_OPEN" not in render(SECURED)
+
+
+def test_compose_is_open_only_on_loopback():
+    for service in yaml.safe_load(COMPOSE.read_text())["services"].values():
+        assert service["environment"]["RAFTQ_ALLOW_OPEN"] == "1"
+        assert all(port.startswith("127.0.0.1:") for port in service["ports"])
+    assert "RAFTQ_ALLOW_OPEN" not in DOCKERFILE.read_text()
+
+
+def test_no_unit_dumps_core():
+    units = list((ROOT / "deploy/systemd").glob("*.service"))
+    assert units
+    assert all("LimitCORE=0" in unit.read_text().splitlines() for unit in units)
 
 
 def spreading(values, workload=("StatefulSet", "mq")):

@@ -61,7 +61,7 @@ def test_each_remedy_ends_its_warning(tmp_path):
     assert "is ignored" not in (tmp_path / "log").read_text()
 
     (tmp_path / "n1.toml").write_text("groups = 2")
-    options = ["--replication-factor=1", "--config=n1.toml", f"--peer-listen=0.0.0.0:{port}"]
+    options = ["--replication-factor=1", "--config=n1.toml", f"--peer-listen=0.0.0.0:{port}", "--allow-open"]
     with running(tmp_path, *options, password=NEW) as url:
         until(lambda: (tmp_path / "log").read_text().count("setting is ignored") == 4)
         with admin(url, OLD) as client:

@@ -47,7 +47,7 @@ async def fetch(url, body=None, **headers):
 
 
 async def check_gateway(host, dialled):
-    async with serving(Settings(url="raftq://mq.test:7401", host=host, port=9324)):
+    async with serving(Settings(url="raftq://mq.test:7401", host=host, port=9324, allow_open=True)):
         for each in dialled:
             base = f"http://{each}:9324"
             await fetch(f"{base}/health/ready")
@@ -69,6 +69,7 @@ async def scenario(root, addresses):
                 listen=f"[::]:740{name[1]}",
                 peer_listen=f"[::]:750{name[1]}",
                 admin_listen=f"[::]:760{name[1]}",
+                allow_open=True,
             )
             for name in members
         ]

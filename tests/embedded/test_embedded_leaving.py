@@ -72,7 +72,7 @@ def test_nodes_of_every_kind_leave_a_secured_cluster_at_once(tmp_path, caplog):
         password = "correct horse battery"
         async with (
             grown(tmp_path, ["shared"], password=password, shared=True) as (cluster, client, nodes),
-            Node("shared", data=tmp_path / "shared", shared=True) as other_worker,
+            Node("shared", data=tmp_path / "shared", shared=True, admin_password=password) as other_worker,
             AsyncExitStack() as stack,
         ):
             url = cluster.url.replace("//", f"//admin:{password.replace(' ', '%20')}@")

@@ -37,14 +37,18 @@ storage:
   # By default the cluster's default class.
   className: ""
 
+# The chart needs both Secrets below, and tls.mode=require. With this it does without them, and every pod that
+# reaches the nodes may be able to read and delete all queues.
+allowOpen: false
+
 auth:
-  # A Secret with the key `password`, for the user admin. Without it the cluster is open.
+  # A Secret with the key `password`, for the user admin.
   secretName: ""
 
 tls:
   # A Secret with the keys tls.crt, tls.key and ca.crt. It turns on TLS for nodes and gateways.
   secretName: ""
-  # To move a running cluster to TLS, upgrade three times: with allow, prefer and require.
+  # To move a running cluster to TLS, upgrade three times: with allow and prefer, under allowOpen, and require.
   mode: require
 
 # "required" gives each node a host of its own. Use "preferred" on a test cluster with fewer hosts.

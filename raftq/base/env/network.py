@@ -89,12 +89,26 @@ def listening_socket(host: str, port: int, *, backlog: int) -> socket.socket:
         is_dual = socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if is_dual else socket.AF_INET
         return socket.create_server(("", port), family=family, backlog=backlog, dualstack_ipv6=is_dual)
+    family, *_, address = min(_bindable(host, port), key=lambda each: each[0] != socket.AF_INET)
+    return socket.create_server(address, family=family, backlog=backlog)
+
+
+def is_beyond_loopback(host: str) -> bool:
+    """Whether listening at `host` binds any address that other machines may reach. For a name it blocks.
+
+    Raises: OSError if the name does not resolve.
+    """
+    literal = parse_ip(host)
+    addresses = [literal] if literal else [ipaddress.ip_address(each[-1][0]) for each in _bindable(host, 0)]
+    return not all((getattr(each, "ipv4_mapped", None) or each).is_loopback for each in addresses)
+
+
+def _bindable(host: str, port: int) -> list[Any]:
+    """Return the rows of `getaddrinfo` for listening at `host`. Raises: OSError."""
     try:
-        found = socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        return socket.getaddrinfo(host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except UnicodeError as error:
         raise OSError(f"{host!r} is not a valid host name") from error
-    family, *_, address = min(found, key=lambda each: each[0] != socket.AF_INET)
-    return socket.create_server(address, family=family, backlog=backlog)
 
 
 def _is_every_family(host: str) -> bool:

@@ -15,6 +15,8 @@ from raftq.base.env.service_output import exit_at_once, write_error_line
 from raftq.base.env.threads import RealThread
 from raftq.base.journal import with_priority
 
+SHUTDOWN_SECONDS = 20.0
+"""A node in its own process exits this long after it began to stop, even if its disk hangs."""
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 

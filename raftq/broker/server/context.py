@@ -70,6 +70,8 @@ class NodeConfig:
     admin_verifier: str | None = field(default=None, repr=False)
     """The hashed password of the user `admin`, which is created if the cluster has no users."""
     reset_admin_password: bool = False
+    requires_login: bool = False
+    """The node serves nobody without a login, even if its cluster turns out to have no users."""
     tls_facts: Callable[[], TlsFacts] | None = None
     """Describes the certificates in use, if the node has TLS."""
     given: GivenSettings = field(default_factory=GivenSettings)

@@ -9,6 +9,7 @@ import typer
 from raftq.base.env.service_manager import ServiceManager
 from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import survive_hangup
+from raftq.base.security.allow_open import ALLOW_OPEN_VARIABLE
 from raftq.cli.framework.connect import advised, client_options, cluster_logins
 from raftq.cli.framework.options import (
     DEFAULT_TIMEOUT,
@@ -38,6 +39,14 @@ _KeyFile = Annotated[
 ]
 _Certificate = Annotated[Path | None, typer.Option(**FILE, help="Serve HTTPS with this PEM chain.")]
 _Federation = Annotated[bool, typer.Option("--federation", help="Serve the federation whose home cluster is --url.")]
+_AllowOpen = Annotated[
+    bool,
+    typer.Option(
+        "--allow-open",
+        envvar=ALLOW_OPEN_VARIABLE,
+        help="Serve a cluster without users beyond loopback. Only for a network that you trust.",
+    ),
+]
 _UsageLog = Annotated[Path | None, typer.Option(**FILE, help="Append usage records as JSON lines.")]
 
 
@@ -63,6 +72,7 @@ def gateway(
     encryption_key_file: _KeyFile = None,
     usage_log: _UsageLog = None,
     federation: _Federation = False,
+    allow_open: _AllowOpen = False,
     timeout: TimeoutOption = DEFAULT_TIMEOUT,
     as_json: JsonOption = False,
 ) -> None:
@@ -75,6 +85,7 @@ def gateway(
 
     Prints the endpoint once it is listening. Gateways are stateless: run as many as you need.
     If the cluster has users, log in as an administrator; requests must then be signed with an access key.
+    Without users, it listens only on loopback, unless you give --allow-open.
     """
     survive_hangup()
     buffer_output()
@@ -100,6 +111,7 @@ def gateway(
         tls_key=tls_key,
         encryption_keys=options["encryption_keys"] | keys,
         usage_log=usage_log,
+        allow_open=allow_open,
     )
 
     def announce(endpoint: str) -> None:

@@ -7,7 +7,8 @@ options with the configuration file, and `node_processes` handles --processes.
 import asyncio
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -18,7 +19,7 @@ from raftq.base.env import loop, tls
 from raftq.base.env.freezes import HEARTBEAT_SECONDS
 from raftq.base.env.service_manager import ServiceManager, repeat_on_loop
 from raftq.base.env.service_output import buffer_output
-from raftq.base.env.signals import stop_on_signal, survive_hangup
+from raftq.base.env.signals import SHUTDOWN_SECONDS, stop_on_signal, survive_hangup
 from raftq.base.env.threads import run_on_thread
 from raftq.base.env.tls.reloads import reload_on_hangup
 from raftq.base.observability import logs
@@ -35,7 +36,6 @@ from raftq.embedded.launcher import clock_wait
 from raftq.embedded.launcher.process_data import retire_surplus, stored_processes
 from raftq.embedded.launcher.supervisor import HEARTBEAT_LINE
 from raftq.embedded.node import Node as EmbeddedNode  # The package would load the client too.
-from raftq.embedded.runtime import SHUTDOWN_SECONDS
 from raftq.embedded.wording import FlagWording
 from raftq.errors import InvalidArgument
 
@@ -145,6 +145,11 @@ _SETTINGS: Final = {
         "Give admin that password although the cluster is secured, if the old one is lost.",
         "--reset-admin-password",
     ),
+    "allow_open": _option(
+        bool,
+        "Listen beyond loopback without users, or without TLS for peers. Only for a network that you trust.",
+        "--allow-open",
+    ),
     "config": _option(Path, "A TOML file with these options as keys.", **FILE),
     "log_level": _option(str, "Lowest level to log.  [default: INFO]", **choice(LOG_LEVELS)),
     "log_json": _option(bool, "Log JSON lines.", "--log-json"),
@@ -164,6 +169,13 @@ OPTIONS: Final[dict[str, Any]] = {
 def node(**options: Any) -> None:
     r"""Run one node. On SIGTERM or Ctrl-C it transfers its leaderships and exits.
 
+    Beyond loopback, a node needs users and TLS, or else --allow-open. The examples assume these variables,
+    with the files that `raftq tls init certs --hosts HOSTS` writes:
+
+    ```
+    export RAFTQ_ADMIN_PASSWORD=... RAFTQ_TLS_CERT=certs/node.pem RAFTQ_TLS_KEY=certs/node.key RAFTQ_TLS_CA=certs/ca.pem
+    ```
+
     A cluster of three, one command on each machine, with the same --cluster:
 
     ```
@@ -175,7 +187,7 @@ def node(**options: Any) -> None:
 
     ```
     raftq node --name n4 --data data/n4 --listen 10.0.0.4:7400 --peer-listen 10.0.0.4:7500 \
-        --join raftq://10.0.0.1:7400
+        --join raftqs://10.0.0.1:7400
     ```
 
     In containers, one command for every start, which forms, joins or rejoins the cluster:
@@ -208,13 +220,15 @@ def node(**options: Any) -> None:
     service = ServiceManager() if with_parent else ServiceManager.take_from_environment()
     # A parent process reads standard output to learn when the ports are open.
     as_json = bool(as_json or with_parent)
-    settings = _load_settings(config, options, as_json=as_json)
+    with _exiting_for_wrong_settings(as_json=as_json):
+        settings = load_settings(config, options)
     survive_hangup()
     buffer_output(as_json=settings.log_json)
     if settings.processes > 1:
         raise typer.Exit(_run_supervisor(settings, service, as_json=as_json))
     made = make_node(settings)
     _note_given(made, settings, groups=settings.groups)
+    _check_exposure(made, as_json=as_json)
     # Move aside the directories that an earlier, larger --processes has left.
     retire_surplus(Path(settings.data), settings.name, 1)
     logs.configure(level=settings.log_level, json=settings.log_json)
@@ -223,16 +237,23 @@ def node(**options: Any) -> None:
     raise typer.Exit(loop.run(_serve(made, report, service, as_json=as_json), server=True))
 
 
-def _load_settings(config: Path | None, options: dict[str, Any], *, as_json: bool) -> NodeSettings:
+@contextmanager
+def _exiting_for_wrong_settings(*, as_json: bool) -> Iterator[None]:
     """A unit can ask for an exit status of its own for wrong settings, after which it does not restart."""
     try:
-        return load_settings(config, options)
+        yield
     except InvalidArgument as error:
         status = os.environ.get("RAFTQ_SETTINGS_EXIT_STATUS", "")
         if not (status.isdecimal() and 1 <= int(status) <= _EXIT_STATUS_MAX):
             raise
         print_failure(error, as_json=as_json)
         raise typer.Exit(int(status)) from error
+
+
+def _check_exposure(node: Node, *, as_json: bool) -> None:
+    """Refuse an open node before any directory changes. The start reports a host that does not resolve."""
+    with _exiting_for_wrong_settings(as_json=as_json), suppress(OSError):
+        asyncio.run(node._check_exposure())  # noqa: SLF001 - only this command needs it.
 
 
 def _wait_for_clock(settings: NodeSettings, service: ServiceManager) -> None:
@@ -261,10 +282,11 @@ def _run_supervisor(settings: NodeSettings, service: ServiceManager, *, as_json:
     from raftq.cli.servers import node_processes, process_settings  # noqa: PLC0415 - rarely needed.
 
     password = _admin_password(settings) or default_admin_password()
-    make_node(settings, password)
+    made = make_node(settings, password)
     processes = process_settings.settings_of_processes(settings)
     for process in processes:
         make_node(process, password)
+    _check_exposure(made, as_json=as_json)
     retire_surplus(Path(settings.data), settings.name, settings.processes)
     children = node_processes.children_of(processes, password)
     logs.configure(level=settings.log_level, json=settings.log_json)
@@ -345,6 +367,7 @@ def make_node(settings: NodeSettings, admin_password: str | None = None) -> Node
         tls_mode=settings.tls_mode,
         admin_password=admin_password or _admin_password(settings),
         reset_admin_password=settings.reset_admin_password,
+        allow_open=settings.allow_open,
     )
 
 

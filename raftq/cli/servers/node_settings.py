@@ -55,6 +55,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
     tls_mode: str | None = None
     admin_password_file: str | None = None
     reset_admin_password: bool = False
+    allow_open: bool = False
     log_level: str = "INFO"
     log_json: bool = False
     labels: dict[str, str] = {}

@@ -33,11 +33,11 @@ import msgspec
 from raftq.base.backoff import Backoff
 from raftq.base.env.freezes import HEARTBEAT_SECONDS, FreezeDetector, ThreadProbe
 from raftq.base.env.service_manager import ServiceManager
+from raftq.base.env.signals import SHUTDOWN_SECONDS
 from raftq.base.installation import require_own_files
 from raftq.base.observability.logs import logger
 from raftq.base.task_groups import cancel_all
 from raftq.embedded.launcher import local_data
-from raftq.embedded.runtime import SHUTDOWN_SECONDS
 from raftq.errors import UnsupportedVersion
 
 _log = logger("raftq.server")

@@ -155,7 +155,7 @@ def test_a_node_joins_with_the_admin_password(tmp_path):
 
 @pytest.mark.parametrize(("host", "warns"), [("127.0.0.1", False), ("0.0.0.0", True)])
 def test_an_open_node_warns_beyond_loopback(tmp_path, caplog, host, warns):
-    with caplog.at_level(logging.WARNING), Node(data=tmp_path, listen=f"{host}:0") as node:
+    with caplog.at_level(logging.WARNING), Node(data=tmp_path, listen=f"{host}:0", allow_open=True) as node:
         node.ready()
     assert caplog.text.count("open and listens beyond loopback") == warns
 

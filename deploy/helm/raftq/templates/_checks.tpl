@@ -21,6 +21,17 @@
 {{- $_ := set .Release (print "raftq/" $name) true }}
 {{- end }}
 
+{{/* The nodes would refuse to start, and only after the rollout had taken one down. */}}
+{{- define "raftq.checkSecurity" -}}
+{{- $missing := list }}
+{{- if not .Values.auth.secretName }}{{ $missing = append $missing "auth.secretName" }}{{ end }}
+{{- if not .Values.tls.secretName }}{{ $missing = append $missing "tls.secretName" }}{{ end }}
+{{- if and .Values.tls.secretName (ne .Values.tls.mode "require") }}{{ $missing = append $missing "tls.mode=require" }}{{ end }}
+{{- if and $missing (not .Values.allowOpen) }}
+  {{- fail (printf "Every pod that reaches the nodes could read and delete all queues. Set %s, as in docs/operating/kubernetes.md. On a network that you trust, and while you secure a running cluster, set allowOpen=true." (join " and " $missing)) }}
+{{- end }}
+{{- end }}
+
 {{/* A pod above `replicas` that is ready is still a member: a removed node exits. */}}
 {{- define "raftq.checkShrinking" -}}
 {{- $replicas := int .Values.replicas }}

@@ -40,6 +40,10 @@ containers:
       - name: RAFTQ_BUFFER_MEMORY
         value: {{ quote $bufferMemory }}
       {{- end }}
+      {{- if and .Values.allowOpen (not (has "RAFTQ_ALLOW_OPEN" $extraNames)) }}
+      - name: RAFTQ_ALLOW_OPEN
+        value: "1"
+      {{- end }}
       {{- with .Values.auth.secretName }}
       - name: RAFTQ_ADMIN_PASSWORD
         valueFrom:

@@ -46,6 +46,10 @@ spec:
             {{- end }}
           env:
             {{- include "raftq.clientEnv" . | nindent 12 }}
+            {{- if and .Values.allowOpen (not .Values.auth.secretName) }}
+            - name: RAFTQ_ALLOW_OPEN
+              value: "1"
+            {{- end }}
           ports:
             - {name: sqs, containerPort: 9324}
           startupProbe:

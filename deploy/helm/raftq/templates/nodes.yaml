@@ -3,6 +3,7 @@
 {{- $spec := include "raftq.node" . }}
 {{- $checksum := list (fromYaml $spec) .Values.podAnnotations (include "raftq.labels" $node) | toJson | sha256sum }}
 {{- include "raftq.checkName" . }}
+{{- include "raftq.checkSecurity" . }}
 {{- include "raftq.checkStorage" . }}
 {{- include "raftq.checkShrinking" . }}
 {{- include "raftq.checkRestarts" (list . $checksum) -}}

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftq.base.addresses import Address
-from raftq.base.env.network import parse_ip
+from raftq.base.env.network import is_beyond_loopback, parse_ip
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.broker.server.access.guard import AccessServices
@@ -129,12 +129,17 @@ class AccessControl:
 
     def exposed_addresses(self) -> list[str]:
         """Return the client and peer addresses that are bound beyond loopback."""
-        return [str(each) for each in self._addresses if _is_exposed(each)]
+        return [str(each) for each in self._addresses if parse_ip(each.host) and is_beyond_loopback(each.host)]
 
     def not_ready(self) -> list[str]:
         if self._policy.requires_login and (self._securing.pending or not self._policy.is_secured):
-            return [f"the admin user is not set up yet: {self._securing.pending or 'catching up'}"]
+            return [f"the admin user is not set up yet: {self._securing.pending or self._awaited_users()}"]
         return [f"{queue} does not exist yet" for queue in self._securing.missing_queues()]
+
+    def _awaited_users(self) -> str:
+        if not self._context.config.requires_login:
+            return "catching up"
+        return "catching up; if the cluster has no users, restart this node with RAFTQ_ADMIN_PASSWORD or --allow-open"
 
     async def flush(self) -> None:
         """Write the buffered audit and usage records before a graceful stop, for a second at most."""
@@ -149,8 +154,3 @@ class AccessControl:
     def _stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-
-
-def _is_exposed(bound: Address) -> bool:
-    address = parse_ip(bound.host)
-    return address is not None and not address.is_loopback

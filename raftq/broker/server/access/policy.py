@@ -51,8 +51,8 @@ class AccessPolicy:
 
     @property
     def requires_login(self) -> bool:
-        has_password = self._context.config.admin_verifier is not None
-        return self.is_secured or has_password or self.has_lost_users
+        config = self._context.config
+        return self.is_secured or config.admin_verifier is not None or config.requires_login or self.has_lost_users
 
     @property
     def needs_confirmation(self) -> bool:
