@@ -38,6 +38,12 @@ NEWER_OPTIONS: Final = ("max_backoff", "max_backoff_us", "implicit_limit")
 RECEIVES_CREATE: Final = True
 """A client of 0.9.0 creates its subscription by a receive without the flag `existing`, or a watch without a wait."""
 
+TOOL_REPUBLISHES: Final = True
+"""0.9.0 moves some federated queues by publishing their messages again, and alone can finish such a move.
+
+Only that needs `subscribe_partition`, `close_queue` with a destination, and the field `unreadable` of `unsettled`.
+"""
+
 NO_FILTERED_START: Final = "with a filter must start at 'latest'"
 """The words with which 0.9.0 refuses any other start."""
 

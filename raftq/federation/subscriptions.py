@@ -214,9 +214,9 @@ class PartSubscriptions:
 
 
 class PausedSubscriptions:
-    """Keeps a receiver's subscription from expiring in the parts that a move has closed to receivers.
+    """Keeps a receiver's subscription from expiring in a part that an earlier release's move has closed to receivers.
 
-    Their clusters know nothing of that pause, and would discard the subscription's messages.
+    Its cluster knows nothing of that pause, and would discard the subscription's messages.
     """
 
     def __init__(self, registry: Registry) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
+from raftq.base.ids import QueueId
 from raftq.base.placement.federation import QueueRecord
 from raftq.base.wire import operations as ops
 from raftq.client.results import QueueDescription
@@ -57,7 +57,7 @@ async def check_closable(queue: QueueRecord, source: MemberClient, heir: MemberC
     if await list_holds(source, name):
         raise _refusal(name, source, "leave its mirror without messages", "end that with `raftq mirror --remove`")
     present = (await heir.run(heir.describe_queue(name))).subscriptions
-    if has_slots and (lacking := sorted(part.subscriptions.keys() - present.keys() - {DEFAULT_SUBSCRIPTION})):
+    if has_slots and (lacking := sorted(part.subscriptions.keys() - present.keys())):
         problem = f"leave subscription {lacking[0]!r} without messages"
         raise _refusal(name, source, problem, f"create that subscription on cluster {heir.name!r} too")
 

@@ -268,7 +268,7 @@ class CloseQueue(OfQueue):
 
 CLOSE_QUEUE = Operation("close_queue", CloseQueue, Empty, "manage", "metadata leader", linearizable=True)
 """Closes a queue to publishes: each node refuses them once it has learned of this. Without a `destination` it
-accepts them again."""
+accepts them again. Only the moves of 0.9.0 close a queue."""
 
 OfPartition = TypedDict("OfPartition", {"name": QueueName, "partition": PartitionNumber})
 
@@ -303,7 +303,7 @@ class Unsettled(TypedDict):
 
 
 UNSETTLED = Operation("unsettled", FromOffset, Unsettled, "receive", "partition leader", linearizable=True)
-"""Describes a partition's stored messages, for a move or a mirror. `ranges` are the offsets that some
+"""Describes a partition's stored messages, for a mirror or a move of 0.9.0. `ranges` are the offsets that some
 subscription needs, dead letters included. `repeated` lists the discarded duplicates, and is complete from
 `recorded_from` on. `options` are in microseconds and bytes; `earlier_options` gives them for older offsets, or
 null where they are unknown. `folded` lists finished messages, all below
@@ -349,4 +349,5 @@ class SubscribePartition(OfPartition):
 
 
 SUBSCRIBE_PARTITION = Operation("subscribe_partition", SubscribePartition, Empty, "receive", "any node")
-"""Subscribes on one partition, by default at its end. An `expires_after` of 0 means never."""
+"""Subscribes on one partition, by default at its end. An `expires_after` of 0 means never. Only the moves of 0.9.0
+call it."""

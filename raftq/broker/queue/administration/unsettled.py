@@ -9,6 +9,7 @@ from heapq import merge
 from itertools import islice
 from typing import Any, Final
 
+from raftq.base import last_release
 from raftq.base.endings import (
     CANCELLED,
     FAILURES,
@@ -118,7 +119,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
 def _unreadable(partition: Partition, start: int) -> dict[str, Any]:
     """The first dead letter or spared message below the floor. It stays, but no reader gets it."""
     floor = partition.bounds.floor
-    if floor <= start:
+    if floor <= start or not last_release.TOOL_REPUBLISHES:
         return {}
     firsts = []
     for each in partition.subscriptions.values():
