@@ -11,7 +11,7 @@ URL_VARIABLE: Final = "RAFTQ_URL"
 CA_VARIABLE: Final = "RAFTQ_TLS_CA"
 TOKEN_FILE_VARIABLE: Final = "RAFTQ_TOKEN_FILE"  # noqa: S105
 KEYS_VARIABLE: Final = "RAFTQ_ENCRYPTION_KEYS"
-"""`Jobs` reads this variable, but a client does not. No flag takes keys: other users can read flags."""
+"""`Jobs` and the integrations read it, but a client does not. No flag takes keys: other users can read flags."""
 
 KEY_BYTES: Final = 32
 """The length of an encryption key."""

@@ -130,6 +130,7 @@ class Keyring:
         self._keys: dict[bytes, bytes] = {}
         self._sealing: dict[str, bytes] = {}
         self._ids: dict[str, set[bytes]] = {}
+        self._plain: set[str] = set()
         self._scoped = keys if isinstance(keys, ScopedKeys) else None
         self._seals: dict[bytes, Seal] = {}
         self._ciphers: dict[bytes, Any] = {}
@@ -167,6 +168,18 @@ class Keyring:
         if len(numbers) == 1 and not self.has(queue):
             self._sealing[queue] = numbers.pop()
 
+    def expect(self, queue: str, *, is_encrypted: bool) -> None:
+        """Follow a caller that has checked a queue itself.
+
+        A plain one then takes plaintext, whatever the keys. An encrypted one counts as having a key of its own, so
+        a plain queue that replaces it gets nothing.
+        """
+        if is_encrypted:
+            self._plain.discard(queue)
+            self.borrow(queue, ())
+        else:
+            self._plain.add(queue)
+
     def sealer(self, queue: str, *, is_encrypted: bool) -> Seal | None:
         """Return the function that encrypts bodies for a queue, or None if it is not encrypted.
 
@@ -174,7 +187,7 @@ class Keyring:
         not encrypted: the cluster's metadata must not be able to turn encryption off.
         """
         if not is_encrypted:
-            if self.has(queue):
+            if self.has(queue) and queue not in self._plain:
                 raise AccessDenied(
                     f"this client has a key for {queue!r}, which is not encrypted, and "
                     "refuses to send plaintext. Create the queue with encrypted=True, or "
@@ -186,6 +199,14 @@ class Keyring:
     def seal_marked(self, queue: str, body: bytes) -> bytes:
         """Encrypt a body for a queue that also holds plain ones. Raises: AccessDenied."""
         return MARK + self._seal_of(queue)(body)
+
+    @staticmethod
+    def is_marked(body: bytes) -> bool:
+        return body.startswith(MARK)
+
+    def open_marked(self, body: bytes) -> bytes:
+        """Decrypt a result of `seal_marked`. Raises as `open` does."""
+        return self.open(body[len(MARK) :])
 
     def _seal_of(self, queue: str) -> Seal:
         number = self._sealing_id(queue)

@@ -123,9 +123,20 @@ def _own_scope(message: BaseMessage, tags: dict[str, str]) -> Iterator[None]:
         scope.set_new_propagation_context()
         _continue_trace(message)
         scope.set_tags(tags)
+        if message.source.target.error_key is not None:  # The message was encrypted.
+            scope.add_event_processor(_without_variables)
         name = tags.get("task") or tags["queue"]
         sentry_sdk.get_current_scope().set_transaction_name(name, source="task")
         yield
+
+
+def _without_variables(event: "Event", _hint: "Hint") -> "Event":
+    """Remove the local variables from an event's stack traces. They include the job's arguments."""
+    traced = *event.get("exception", {}).get("values", ()), *event.get("threads", {}).get("values", ()), event
+    for each in traced:
+        for frame in (each.get("stacktrace") or {}).get("frames", ()):
+            frame.pop("vars", None)
+    return event
 
 
 def _capture(error: BaseException, message: BaseMessage) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 from raftq.base.addresses import GATEWAY_PORT, Address
+from raftq.base.connection_variables import KEYS_VARIABLE
 from raftq.base.env.secret_files import decode_lines, read_file
 from raftq.errors import InvalidArgument
 
@@ -21,6 +22,8 @@ ANY_QUEUE: Final = "*"
 HOST: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9_.-]{1,253}))(?::[0-9]{1,5})?")
 _PUBLIC_URL: Final = re.compile(rf"https?://{HOST.pattern}(/[\w~-][\w.~-]*)*/?", re.ASCII)
 _KEY_LINE: Final = re.compile(r"""(?:([\w.-]+|\*)\s*=\s*)?(["']?)([0-9a-fA-F]{64})\2""")
+_VARIABLES: Final = ("KEY", KEYS_VARIABLE)
+"""A key file is easily written as if it set one of these. It would then encrypt nothing."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,6 +116,11 @@ def read_key_file(path: Path) -> dict[str, list[bytes]]:
         if match is None:
             raise InvalidArgument(
                 f"line {number} of {path} is not KEY or QUEUE=KEY; create a key with `openssl rand -hex 32`"
+            )
+        if match[1] in _VARIABLES:
+            raise InvalidArgument(
+                f"line {number} of {path} would give a key only to a queue named {match[1]}; "
+                f"to encrypt all queues, remove `{match[1]}=` and leave the 64 digits"
             )
         keys.setdefault(match[1] or ANY_QUEUE, []).append(bytes.fromhex(match[3]))
     if not keys:

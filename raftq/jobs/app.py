@@ -14,7 +14,7 @@ from uuid import UUID
 from weakref import WeakSet
 
 import raftq.worker
-from raftq.base.connection_variables import KEYS_VARIABLE, URL_VARIABLE, read_keys
+from raftq.base.connection_variables import KEYS_VARIABLE, URL_VARIABLE
 from raftq.base.env.offload import offload
 from raftq.base.env.process import process_lock
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
@@ -27,7 +27,7 @@ from raftq.jobs.batch import Batch
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.cluster import ClusterBackend
-from raftq.jobs.core.settings import RESULTS_LOG, Settings
+from raftq.jobs.core.settings import RESULTS_LOG, Settings, with_keys
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.jobs.core.time_limits import require_main_thread
 from raftq.jobs.definitions import (
@@ -536,13 +536,8 @@ class Jobs:
             return connection
 
     def _settings_with(self, client_options: dict[str, Any], *, needs_url: bool = True) -> Settings:
-        """Return the settings with these client options, completed from the environment.
-
-        Senders read the same encryption keys as workers. Otherwise a sender could create an unencrypted queue.
-        """
-        given = self._given | self._configured | client_options
-        if given.get("encryption_keys") is None:
-            given["encryption_keys"] = read_keys(os.environ.get(KEYS_VARIABLE, ""))
+        """Return the settings with these client options, completed from the environment."""
+        given = with_keys(self._given | self._configured | client_options)
         if given["url"] is None and URL_VARIABLE not in os.environ:
             try:
                 given["url"] = dev_cluster_url()

@@ -28,6 +28,7 @@ from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import OVERHEAD_BYTES
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
+from raftq.jobs.calls.borrowed_keys import accept_as_it_is
 from raftq.jobs.calls.format import Call, encode, other_parameters
 from raftq.jobs.calls.seen import argument_names
 from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
@@ -176,6 +177,7 @@ class FailureSender:
             raise InvalidArgument(problem)
         if other.options.key:
             self._queues.require_keys(target, other.name)
+        accept_as_it_is(self._client, target)
         await check_may_send(self._client, target.name)
 
     async def send_until_stored(self, outgoing: OutgoingCall, failure: Failure, message: BaseMessage) -> None:
@@ -213,7 +215,7 @@ class FailureSender:
         if outgoing.dedup_id is None and target.config.get("dedup_window_us"):
             outgoing = outgoing._replace(dedup_id=outgoing.call.id)
         outgoing = with_failure(outgoing, failure, call_bytes_max(target.config))
-        return await self._send(outgoing)
+        return await self._send(outgoing._replace(is_stored_work=True))
 
 
 def log_on_failure(outgoing: OutgoingCall, job_id: str, *, is_dropped: bool) -> None:

@@ -479,23 +479,17 @@ def test_the_logs_are_encrypted_with_the_keys_in_the_settings(factory, monkeypat
         Application()
 
 
-def test_a_key_for_a_log_without_encryption_is_refused():
-    Application().close()
-    with pytest.raises(InfrastructureFactoryError, match="without encryption"):
-        Application({"RAFTQ_ENCRYPTION_KEYS": f"application.events={'ab' * 32}"})
-    with Application({"RAFTQ_ENCRYPTION_KEYS": f"*={'ab' * 32}"}) as app:
-        app.save(Aggregate())
-
-
-def test_a_key_for_any_queue_leaves_an_unencrypted_application_readable():
-    Application().close()
-    snapshots = {"IS_SNAPSHOTTING_ENABLED": "yes"}
+@pytest.mark.parametrize("name", ["application.events", "*"])
+def test_a_key_for_a_log_without_encryption_is_refused_until_the_application_opts_out(name, monkeypatch):
     aggregate = Aggregate()
-    with Application(snapshots | {"RAFTQ_ENCRYPTION_KEYS": f"*={'ab' * 32}"}) as app:
-        app.save(aggregate)
-        app.take_snapshot(aggregate.id)
-    with Application(snapshots) as keyless:
-        assert keyless.repository.get(aggregate.id) == aggregate
+    with Application() as plain:
+        plain.save(aggregate)
+    monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"{name}={'ab' * 32}")
+    with pytest.raises(InfrastructureFactoryError, match=r"without encryption.*set APPLICATION_RAFTQ_ENCRYPTION_KEYS"):
+        Application()
+    monkeypatch.setenv("APPLICATION_RAFTQ_ENCRYPTION_KEYS", "")
+    with Application() as app:
+        assert app.repository.get(aggregate.id) == aggregate
 
 
 def test_variables_that_are_meant_for_commands_change_nothing(monkeypatch):

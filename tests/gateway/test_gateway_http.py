@@ -255,3 +255,8 @@ def test_key_file(tmp_path, encoding):
     with pytest.raises(raftq.InvalidArgument, match="line 1") as caught:
         read_key_file(path)
     assert "abcdef" not in str(caught.value)
+    for variable in "KEY", "RAFTQ_ENCRYPTION_KEYS":
+        path.write_text(f"{variable}={'ab' * 32}", encoding)
+        with pytest.raises(raftq.InvalidArgument, match=f"remove `{variable}=`") as caught:
+            read_key_file(path)
+        assert "abab" not in str(caught.value)

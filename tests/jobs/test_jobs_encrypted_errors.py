@@ -234,7 +234,7 @@ def test_an_invalid_key_or_report_is_not_quoted(create, prefix):
 
 
 def test_a_sender_with_the_key_for_any_queue_hides_only_encrypted_values(create):
-    options = {"cards": {"encrypted": True}, "mail": {}}
+    options = {"cards": {"encrypted": True}, "mail": {"encrypted": False}}
     creator, sender = create(queues=options), create(encryption_keys={"*": bytes(32)})
     creator.configure(encryption_keys={"*": bytes(32)})
     for queue, is_quoted in ("cards", False), ("mail", True):

@@ -37,8 +37,8 @@ class Shop:
     def url_of(self, user):
         return self.node.url.replace("://", f"://{user}:{PASSWORD}@")
 
-    def process(self, *, keys=None, user="admin", keeps_receipts=False, prefix="shop."):
-        jobs = Jobs(self.url_of(user), queue_prefix=prefix, encryption_keys=keys or {})
+    def process(self, *, keys=None, user="admin", keeps_receipts=False, prefix="shop.", **options):
+        jobs = Jobs(self.url_of(user), queue_prefix=prefix, encryption_keys=keys or {}, **options)
         self.stack.enter_context(closing(jobs))
 
         @jobs.task(name="charge", queue="cards", keep_result=keeps_receipts)
@@ -210,7 +210,7 @@ def test_a_plain_result_log_serves_only_the_plain_flows_of_encrypted_plans(shop)
     refused = flow_of(web, web.charge, ARGUMENT)
     full.jobs.worker(burst=True).run()
     assert flow.result(60) == "sent"
-    assert "raftq-results' was created without encryption" in refused.status().error
+    assert "raftq-results' was created without encryption" in full.jobs.get(refused.id).status().error
     assert not shop.has_on_disk(ARGUMENT)
 
 
@@ -259,14 +259,12 @@ def test_the_result_of_a_member_that_is_already_sent_stays_out_of_a_plain_journa
 
 def test_encrypted_flows_work_once_the_remedies_of_the_check_are_followed(shop):
     shop.begin_plain()
-    shop.admin.create_queue("shop.raftq-progress", index_keys=True, keep_last=1)
     full = shop.process(keys=KEYS)
     findings = [each for each in full.jobs.check().findings if each.name == "encryption"]
     assert {each.queue.removeprefix("shop.raftq-"): each.kind for each in findings} == {
         "results": "problem",
         "journal": "problem",
         "flows": "problem",
-        "progress": "note",
     }
     for finding in findings:
         for command in re.findall("`raftq ([^`]*)`", finding.remedy):
@@ -294,3 +292,51 @@ def test_a_result_log_that_is_replaced_by_a_plain_one_gets_nothing(shop, caplog)
         assert not shop.has_on_disk(RESULT)
         shop.admin.delete_queue("shop.raftq-results", force=True)
         assert job.result(60) == RESULT
+
+
+ANY = {"*": KEYS["shop.cards"]}
+NAMED = {f"shop.{name}": ANY["*"] for name in ("cards", "mail", "raftq-results", "raftq-flows", "raftq-journal")}
+
+
+def test_the_key_for_any_queue_encrypts_every_new_queue_and_log(shop):
+    full = shop.process(keys=ANY, keeps_receipts=True, queues={"cards": {"dead_letter_queue": "shop.dead"}})
+    sent = full.charge.enqueue(ARGUMENT), flow_of(full, full.charge, ARGUMENT), flow_of(full, full.mail, "report")
+    full.jobs.worker(burst=True).run()
+    assert [job.result(60) for job in sent] == [RESULT, RESULT, "reported"]
+    queues = {queue.name: queue.config.get("encrypted") for queue in shop.admin.list_queues() if "shop." in queue.name}
+    assert queues.keys() >= {"shop.dead", "shop.raftq-progress", *NAMED}
+    assert all(queues.values())
+    assert not shop.has_on_disk(ARGUMENT)
+    assert not shop.has_on_disk(RESULT)
+
+
+@pytest.mark.parametrize("keys", [ANY, NAMED], ids=["any", "named"])
+def test_a_plain_queue_that_a_key_fits_takes_no_new_call_and_is_drained(shop, keys):
+    old = shop.process()
+    with old.jobs.flow() as flow:
+        flow.add(old.mail)
+        flow.add(old.count)
+    stored = old.count.enqueue(), flow.job
+    new = shop.process(keys=keys, keeps_receipts=True)  # Its new queue's results do not fit the old log.
+    for send in new.mail.enqueue, lambda secret: flow_of(new, new.mail, secret):
+        with pytest.raises(InvalidArgument, match=r'is not encrypted.*a new queue.*"encrypted": False'):
+            send(ARGUMENT)
+    assert "shop.mail" in {each.queue for each in new.jobs.check().problems if each.name == "encryption"}
+    new.jobs.worker(burst=True).run()
+    assert [job.result(60) for job in stored] == [7, 7]
+    assert not shop.has_on_disk(ARGUMENT)
+
+    declared = shop.process(keys=keys, queues={"mail": {"encrypted": False}})
+    job = declared.count.enqueue()
+    declared.jobs.worker("mail", burst=True).run()
+    assert job.result(60) == 7
+
+
+def test_a_plain_queue_that_replaces_an_encrypted_one_gets_nothing_with_the_key_for_any_queue(shop):
+    full = shop.process(keys=ANY)
+    full.charge.enqueue("first")
+    shop.admin.delete_queue("shop.cards", force=True)
+    shop.process().charge.enqueue("plain")
+    with pytest.raises((AccessDenied, InvalidArgument), match="not encrypted"):
+        full.charge.enqueue(ARGUMENT)
+    assert not shop.has_on_disk(ARGUMENT)

@@ -130,14 +130,16 @@ def test_the_logs_take_the_queues_key(create, client, prefix):
             list(client.reader(prefix + name, follow=False))
 
 
-def test_an_encrypted_job_runs_without_a_plain_log(create, client, prefix, caplog):
+def test_an_encrypted_job_s_progress_is_encrypted_in_a_plain_log(create, client, prefix):
     client.create_queue(prefix + "raftq-progress", index_keys=True, keep_last=1)
     jobs = create(encryption_keys={prefix + "default": b"k" * 32})
     job = jobs.task(name="task")(lambda: current().report(1, cursor="secret")).enqueue()
     with working(jobs):
         job.result(60)
-    assert job.progress() is None
-    assert "created without encryption" in caplog.text
+    assert job.progress().cursor == "secret"
+    stored = [record.body for record in client.reader(prefix + "raftq-progress", follow=False)]
+    assert stored
+    assert not any(b"secret" in body for body in stored)
 
 
 def test_a_task_resumes_and_is_aborted_on_the_loop_of_an_embedded_node(tmp_path):

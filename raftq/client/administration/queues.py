@@ -4,7 +4,7 @@
 """
 
 import logging
-from collections.abc import Awaitable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Unpack, cast
@@ -52,7 +52,7 @@ from raftq.client.administration.subscribing import (
 )
 from raftq.client.administration.trimming import trim_log
 from raftq.client.arguments import own_argument
-from raftq.client.encryption import Open
+from raftq.client.encryption import Open, open_dead_error
 from raftq.client.options import QueueOptions, SeekTarget, Start, SubscriptionOptions, check_number, read_queue_options
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.receipts import Receipt
@@ -775,6 +775,7 @@ class Administration(ChosenMessages):
             partition = only_partition(name, len(info.groups))
         if self._router.keyring.may_decrypt(info):
             open_body = await self._router.keyring.opener(info, self._call)
+        open_error = partial(self._router.keyring.open_error, name)
         # Dead letters that do not fit one response are requested in the next.
         positions: list[Any] = [(partition, after_offset)]
         while positions and len(letters) != limit:
@@ -788,7 +789,7 @@ class Administration(ChosenMessages):
                 limit=LETTERS_MAX if limit is None else min(limit - len(letters), LETTERS_MAX),
             )
             reply = await self._call(request.without_nulls())
-            letters += [_letter(name, letter, open_body) for letter in reply["letters"]]
+            letters += [_letter(name, letter, open_body, open_error) for letter in reply["letters"]]
             positions = reply["more"] + positions
         return letters
 
@@ -966,21 +967,24 @@ def _outlook(row: ops.SubscriptionStatus | None) -> Outlook:
 
 
 @_well_formed("dead letter")
-def _letter(queue: str, letter: ops.Letter, open_body: Open | None) -> DeadLetter:
+def _letter(queue: str, letter: ops.Letter, open_body: Open | None, open_error: Callable[[str], str]) -> DeadLetter:
     """Decode a dead letter from a response. An encrypted body stays encrypted if the client lacks its key."""
-    problem, at = letter["error"], letter["position"]
+    problem, at = open_error(letter["error"]), letter["position"]
     try:
         batch = Batch(letter["batch"])
         [body], [key] = batch.bodies(at, at + 1), batch.keys(at, at + 1)
         [headers], time_us = batch.headers(at, at + 1), batch.times[at]
         if open_body is not None:
             with suppress(AccessDenied):
-                body = open_body(body)
+                stored, body = body, open_body(body)
+                if body is not stored:
+                    open_dead_error(headers, stored, open_body)
     except ProtocolError as error:
         # A message that cannot be decoded is dead-lettered, and must not hide the others.
         body, key, headers, time_us, problem = b"", None, {}, 0, str(error)
+    history = tuple([*attempt[:-1], open_error(attempt[-1])] for attempt in letter["history"])
     return DeadLetter(
         queue, letter["partition"], letter["offset"], body, key, headers, time_us / SECOND_US,
         letter["delivery_count"], letter["reason"], problem, letter["died_at"] / SECOND_US,
-        tuple(letter["history"]),
+        history,
     )  # fmt: skip

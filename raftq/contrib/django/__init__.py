@@ -21,6 +21,7 @@ records       what is stored of a task
 log_records   records in the log of results
 cache_records records in a cache
 cache_writer  the thread that writes those
+encryption    encrypts those, and the outbox's rows
 fates         asks the queue for a task's status
 logs          makes failures reach the log and `ADMINS`
 shared_loop   the event loop of async tasks

@@ -67,7 +67,7 @@ class RaftqBackend(BaseTaskBackend):
     def results(self) -> ResultStore:
         records: RecordStore | None = None
         if cache := self.settings.results_cache:
-            records = CacheRecords(cache, self.settings)
+            records = CacheRecords(cache, self.settings, partial(shared_queues, self.alias, self.options))
         elif self.settings.results:
             records = LogRecords(partial(shared_queues, self.alias, self.options))
         return ResultStore(self.alias, self.settings, records, self._status_at)
@@ -192,7 +192,7 @@ class RaftqBackend(BaseTaskBackend):
             # The log of results is down just when tasks wait in the outbox.
             outage = error
         if (row := self._outbox_rows.find(result_id)) is not None:
-            return self.results.result_of(record_of_row(row), row.task_id)
+            return self.results.result_of(record_of_row(row, self.settings), row.task_id)
         if outage is not None:
             raise outage
         # A relay may have stored the record and deleted the row between the two reads.

@@ -18,7 +18,9 @@ from raftq.base.backoff import Backoff
 from raftq.contrib.django import cache_writer
 from raftq.contrib.django.api import base
 from raftq.contrib.django.cache_writer import writer_of
+from raftq.contrib.django.encryption import opened
 from raftq.contrib.django.options import BackendOptions
+from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.records import WAIT_SECONDS, TaskRecord, TaskRecords, decode_record, encode_record, merged
 from raftq.worker.jobs import JobReport
 
@@ -28,7 +30,8 @@ _WRITES_MAX: Final = 30
 class CacheRecords:
     """The `RecordStore` for a cache. Writes go through a background thread, and callers wait only briefly."""
 
-    def __init__(self, cache: str, options: BackendOptions) -> None:
+    def __init__(self, cache: str, options: BackendOptions, cluster: Callable[[], BackendQueues]) -> None:
+        self._cluster = cluster
         self._cache = cache
         self._options = options
 
@@ -68,16 +71,27 @@ class CacheRecords:
         return f"raftq:result:{self._options.queue_prefix}:{name}"
 
     def _read(self, name: str) -> TaskRecord | None:
-        text = caches[self._cache].get(self._key(name))
-        return None if text is None else decode_record(text)
+        stored = caches[self._cache].get(self._key(name))
+        if isinstance(stored, bytes):
+            stored = opened(self._options, stored)
+        return None if stored is None else decode_record(stored)
 
     def _write(self, name: str, record: TaskRecord) -> None:
         deferred = 0 if record.finished_at else max((record.run_after or 0) - time.time(), 0)
         seconds = math.ceil(self._options.results_ttl + deferred)
-        _store(caches[self._cache], self._key(name), encode_record(record), seconds)
+        _store(caches[self._cache], self._key(name), self._stored(record), seconds)
+
+    def _stored(self, record: TaskRecord) -> str | bytes:
+        """Return a record as text, or as bytes if it is encrypted."""
+        text = encode_record(record)
+        if not self._options.has_key_for(record.queue_name):
+            return text
+        plain = text.encode()
+        stored = self._cluster().encryption.stored(record.queue_name, plain)
+        return text if stored == plain else stored
 
 
-def _store(cache: Any, key: str, text: str, seconds: int) -> None:
+def _store(cache: Any, key: str, text: str | bytes, seconds: int) -> None:
     """Write a cache entry, and retry if a database cache has silently dropped it, as SQLite does on conflict."""
     hides_errors = isinstance(cache, DatabaseCache)
     before = cache.get(key) if hides_errors else None

@@ -14,9 +14,11 @@ from raftq import QueueDescription, QueueSummary
 from raftq.client.internal.requests import BaseClient
 from raftq.contrib.django.checks import cache_problems
 from raftq.contrib.django.declared import UnknownTask, find_task
+from raftq.contrib.django.encryption import opened
 from raftq.contrib.django.options import BackendOptions
 from raftq.contrib.django.outbox.rows import OutboxRows
 from raftq.contrib.django.queues import outbox_problem
+from raftq.errors import RaftqError
 from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, package_of
 from raftq.jobs.calls.format import Call
 from raftq.jobs.checking.backlog import Backlog
@@ -100,8 +102,8 @@ class DjangoDeployment(Deployment):
             backlog = Backlog(self.settings.queue(name), is_outbox=True)
             try:
                 for body in rows.bodies(name):
-                    backlog.add_body(body, self, lambda call: call.id)
-            except db.Error as error:  # The deploy's migration may have yet to create the table.
+                    backlog.add_body(opened(self.settings, body), self, lambda call: call.id)
+            except (db.Error, RaftqError) as error:  # The table may have yet to be created, or a key be missing.
                 backlog.refusal = describe(error)
             backlogs.append(backlog)
         return backlogs

@@ -69,6 +69,7 @@ class OutgoingTask:
         """Refuse now what `send` would refuse after the commit. Raises: RaftqError."""
         now_us = int(to_seconds(self.result.enqueued_at) * SECOND)
         check_send(options={"deliver_at": self.call.run_after}, now_us=now_us)
+        self._cluster.check_encryption(self.result.task.queue_name)
         self._cluster.check_size(self.result.task.queue_name, self.body)
 
     def send(self, *, is_repeatable: bool = False) -> None:

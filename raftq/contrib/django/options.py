@@ -15,7 +15,7 @@ from raftq.contrib.django.declared import imported_task
 from raftq.contrib.django.task_options import declared_options
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.format import Call
-from raftq.jobs.core.settings import DEDUP_SECONDS_MIN, Settings
+from raftq.jobs.core.settings import DEDUP_SECONDS_MIN, Settings, with_keys
 from raftq.jobs.core.task_options import DeclaredTask, TaskOptions, sent_options
 from raftq.worker import Schedule
 
@@ -61,7 +61,7 @@ class BackendOptions(Settings):
         if not isinstance(given, Mapping):
             raise InvalidArgument(f"OPTIONS is a dict, not {type(given).__name__}")
         _check_schedule_names(given.get("schedules"))
-        return super().read(given)
+        return super().read(with_keys(given))
 
     @property
     def log(self) -> logging.Logger:

@@ -14,6 +14,7 @@ from typing import Any, Final
 from django.apps import apps
 
 from raftq import BlockingFederatedMessage, QueueSummary, Receipt
+from raftq.base.connection_variables import KEYS_VARIABLE
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.queue_options import OPTIONS
 from raftq.base.retry_defaults import limit_of
@@ -22,6 +23,7 @@ from raftq.base.text.parsing import parse_duration, parse_size
 from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
 from raftq.client.internal.threads import ClientThread
 from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, imported_task, tasks_of
+from raftq.contrib.django.encryption import RecordEncryption
 from raftq.contrib.django.options import BackendOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.federation.internal.workers import BaseFederatedClient
@@ -41,7 +43,7 @@ class BackendQueues:
 
     def __init__(self, alias: str, options: BackendOptions, *, timeout_max: float | None = None) -> None:
         self._alias = alias
-        self._options = options
+        self.options = options
         self._keyed: set[str] = set()
         self._keyed_until = 0.0
         arguments = dict(options.client)
@@ -56,6 +58,7 @@ class BackendQueues:
         # Creates queues on first use, caches their options, and sends; all async.
         self.queues = TaskQueues(self.thread.client, options, options.new_queue)
         self.results = ResultLog(self.thread.client, self.queues)
+        self.encryption = RecordEncryption(self.thread, self.queues, options)
 
     def send(
         self,
@@ -65,6 +68,7 @@ class BackendQueues:
         key: bytes | None,
         *,
         is_repeatable: bool = False,
+        is_stored_work: bool = False,
         headers: dict[str, str] | None = None,
     ) -> Receipt:
         """Return once the cluster has stored the task.
@@ -95,6 +99,7 @@ class BackendQueues:
                 headers=headers,
                 argument_names=names,
                 other_parameters=others,
+                is_stored_work=is_stored_work,
             )
             return self.thread.run(self.queues.send_once(outgoing))
 
@@ -108,14 +113,22 @@ class BackendQueues:
     def body_for_outbox(self, queue_name: str, call: Call, body: bytes) -> bytes:
         """Add the names of parameters now, because the relay may run another version of the task."""
         limit = parse_size(self._known(queue_name, "max_message_bytes") or DEFAULT_MESSAGE_BYTES, "max_message_bytes")
-        return with_names(body, *self._names_in(call), limit - MARKED_OVERHEAD_BYTES)
+        named = with_names(body, *self._names_in(call), limit - MARKED_OVERHEAD_BYTES)
+        return self.encryption.stored(queue_name, named)
+
+    def check_encryption(self, queue_name: str) -> None:
+        """Refuse a plain queue that should be encrypted, if the cluster can be asked. Raises: InvalidArgument."""
+        if self.options.wants_encryption(queue_name):
+            self.encryption.look_up(queue_name)
+            if (queue := self.queues.known(queue_name)) is not None:
+                self.queues.require_encryption(queue)
 
     def _names_in(self, call: Call) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the `argument_names` and `other_parameters` that the call has, or else those of this code."""
         task = imported_task(call.task)
         if task is None or call.argument_names or call.other_parameters:
             return tuple(argument_names(call)), other_parameters(call)
-        return self._options.declaration(task).sent_parameters(call)
+        return self.options.declaration(task).sent_parameters(call)
 
     def summary(self, queue_name: str) -> QueueSummary:
         """Create the queue if it is missing, and return it as it was last seen."""
@@ -136,7 +149,7 @@ class BackendQueues:
     def _known(self, queue_name: str, option: str) -> Any:
         """Return a queue option as it was last seen, or else as the settings give it."""
         queue = self.queues.known(queue_name)
-        values = queue.config if queue else self._options.given_for(queue_name)
+        values = queue.config if queue else self.options.given_for(queue_name)
         return values.get(option, OPTIONS[option].default)
 
     def delivery_limit(self, queue_name: str) -> int:
@@ -144,7 +157,7 @@ class BackendQueues:
         if self.queues.is_stale(queue_name):
             self.thread.run(self.queues.refresh(queue_name))
         queue = self.queues.known(queue_name)
-        values = queue.config if queue else self._options.new_queue(queue_name)
+        values = queue.config if queue else self.options.new_queue(queue_name)
         return limit_of(values, has_key=False) or 0
 
     def check_size(self, queue_name: str, body: bytes) -> None:
@@ -163,7 +176,7 @@ class BackendQueues:
         if not is_ordered_by_key(self.summary(queue_name)):
             return False
         if time.monotonic() >= self._keyed_until:
-            self._keyed = set(keyed_queues(self._alias, self._options))
+            self._keyed = set(keyed_queues(self._alias, self.options))
             self._keyed_until = time.monotonic() + _KEYED_SECONDS
         return queue_name in self._keyed
 
@@ -207,12 +220,12 @@ _shared: dict[tuple[str, float | None], tuple[object, BackendQueues]] = {}
 def shared_queues(alias: str, given: Mapping[str, Any], *, timeout_max: float | None = None) -> BackendQueues:
     """Return the process's client for a backend. Django itself makes a backend for each thread and request.
 
-    It is replaced when a test changes the settings or `RAFTQ_URL`, and closes once it is unused.
+    It is replaced when a test changes the settings, `RAFTQ_URL` or the keys, and closes once it is unused.
     Each `timeout_max`, in seconds, has a client of its own.
 
     Raises: InvalidArgument.
     """
-    source = given, os.environ.get("RAFTQ_URL")
+    source = given, os.environ.get("RAFTQ_URL"), os.environ.get(KEYS_VARIABLE)
     name = alias, timeout_max
 
     def create() -> BackendQueues:

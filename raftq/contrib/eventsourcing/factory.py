@@ -94,27 +94,25 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
         options = {**queue.options, "partitions": queue.partitions}
         if wrong := [f"{k}={v!r}" for k, v in _REQUIRED.items() if options.get(k) != v]:
             raise InfrastructureFactoryError(f"the queue {name!r} needs {', '.join(wrong)}")
-        if options.get("encrypted") and self._names_with_keys.isdisjoint((name, "*")):
+        if options.get("encrypted") and not self._has_key(name):
             raise InfrastructureFactoryError(f"the queue {name!r} is encrypted: set {KEYS_VARIABLE} to {name}=KEY")
-        if name in self._names_with_keys and not options.get("encrypted"):
+        if self._has_key(name) and not options.get("encrypted"):
+            own_variable = self.env.create_keys(KEYS_VARIABLE)[0]
             raise InfrastructureFactoryError(
-                f"{KEYS_VARIABLE} has a key for {name!r}, which was created without encryption: "
-                "remove the key, or use a new log"
+                f"{KEYS_VARIABLE} has a key for {name!r}, which was created without encryption. To encrypt, copy "
+                f"the events to an application with a new name. To keep it plain, set {own_variable} to an empty text"
             )
         return queue
+
+    def _has_key(self, name: str) -> bool:
+        return not self._names_with_keys.isdisjoint((name, "*"))
 
     def _provide(self, purpose: str) -> QueueSummary:
         name = self._name(purpose)
         if not strtobool(self.env.get(self.CREATE_TABLE, "yes")):
             return self.client.get_queue(name)
-        if purpose == "events":
-            colocate_with = None
-            is_encrypted = "*" in self._names_with_keys
-        else:
-            # It follows the events: if those are unencrypted, other processes may run without a key.
-            events = self._checked_log("events")
-            colocate_with = events.name
-            is_encrypted = name in self._names_with_keys or bool(events.options.get("encrypted"))
+        colocate_with = None if purpose == "events" else self._log("events")
+        is_encrypted = self._has_key(name)
         try:
             return self.client.create_queue(
                 name, retain="log", index_keys=True, encrypted=is_encrypted, colocate_with=colocate_with, exist_ok=True

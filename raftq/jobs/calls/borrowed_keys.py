@@ -21,8 +21,18 @@ def borrow_key(client: BaseClient[Any], queue: str, lenders: Iterable[str]) -> N
 
 def check_key(client: BaseClient[Any], queue: QueueSummary) -> None:
     """Find out without a send whether the client has the queue's key. Raises: AccessDenied."""
-    is_encrypted = bool(queue.config.get("encrypted"))
-    keyring_of(client).sealer(queue.name, is_encrypted=is_encrypted)
+    accept_as_it_is(client, queue)
+    keyring_of(client).sealer(queue.name, is_encrypted=bool(queue.config.get("encrypted")))
+
+
+def accept_as_it_is(client: BaseClient[Any], queue: QueueSummary) -> None:
+    """Make the client send to a queue whose encryption the caller has checked, as in `Keyring.expect`."""
+    keyring_of(client).expect(queue.name, is_encrypted=bool(queue.config.get("encrypted")))
+
+
+def sealed_for(client: BaseClient[Any], queue: str, record: bytes) -> bytes:
+    """Encrypt a record for a plain log with the key of `queue`. Readers with it decrypt. Raises: AccessDenied."""
+    return keyring_of(client).seal_marked(queue, record)
 
 
 def names_with_keys(client: BaseClient[Any]) -> set[str]:

@@ -25,7 +25,7 @@ from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
-from raftq.jobs.calls.borrowed_keys import borrow_key, names_with_keys
+from raftq.jobs.calls.borrowed_keys import accept_as_it_is, borrow_key, names_with_keys, sealed_for
 from raftq.jobs.calls.decoding import decode_record
 from raftq.jobs.calls.format import Call, call_id
 from raftq.jobs.calls.log_encryption import must_encrypt
@@ -164,8 +164,12 @@ class JobLog(Generic[Record]):
         record, _ = await self.read(job.place)
         return record if record is not None and record.job == job else None
 
-    async def write(self, log: QueueSummary, record: Record, *, version: int | None) -> int | None:
+    async def write(
+        self, log: QueueSummary, record: Record, *, version: int | None, secret_of: str | None = None
+    ) -> int | None:
         """Replace the record that has this version, and return the new version.
+
+        `secret_of` names an encrypted queue whose data the record has. A plain log gets it under that queue's key.
 
         Raises: Conflict, or QueueNotFound if `log` was replaced, perhaps by one without encryption.
         """
@@ -173,6 +177,9 @@ class JobLog(Generic[Record]):
             lend_key(self.client, self._application, self.name)
         key = _key(record.job.place)
         body = json.dumps(msgspec.to_builtins(record), separators=(",", ":")).encode()
+        if secret_of is not None and not log.config.get("encrypted"):
+            body = sealed_for(self.client, secret_of, body)
+        accept_as_it_is(self.client, log)
         [receipt] = await tracing.nested(
             lambda: self.client.append(
                 self.name, [body], keys=key, expected_versions={key: version}, expected_queue_id=log.id

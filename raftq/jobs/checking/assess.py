@@ -18,7 +18,7 @@ from raftq.jobs.checking.plain_logs import plain_log_findings
 from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.core.findings import Finding, Kind
 from raftq.jobs.core.queue_rules import queue_findings, result_log_findings
-from raftq.jobs.core.queues import fixed_option_warnings
+from raftq.jobs.core.queues import fixed_option_warnings, plain_queue_problem
 from raftq.jobs.core.result_log import result_log_problem
 from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, RESULTS_LOG, Settings
 from raftq.jobs.flows.queues import journal_problem
@@ -83,6 +83,8 @@ def _queue(name: str, deployment: Deployment, facts: DeploymentFacts, queues: _Q
     yield from queue_findings(queue, settings, deployment.work)
     for text in fixed_option_warnings(queue, deployment.new_queue(settings.queue_name(name))):
         yield Finding("note", "options", name, text)
+    if problem := plain_queue_problem(queue, settings):
+        yield Finding("problem", "encryption", name, problem, settings.migration(settings.queue_name(name)))
     is_needed = _needs_key(name, deployment, facts)
     yield from _encryption(queue, settings, key_sources=[], is_needed=is_needed)
 
@@ -99,16 +101,12 @@ def _needs_key(name: str, deployment: Deployment, facts: DeploymentFacts) -> boo
 def _encryption(
     queue: QueueSummary, settings: Settings, *, key_sources: list[str], is_needed: bool = True
 ) -> Iterator[Finding]:
-    """Report a mismatch between the queue's encryption and the application's keys.
+    """Report an encrypted queue for which the application has no key.
 
     A queue without a key of its own uses the key that all queues in `key_sources` have in common.
     """
     keys = settings.client.get("encryption_keys") or {}
     if not queue.config.get("encrypted"):
-        if queue.name in keys:
-            text = f"the queue {queue.name!r} is not encrypted, so a client with a key for it refuses to send"
-            remedy = "Use a new queue, or remove the key"
-            yield Finding("problem", "encryption", queue.name, text, remedy)
         return
     inherited_keys = {_sealing_key(keys[name]) for name in key_sources}
     if queue.name not in keys and "*" not in keys and len(inherited_keys) != 1:

@@ -15,7 +15,6 @@ from raftq.jobs.calls.log_names import (
     FAILURES_LOG,
     FLOWS_QUEUE,
     JOURNAL_LOG,
-    PROGRESS_LOG,
     RESULTS_LOG,
     SCHEDULES_LOG,
     create_command,
@@ -28,11 +27,10 @@ _CONSEQUENCES: Final = {
     RESULTS_LOG: "its tasks cannot keep results, be unique or be part of a flow",
     JOURNAL_LOG: "a flow with one of its tasks fails",
     FLOWS_QUEUE: "a flow with one of its tasks fails, and may leave its arguments in the clear",
-    PROGRESS_LOG: "the progress of its jobs is not kept",
     FAILURES_LOG: "its workers do not record where jobs have failed",
     SCHEDULES_LOG: "its workers do not record their schedules",
 }
-"""The log of aborts is missing, because it has nothing of a job but its position."""
+"""The log of aborts has nothing of a job but its position, and that of progress takes encrypted records."""
 
 
 def plain_log_findings(

@@ -7,7 +7,7 @@ Rules:
 1. Each write is a compare-and-set: it names the version that it replaces.
 2. An attempt replaces another's record only if the queue confirms, after that record was read, that the
    attempt's delivery is still valid. Delivery counts cannot order attempts: a redrive or restore resets them.
-3. Nothing of a job in an encrypted queue is written to a log that is not encrypted.
+3. A record of a job in an encrypted queue is encrypted, also in an older, plain log.
 4. A job runs even if its worker may not use the log. But an outage never passes for "no progress",
    which would start a long job over.
 5. A copy never replaces another job's record at the position that it names, because any sender can name one.
@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 
 from raftq import QueueSummary
 from raftq.base.env import ambient
-from raftq.errors import Conflict, InvalidArgument, QueueInStandby, QueueNotFound, RaftqError
+from raftq.errors import Conflict, QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.calls.job_logs import JobRef
 from raftq.jobs.calls.progress import ProgressLog, ProgressRecord, progress_owner
 from raftq.jobs.calls.queue_lookup import may_exist
@@ -28,7 +28,7 @@ from raftq.worker.control import Report
 
 
 class CheckedProgressLog:
-    """The progress log, with checks of permissions and of each queue's encryption. Raises: RaftqError."""
+    """The progress log, with checks of permissions. Raises: RaftqError."""
 
     def __init__(self, log: ProgressLog) -> None:
         self.name = log.name
@@ -37,6 +37,7 @@ class CheckedProgressLog:
         self._send = CachedPermission(log.client, "send", log.name)
         self._manage = CachedPermission(log.client, "manage", log.name)
         self._checked: dict[str, QueueSummary] = {}
+        self._encrypted_queues: set[str] = set()
 
     @property
     def is_used(self) -> bool:
@@ -54,10 +55,15 @@ class CheckedProgressLog:
         await self._send.require()
         queue = record.live_job.place.queue  # A sender can name any queue as the first job's.
         try:
-            return await self._log.write(await self._provide(queue), record, version=version)
+            return await self._write(queue, record, version)
         except QueueNotFound:  # The second try creates the log again.
             self._checked.clear()
-        return await self._log.write(await self._provide(queue), record, version=None)
+        return await self._write(queue, record, None)
+
+    async def _write(self, queue: str, record: ProgressRecord, version: int | None) -> int | None:
+        log = await self._provide(queue)
+        secret_of = queue if queue in self._encrypted_queues else None
+        return await self._log.write(log, record, version=version, secret_of=secret_of)
 
     async def _provide(self, name: str) -> QueueSummary:
         if name not in self._checked:
@@ -65,13 +71,9 @@ class CheckedProgressLog:
             may_create = await self._manage.is_given()
             if not may_create and not await may_exist(self._log.client, self.name):
                 raise await self._log.creation_denied(queue)
-            found = await self._log.provide(queue)
-            if queue.config.get("encrypted") and not found.config.get("encrypted"):
-                raise InvalidArgument(
-                    f"it was created without encryption, but the queue {name!r} is encrypted; "
-                    "delete that log, or use another queue_prefix"
-                )
-            self._checked[name] = found
+            if queue.config.get("encrypted"):
+                self._encrypted_queues.add(name)
+            self._checked[name] = await self._log.provide(queue)
         return self._checked[name]
 
 

@@ -22,10 +22,12 @@ from raftq.base.queue_options import KEY_OPTIONS, OPTIONS
 from raftq.base.reserved_names import APPLICATION_LABEL
 from raftq.base.single_flight import SingleFlight
 from raftq.base.text.parsing import Size, parse_size
+from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.sending import OneMessage
 from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES, check_kind, read_queue_options
 from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
+from raftq.jobs.calls.borrowed_keys import accept_as_it_is
 from raftq.jobs.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
 from raftq.jobs.calls.log_encryption import must_encrypt
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
@@ -77,6 +79,8 @@ class OutgoingCall(NamedTuple):
     argument_names: tuple[str, ...] = ()
     other_parameters: tuple[str, ...] = ()
     """These two are as in `Call`. They are added to `body` only if it stays within the size limit."""
+    is_stored_work: bool = False
+    """Whether it only continues what is stored in the clear already, so that a plain queue takes it despite a key."""
 
 
 class TaskQueues:
@@ -127,7 +131,7 @@ class TaskQueues:
     def message_in(self, queue: QueueSummary, outgoing: OutgoingCall) -> OneMessage:
         """Build the message that carries a call in this queue, on any thread. Raises: InvalidArgument."""
         call = outgoing.call
-        self._require_kind(queue, outgoing.queue_name)
+        self._require_kind(queue, outgoing)
         if outgoing.has_declared_key:
             self.require_keys(queue, call.task)
         options: MessageOptions = {"priority": level_in(queue, call.priority), "acks": outgoing.acks}
@@ -157,7 +161,7 @@ class TaskQueues:
         return list(receipts)
 
     async def _send_many(self, queue: QueueSummary, calls: Sequence[OutgoingCall]) -> Sequence[Receipt]:
-        self._require_kind(queue, calls[0].queue_name)
+        self._require_kind(queue, calls[0])
         if keyed := next((each for each in calls if each.has_declared_key), None):
             self.require_keys(queue, keyed.call.task)
         timings = [_timing(queue, each) for each in calls]
@@ -176,19 +180,37 @@ class TaskQueues:
             acks=calls[0].acks,
         )
 
-    def _require_kind(self, queue: QueueSummary, queue_name: str) -> None:
+    def _require_kind(self, queue: QueueSummary, outgoing: OutgoingCall) -> None:
         """Refuse a call if its queue lacks a declared encryption, order or the like. Workers can still drain it.
 
         Raises: InvalidArgument, after which the queue is looked up again.
         """
-        if queue_name == FLOWS_QUEUE or self._accepted.get(queue_name) is queue:
+        queue_name = outgoing.queue_name
+        if queue_name == FLOWS_QUEUE:
             return
+        if self._accepted.get(queue_name) is not queue:
+            self._check_declared(queue, queue_name)
+        if not outgoing.is_stored_work:
+            self.require_encryption(queue)
+        if self.settings.has_key_for(queue_name) and isinstance(self._client, BaseClient):
+            accept_as_it_is(self._client, queue)
+
+    def _check_declared(self, queue: QueueSummary, queue_name: str) -> None:
         given = self.settings.given_for(queue_name)
+        if given.get("encrypted"):  # `require_encryption` checks that, and only for new calls.
+            del given["encrypted"]
         try:
             check_kind(queue, read_queue_options({name: value for name, value in given.items() if name in OPTIONS}))
         except QueueExists as error:
             raise InvalidArgument(f"the task's queue is not as its options declare: {error}") from None
         self._accepted[queue_name] = queue
+
+    def require_encryption(self, queue: QueueSummary) -> None:
+        """Refuse new calls to a plain queue that should be encrypted. Raises: InvalidArgument."""
+        if problem := plain_queue_problem(queue, self.settings):
+            queue_name = self.settings.queue_name(queue.name)
+            self.forget(queue_name)  # An operator may replace it.
+            raise InvalidArgument(f"{problem}. {self.settings.migration(queue_name)}")
 
     def require_keys(self, queue: QueueSummary, task_name: str) -> None:
         """Refuse a keyed task if the queue would ignore its keys; see `refuses_keys`. Raises: InvalidArgument."""
@@ -447,9 +469,17 @@ def refuses_keys(queue: QueueSummary, settings: Settings) -> bool:
     return not has_chosen_order
 
 
+def plain_queue_problem(queue: QueueSummary, settings: Settings) -> str | None:
+    """Return why a queue takes no new calls for lack of encryption, or None."""
+    queue_name = settings.queue_name(queue.name)
+    if queue.config.get("encrypted") or not settings.wants_encryption(queue_name):
+        return None
+    is_declared = "encrypted" in settings.given_for(queue_name)
+    conflict = "which is not as its options declare" if is_declared else "although the application has a key for it"
+    return f"the queue {queue.name!r} is not encrypted, {conflict}, so it takes no new calls"
+
+
 def fixed_option_warnings(queue: QueueSummary, wanted: dict[str, Any]) -> Iterator[str]:
-    if wanted.get("encrypted") and not queue.config.get("encrypted"):
-        yield f"the queue {queue.name!r} was created without encryption; use a new one"
     if queue.config.get("priorities", 1) == 1 and wanted["priorities"] != 1:
         yield (
             f"the queue {queue.name!r} was created without priorities, so those of its tasks have "

@@ -27,7 +27,7 @@ from raftq.base.text.commands import queue_command
 from raftq.client import tracing
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
-from raftq.jobs.calls.borrowed_keys import borrow_key
+from raftq.jobs.calls.borrowed_keys import accept_as_it_is, borrow_key
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.queues import TaskQueues, provide_log
 from raftq.jobs.core.settings import RESULTS_LOG
@@ -78,6 +78,7 @@ class ResultLog:
             raise InvalidArgument(f"the log of results, {found.name!r}, {problem}")
         if found.config.get("encrypted"):
             borrow_key(self._client, found.name, settings.queues_with_keys)  # Rule 3.
+        accept_as_it_is(self._client, found)
         return found
 
     async def _look_up(self, encrypted_queues: list[str]) -> QueueSummary:

@@ -15,6 +15,7 @@ from raftq.base.connection_variables import KEYS_VARIABLE, read_keys
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import KEY_OPTIONS
 from raftq.base.retry_defaults import DELIVERY_LIMIT
+from raftq.base.text.commands import raftq_command
 from raftq.base.text.parsing import duration_us
 from raftq.base.wire.control import check_queue_name
 from raftq.client.internal.settings import ClientOptions, read_queue_options
@@ -120,16 +121,39 @@ class Settings:
             "dedup_window": DEDUP_SECONDS_MIN,
             "delivery_limit": DELIVERY_LIMIT,  # Unless it is named, a queue that is ordered by key spares its jobs.
         }
-        if self.queue(queue_name) in self._keys:
+        if self.has_key_for(queue_name):
             defaults["encrypted"] = True
         return defaults | given
+
+    def has_key_for(self, queue_name: str) -> bool:
+        """Whether a key fits the queue: one under its name, or that for "*"."""
+        keys = self._keys
+        return "*" in keys or self.queue_prefix + queue_name in keys
+
+    def wants_encryption(self, queue_name: str) -> bool:
+        """Whether the queue must be encrypted to get new calls: if its options say so, or else if a key fits it."""
+        for options in self.queues.get(queue_name, {}), self.queue_options:
+            if "encrypted" in options:
+                return bool(options["encrypted"])
+        return self.has_key_for(queue_name)
+
+    def migration(self, queue_name: str) -> str:
+        """Say how to get from a plain queue to an encrypted one."""
+        return (
+            "To encrypt, give its tasks a new queue, and keep this one in the workers' queues until it is empty; "
+            f"`{raftq_command('worker', options=['--check'])}` names the logs to replace. "
+            f'To keep it plain, give it the option "encrypted": False, as in queues={{"{queue_name}": '
+            '{"encrypted": False}}'
+        )
 
     @property
     def encrypts_logs(self) -> bool:
         """Whether these settings ask for encrypted logs. An encrypted sibling in the cluster does too."""
         all_options = self.queue_options, *self.queues.values()
         has_encrypted_queue = any(given.get("encrypted") for given in all_options)
-        is_implied = has_encrypted_queue or bool(self.queues_with_keys)
+        has_key_for_all = "*" in self._keys and self.queue_options.get("encrypted", True)
+        has_own_key = any(self.wants_encryption(self.queue_name(queue)) for queue in self.queues_with_keys)
+        is_implied = has_encrypted_queue or has_key_for_all or has_own_key
         return bool(self.results_options.get("encrypted", is_implied))
 
     def new_results_log(self, *, has_encrypted_sibling: bool) -> dict[str, Any]:
@@ -173,6 +197,16 @@ class Settings:
         """The names in `encryption_keys` that have the application's prefix."""
         names = (name for name in self._keys if isinstance(name, str) and name != "*")
         return sorted(name for name in names if name.startswith(self.queue_prefix))
+
+
+def with_keys(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a user's options, with the keys from the environment if they have none. Raises: InvalidArgument.
+
+    Senders read the same keys as workers. Otherwise a sender could create a plain queue.
+    """
+    if given.get("encryption_keys") is None:
+        return {**given, "encryption_keys": read_keys(os.environ.get(KEYS_VARIABLE, ""))}
+    return dict(given)
 
 
 def has_own_order(options: Mapping[str, Any]) -> bool:

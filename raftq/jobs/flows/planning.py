@@ -110,4 +110,5 @@ def outgoing_of(
         argument_names=planned_call.argument_names,
         other_parameters=planned_call.other_parameters,
         acks="quorum",
+        is_stored_work=True,
     )

@@ -130,11 +130,12 @@ class FlowSender:
         for name in dict.fromkeys(each.queue for each in calls):
             if self._queues.known(name) is None and not await self._may_send(name):
                 # Only workers need rights on these queues.
-                if await self._is_visibly_encrypted(name):
+                if self._queues.settings.wants_encryption(name) or await self._is_visibly_encrypted(name):
                     encrypted.add(name)
                 continue
             with suppress(AccessDenied):  # It is missing, and a worker may create it.
                 queue = await self._queues.summary(name)
+                self._queues.require_encryption(queue)
                 if not queue.config.get("dedup_window_us"):
                     self._queues.forget(name)  # An operator may give it one.
                     raise InvalidArgument(lacks_window(queue.name))

@@ -17,6 +17,7 @@ import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django import db
 from django.core import checks
+from django.core.cache import cache
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import transaction
@@ -31,6 +32,7 @@ from support.withheld_quorum import CONTENT, check_waits_for_quorum
 import raftq
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import TaskResultDoesNotExist, base, signals
+from raftq.contrib.django.encryption import RecordEncryption
 from raftq.contrib.django.enqueueing import OutgoingTask
 from raftq.contrib.django.log_records import LogRecords
 from raftq.contrib.django.outbox import relay, sending
@@ -684,3 +686,58 @@ def test_a_row_keeps_the_parameters_of_the_code_that_has_enqueued_it(with_outbox
         relay_once()
     [message] = client.receive(f"{prefix}default")
     assert message.body.endswith(b'null,"argument_names":["user"],"other_parameters":["session","template"]}')
+
+
+CARD = "card-4111"
+
+
+@pytest.fixture
+def with_key(monkeypatch):
+    monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"*={'ab' * 32}")
+    monkeypatch.setattr("raftq.contrib.django.encryption._ASK_SECONDS", 30.0)
+    cache.clear()
+
+
+def has_card_in_cache():
+    return any(CARD.encode() in pickled for pickled in cache._cache.values())
+
+
+@pytest.mark.usefixtures("with_key")
+@pytest.mark.parametrize("has_older_readers", [False, True])
+def test_rows_and_cached_results_are_as_secret_as_their_queue(
+    with_outbox, client, prefix, has_older_readers, monkeypatch
+):
+    if has_older_readers:
+        monkeypatch.setattr("raftq.contrib.django.encryption.LOWEST_LIVE_LEVEL", client.status()["feature_level"])
+    with with_outbox(results="default"):
+        with outage():
+            result = pack.enqueue(CARD)
+        assert (CARD.encode() in bytes(rows.get().body)) == has_older_readers
+        assert pack.get_result(result.id).args == [CARD]
+        with working():
+            assert called() == CARD
+            until(lambda: pack.get_result(result.id).is_finished)
+        assert pack.get_result(result.id).args == [CARD]
+        assert has_card_in_cache() == has_older_readers
+    assert client.get_queue(prefix + "default").options["encrypted"]
+
+
+@pytest.mark.usefixtures("with_key")
+def test_a_row_is_encrypted_if_the_cluster_cannot_be_asked(with_outbox):
+    with with_outbox(), outage(), failing(RecordEncryption, "_ask", raftq.Timeout("down")):
+        pack.enqueue(CARD)
+        assert CARD.encode() not in bytes(rows.get().body)
+
+
+def test_a_plain_queue_that_a_key_fits_takes_only_the_earlier_rows(with_outbox, stored, request):
+    with with_outbox():
+        pack.enqueue("first")
+        with outage():
+            pack.enqueue("left over")
+        request.getfixturevalue("with_key")
+        with pytest.raises(raftq.InvalidArgument, match='"encrypted": False'):
+            pack.enqueue(CARD)
+        relay_once()
+    with with_outbox(queues={"default": {"encrypted": False}}):
+        pack.enqueue("declared")
+    assert stored() == ["first", "left over", "declared"]

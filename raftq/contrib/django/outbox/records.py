@@ -3,14 +3,16 @@
 from typing import Any
 
 from raftq.contrib.django.api import base
+from raftq.contrib.django.encryption import opened
 from raftq.contrib.django.messages import to_seconds
+from raftq.contrib.django.options import BackendOptions
 from raftq.contrib.django.records import TaskRecord
 from raftq.jobs.calls.format import decode
 
 
-def record_of_row(row: Any) -> TaskRecord:
+def record_of_row(row: Any, options: BackendOptions) -> TaskRecord:
     """Return the row as a READY result. The task is not imported, because a relaying worker may not have it."""
-    call = decode(bytes(row.body))
+    call = decode(opened(options, bytes(row.body)))
     return TaskRecord(
         id=row.task_id,
         task=call.task,

@@ -16,6 +16,7 @@ from typing import Any, Final
 from django import db
 
 from raftq.base.backoff import Backoff
+from raftq.contrib.django.encryption import opened
 from raftq.contrib.django.outbox.records import record_of_row
 from raftq.contrib.django.outbox.rows import UNSENDABLE, OutboxRows
 from raftq.contrib.django.outbox.sending import RELAY_AFTER_SECONDS, QueueCircuitBreakers, QueueUnavailable
@@ -170,12 +171,13 @@ class OutboxRelay:
         return self._rows.delete(row.task_id)
 
     def _send(self, row: Any) -> None:
-        body = bytes(row.body)
+        stored = bytes(row.body)
+        body = opened(self._cluster.options, stored)
         key = None if row.key is None else bytes(row.key)
         call = decode(body)
-        receipt = self._cluster.send(row.queue_name, call, body, key, is_repeatable=True)
+        receipt = self._cluster.send(row.queue_name, call, body, key, is_repeatable=True, is_stored_work=body == stored)
         if self._results.records is not None:
-            self._results.add_sent(record_of_row(row), call, receipt)
+            self._results.add_sent(record_of_row(row, self._cluster.options), call, receipt)
 
     def _refuse(self, row: Any, error: Exception) -> None:
         pause = _REFUSAL_SECONDS.pause(row.refusals)
