@@ -47,6 +47,9 @@ Only that needs `subscribe_partition`, `close_queue` with a destination, and the
 NO_FILTERED_START: Final = "with a filter must start at 'latest'"
 """The words with which 0.9.0 refuses any other start."""
 
+DESCRIBES_SHARED_NODE: Final = False
+"""A shared node of 0.9.0 does not tell its security settings, so a process that joins it tries its client port."""
+
 _CLIENT: Final = "raftq-python"
 
 _SENTENCES: Final[tuple[tuple[int, re.Pattern[str], Reason], ...]] = (

@@ -8,6 +8,7 @@ import hmac
 from pathlib import Path
 from typing import Any, Final
 
+from raftq.base import last_release
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.text.parsing import parse_path
 from raftq.embedded.runtime import NodeOptions
@@ -66,6 +67,7 @@ def _differences(options: NodeOptions, running: dict[str, Any]) -> list[str]:
 
 def _missing_in_last_release(options: NodeOptions, client_address: str) -> list[str]:
     """Return the settings that a node does not enforce, as a client without a login finds it."""
+    assert not last_release.DESCRIBES_SHARED_NODE
     has_password = options.admin_password is not None
     requires_tls = options.tls_cert is not None and _settings(options)["tls_mode"] == "require"
     if not (has_password or requires_tls):

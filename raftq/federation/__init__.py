@@ -20,6 +20,7 @@ registry, in the metadata of the home cluster, stores each queue's layout: its p
 - `member`: the connection to one cluster. `part_producer` follows a part to its new cluster.
 - `following`: settles messages whose queue has moved since they were received.
 - `live_level`: refuses a cluster whose feature level is too low for a copy or a move.
+- `weaker_place`: refuses a copy or a move from a secured cluster to an open one.
 """
 
 from raftq.base.installation import require_own_client

@@ -14,6 +14,7 @@ from typing import Final, Self, cast
 import msgspec
 
 from raftq.base.placement.federation import NAME_PATTERN, ClusterRecord, Move, QueueRecord
+from raftq.base.security.allow_open import is_open_allowed
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import abridged
@@ -50,6 +51,7 @@ from raftq.federation.moves.missing import correct_parts
 from raftq.federation.moves.stalled import is_paused
 from raftq.federation.queues import extend_dead_letter_queue, holds_messages
 from raftq.federation.sending import moving_error
+from raftq.federation.weaker_place import TargetCheck, is_secured
 
 _NAMES_SHOWN: Final = 20
 
@@ -179,7 +181,13 @@ class FederationAdministration:
         return row
 
     async def move_queue(
-        self, name: str, to: str, *, source: str | None = None, progress: Progress | None = None
+        self,
+        name: str,
+        to: str,
+        *,
+        source: str | None = None,
+        progress: Progress | None = None,
+        allow_open: bool | None = None,
     ) -> MovedMessages:
         """Move a live queue with all its state, or finish an interrupted move. Returns the number of messages copied.
 
@@ -192,11 +200,12 @@ class FederationAdministration:
             to: The cluster that takes it.
             source: Move only the part on this cluster. By default, all parts.
             progress: Called with a description, the messages copied so far, and None.
+            allow_open: Also move from a secured cluster to an open one. The default is RAFTQ_ALLOW_OPEN.
 
         Raises:
             AccessDenied: The user is not an administrator of the source and the target.
-            InvalidArgument: A cluster is unknown or draining, or closing a part would break the queue's order
-                or deduplication, or lose something.
+            InvalidArgument: A cluster is unknown or draining, the target is open and a source is not, or closing
+                a part would break the queue's order or deduplication, or lose something.
             ConnectionFailed: A cluster is unreachable. Repeat the call when it is back.
             Busy: The queue is being moved elsewhere, or by an earlier release.
         """
@@ -219,11 +228,11 @@ class FederationAdministration:
         if heirs := await correct_parts(registry, queue, wanted, to):
             if source and heirs.get(source) == to:
                 return MovedMessages(0)
-            return await self.move_queue(name, to, source=source, progress=progress)
+            return await self.move_queue(name, to, source=source, progress=progress, allow_open=allow_open)
         parts = [p for p in dict.fromkeys([running.source, *wanted] if running else wanted) if p != to]
         for at, part in enumerate(parts):
             try:
-                await self._prepare_move(queue, parts[at:], to)
+                await self._prepare_move(queue, parts[at:], to, allow_open=allow_open)
             except (Busy, QueueExists, QueueNotFound):
                 if (await registry.fetch(name)).revision == queue.revision:
                     raise
@@ -231,7 +240,7 @@ class FederationAdministration:
             if now.revision != queue.revision:  # Another client is moving it.
                 if source and source not in now.layout.parts and not now.layout.move:
                     return MovedMessages(copied)
-                more = await self.move_queue(name, to, source=source, progress=progress)
+                more = await self.move_queue(name, to, source=source, progress=progress, allow_open=allow_open)
                 return MovedMessages(copied + more, closed=more.closed)
             if to in queue.layout.parts:
                 queue = await close_part(registry, queue, registry.member(part), to)
@@ -240,7 +249,7 @@ class FederationAdministration:
                 copied += await held_messages(registry.member(to), name)
         return MovedMessages(copied, closed=tuple(part for part in parts if part in queue.layout.parts))
 
-    async def _prepare_move(self, queue: QueueRecord, parts: list[str], to: str) -> None:
+    async def _prepare_move(self, queue: QueueRecord, parts: list[str], to: str, *, allow_open: bool | None) -> None:
         """Check all remaining parts, so that none leaves if a later one cannot."""
         name, is_running = queue.name, queue.layout.move is not None
         # An interrupted move goes on while other parts are down.
@@ -251,6 +260,8 @@ class FederationAdministration:
         await check_admin(members)
         if is_running:
             return
+        for source in sources:  # Also one that is only closed: its senders' next messages go to the target.
+            await TargetCheck(source, target, allow_open=allow_open, name=f"cluster {to!r}").run()
         await together(ending.clean_source(queue, each) for each in sources)
         await ending.remove_copy(queue, target)
         heir = target if to in queue.layout.parts else sources[0]
@@ -294,7 +305,7 @@ class FederationAdministration:
                 log.warning("delete the partial copy of %r on cluster %r", name, target.name)
 
     async def drain_cluster(
-        self, name: str, *, cancel: bool = False, progress: Progress | None = None
+        self, name: str, *, cancel: bool = False, progress: Progress | None = None, allow_open: bool | None = None
     ) -> dict[str, str]:
         """Close a cluster to new queues and move its queues away. Returns where each went.
 
@@ -304,6 +315,7 @@ class FederationAdministration:
             name: The cluster.
             cancel: Accept new queues again instead.
             progress: As for `move_queue`, whose errors this raises.
+            allow_open: Also move from a secured cluster to an open one. The default is RAFTQ_ALLOW_OPEN.
 
         Raises:
             QueueNotEmpty: Closed parts still hold messages. Repeat the call when they are consumed.
@@ -311,7 +323,7 @@ class FederationAdministration:
         registry = self._registry
         record = await registry.registered(name)
         if not cancel:
-            await self._check_drain(name)
+            await self._check_drain(name, allow_open=allow_open)
         await self._put(record, draining=not cancel)
         moved: dict[str, str] = {}
         closed: list[str] = []
@@ -323,7 +335,7 @@ class FederationAdministration:
             if closed and not unfed:  # A closed part needs its dead-letter queue.
                 break
             for queue in unfed or queues[:1]:
-                if to := await self._move_away(queue.name, name, progress, closed):
+                if to := await self._move_away(queue.name, name, progress, closed, allow_open=allow_open):
                     moved[queue.name] = to
         if closed:
             raise QueueNotEmpty(
@@ -332,7 +344,7 @@ class FederationAdministration:
             )
         return moved
 
-    async def _check_drain(self, name: str) -> None:
+    async def _check_drain(self, name: str, *, allow_open: bool | None) -> None:
         """Refuse a drain before it changes anything, if one of its parts can neither move nor be closed."""
         registry = self._registry
         others = {each.name for each in (await registry.list_clusters()).values() if not each.draining} - {name}
@@ -341,13 +353,34 @@ class FederationAdministration:
             return
         await source.reach()
         await check_admin([source])
+        weaker = await self._weaker_than(name, allow_open=allow_open)
+        if others and others <= weaker and not all(queue.layout.move for queue in queues):
+            await TargetCheck(source, registry.member(min(others)), allow_open=False, name="every other cluster").run()
+        others -= weaker
         for queue in queues:
             await legacy.check_not_republishing(registry, queue)
             if others and others <= queue.layout.parts.keys() and not queue.layout.move:
                 with suppress(ConnectionFailed, QueueNotFound):  # The move finds a way, or reports it.
                     await check_closable(queue, source, registry.member(min(others)))
 
-    async def _move_away(self, name: str, cluster: str, progress: Progress | None, closed: list[str]) -> str | None:
+    async def _weaker_than(self, name: str, *, allow_open: bool | None) -> set[str]:
+        """Return the clusters that must not get this one's queues, because they are open."""
+        registry = self._registry
+        weaker: set[str] = set()
+
+        async def ask(other: str) -> None:
+            with suppress(RaftqError):  # If it is chosen, the move checks it.
+                await registry.member(other).reach()
+                if not await is_secured(registry.member(other)):
+                    weaker.add(other)
+
+        if not is_open_allowed(allow_open) and await is_secured(registry.member(name)):
+            await together(map(ask, await registry.list_clusters()))
+        return weaker
+
+    async def _move_away(
+        self, name: str, cluster: str, progress: Progress | None, closed: list[str], *, allow_open: bool | None
+    ) -> str | None:
         """Run or end one move of a queue, if it is still on the cluster. Returns where it went.
 
         If its part is left closed, the name is added to `closed`.
@@ -362,22 +395,27 @@ class FederationAdministration:
         if (move := queue.layout.move) and ending.is_decided(queue):
             await ending.finish_decided(registry, queue)
             return move.target if queue.layout.is_switching_exactly else None
-        to = move.target if move else await least_utilized(registry, avoid=queue.layout.parts)
+        if move:
+            to = move.target
+        else:
+            weaker = await self._weaker_than(cluster, allow_open=allow_open)
+            to = await least_utilized(registry, avoid=queue.layout.parts, never=weaker)
         source = move.source if move else cluster
-        if (await self.move_queue(name, to, source=source, progress=progress)).closed:
+        if (await self.move_queue(name, to, source=source, progress=progress, allow_open=allow_open)).closed:
             closed.append(name)
         return to
 
     async def _queues_on(self, cluster: str) -> list[QueueRecord]:
         return [queue for queue in await self._registry.list_queues() if _is_on(queue, cluster)]
 
-    async def remove_cluster(self, name: str, *, force: bool = False) -> None:
+    async def remove_cluster(self, name: str, *, force: bool = False, allow_open: bool | None = None) -> None:
         """Unregister a cluster. Its empty parts move to other clusters or are deleted, as by `drain_cluster`.
 
         Args:
             name: The cluster.
             force: Give up its messages, as for a cluster that is lost for good. Its keys go to the
                 other parts; a queue without another part is forgotten. No data is deleted.
+            allow_open: Also move from a secured cluster to an open one. The default is RAFTQ_ALLOW_OPEN.
 
         Raises:
             InvalidArgument: The cluster is unknown, or is a shard of the registry.
@@ -406,7 +444,7 @@ class FederationAdministration:
                         f"`{raftq_command('federation drain', name)}`"
                     )
         if queues and not force:
-            await self.drain_cluster(name)
+            await self.drain_cluster(name, allow_open=allow_open)
         await self._registry.call_home(ops.REMOVE_FEDERATION_CLUSTER(name=name))
 
     async def _abandon(self, queue: QueueRecord, cluster: str) -> None:

@@ -21,7 +21,14 @@ from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase, possi
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.next_steps import print_next_steps, step_maps
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, TimeoutOption, ToOption
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    AllowOpenOption,
+    JsonOption,
+    ServerOptions,
+    TimeoutOption,
+    ToOption,
+)
 from raftq.cli.framework.output import iso, print_json, print_note, print_result, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
@@ -280,8 +287,14 @@ def restore(
         list[str] | None, typer.Option("--as", metavar="NAME", help="The new name of each --queue, in order.")
     ] = None,
     users: Annotated[
-        bool, typer.Option(help="Restore quotas and, without --queue, the users that do not exist.")
-    ] = True,
+        bool | None,
+        typer.Option(
+            help="Without --queue, restore the users that do not exist; --no-users leaves out quotas too.  "
+            "[default: only into a cluster without queues]",
+            show_default=False,
+        ),
+    ] = None,
+    allow_open: AllowOpenOption = False,
     skip_existing: Annotated[bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")] = False,
     keep_dead_letter_queue: KeepDeadLetterQueueOption = False,
     if_expired: IfExpiredOption = None,
@@ -324,6 +337,7 @@ def restore(
                 manifest,
                 names=names,
                 with_users=users,
+                allow_open=allow_open,
                 passphrase=passphrase,
                 skip_existing=skip_existing,
                 keeps_dead_letter_queue=keep_dead_letter_queue,

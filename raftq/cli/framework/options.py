@@ -9,6 +9,7 @@ import typer
 
 from raftq.base.connection_variables import CA_VARIABLE, TOKEN_FILE_VARIABLE
 from raftq.base.redaction import redact
+from raftq.base.security.allow_open import ALLOW_OPEN_VARIABLE
 from raftq.base.text.parsing import (
     normalize_choice,
     parse_choice,
@@ -184,6 +185,12 @@ TimeoutOption = Annotated[
 ]
 JsonOption = Annotated[
     bool, typer.Option("--json", help="Print JSON: one object, or one per line for lists.", callback=note_json)
+]
+AllowOpenOption = Annotated[
+    bool,
+    typer.Option(
+        "--allow-open", envvar=ALLOW_OPEN_VARIABLE, help="Let a secured cluster's data go to a cluster without users."
+    ),
 ]
 YesOption = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 QueueArgument = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.")]

@@ -14,7 +14,15 @@ from raftq.base.env.service_output import buffer_output
 from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import LOGINS_VARIABLE, client_options, cluster_logins, connected
 from raftq.cli.framework.declared import App, takes
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions, YesOption, choice
+from raftq.cli.framework.options import (
+    DEFAULT_SERVERS,
+    AllowOpenOption,
+    JsonOption,
+    QueueArgument,
+    ServerOptions,
+    YesOption,
+    choice,
+)
 from raftq.cli.framework.output import print_json, print_note, print_result, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.spark_jobs import steps
@@ -96,6 +104,7 @@ def remove(
     force: Annotated[
         bool, typer.Option("--force", help="Give up its messages, as for a cluster lost for good.")
     ] = False,
+    allow_open: AllowOpenOption = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -105,7 +114,7 @@ def remove(
     raftq federation remove east
     ```
     """
-    _run(servers, lambda client: client.remove_cluster(name, force=force))
+    _run(servers, lambda client: client.remove_cluster(name, force=force, allow_open=allow_open))
     print_result(as_json, f"removed cluster {name}", name=name, removed=True)
 
 
@@ -245,6 +254,7 @@ def remove_shard(
 def drain(
     name: _Name,
     cancel: Annotated[bool, typer.Option("--cancel", help="Accept new queues again.")] = False,
+    allow_open: AllowOpenOption = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -259,7 +269,9 @@ def drain(
     """
     with ProgressBar() as progress:
         report = None if as_json else steps(progress)
-        moved = _run(servers, lambda client: client.drain_cluster(name, cancel=cancel, progress=report))
+        moved = _run(
+            servers, lambda client: client.drain_cluster(name, cancel=cancel, progress=report, allow_open=allow_open)
+        )
     text = f"cluster {name} accepts queues" if cancel else f"drained cluster {name}"
     print_result(as_json, text, name=name, draining=not cancel, moved=moved)
 
@@ -270,6 +282,7 @@ def move(
     to: Annotated[str | None, typer.Option(metavar="NAME", help="The target cluster.")] = None,
     source: Annotated[str | None, typer.Option("--from", metavar="NAME", help="Only the part on this cluster.")] = None,
     cancel: Annotated[bool, typer.Option("--cancel", help="Abandon an interrupted move.")] = False,
+    allow_open: AllowOpenOption = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
@@ -295,7 +308,9 @@ def move(
         return
     with ProgressBar() as progress:
         report = None if as_json else steps(progress)
-        copied = _run(servers, lambda client: client.move_queue(queue, to, source=source, progress=report))
+        copied = _run(
+            servers, lambda client: client.move_queue(queue, to, source=source, progress=report, allow_open=allow_open)
+        )
     if copied.closed:
         text = (
             f"closed {queue} to sends on {', '.join(copied.closed)}, which still holds messages; new ones go to {to}. "

@@ -19,10 +19,12 @@ from raftq.base.labels import OwnLabels
 from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.queue_options import LINK_OPTIONS, exported_options
 from raftq.base.reserved_names import RESTORE_LABEL
+from raftq.base.security.allow_open import check_not_weaker
+from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.task_groups import together
 from raftq.base.text import going_back
 from raftq.base.text.commands import queue_command
-from raftq.base.text.plurals import counted
+from raftq.base.text.plurals import abridged, counted
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
 from raftq.client.administration.older_clusters import with_known_options
@@ -63,6 +65,11 @@ _SHARED: Final = (
     "queue {!r} exists, and a copy would put its messages into the live {!r} when they expire or the "
     "copy is deleted; --keep-dead-letter-queue keeps the link, and `raftq queue update` adds it"
 )
+_USERS_LEFT_OUT: Final = (
+    "this cluster had queues, so the users that it lacks were not restored: {}. They may have been deleted on "
+    "purpose; to bring them back with their credentials, repeat with --skip-existing --users"
+)
+_NAMES_SHOWN: Final = 10
 _START_AGAIN: Final = (
     "the backup's files have changed since the restore began. Repeat it; if this error stays, first "
     "delete the queues that `raftq queue list` shows as restoring, with --force"
@@ -122,7 +129,8 @@ async def restore(
     manifest: Manifest,
     *,
     names: Mapping[str, str] | None = None,
-    with_users: bool = True,
+    with_users: bool | None = None,
+    allow_open: bool | None = None,
     passphrase: Passphrases = None,
     skip_existing: bool = False,
     keeps_dead_letter_queue: bool = False,
@@ -130,7 +138,11 @@ async def restore(
     accept_loss: bool = False,
     progress: Progress = no_progress,
 ) -> RestoreResult:
-    """Restore the queues in `names` under their new names; by default all, with users and settings.
+    """Restore the queues in `names` under their new names; by default all, with the settings.
+
+    All queues come with their users if the cluster had no queues when the restore began. In a cluster that is in
+    use, a missing user may have been deleted on purpose. `with_users` decides otherwise, and False leaves out
+    quotas too. A secured cluster's backup goes into an open cluster only with `allow_open`, and without its users.
 
     A copy beside its original does not forward to that one's dead-letter queue, unless
     `keeps_dead_letter_queue`.
@@ -156,16 +168,17 @@ async def restore(
         raise InvalidArgument(f"if_expired is 'expire' or 'shift', not {if_expired!r}")
     await require_live_level(client)
     catalog, now = await cluster.catalog()
-    if is_whole and with_users and manifest.is_secured and not catalog["is_secured"]:
-        raise InvalidArgument(
-            "the backup is of a secured cluster, and this one is open; create its administrator "
-            "first, or restore with --no-users"
-        )
+    is_secured = catalog["is_secured"]
+    check_not_weaker(
+        is_source_secured=manifest.is_secured, is_target_secured=is_secured, target="this one", allow_open=allow_open
+    )
+    takes_users = is_whole and (is_secured or not manifest.is_secured)
+    if with_users and is_whole and not takes_users:
+        raise InvalidArgument("an open cluster cannot take users; create its administrator first, or leave out --users")
     run = _RestoreRun(cluster, repository, manifest, names, progress, if_expired=if_expired, now=now)
     result = run.result
-    is_secured = catalog["is_secured"]
-    restores_users = is_whole and with_users
     targets = await run.plan(skip_existing=skip_existing)
+    restores_users = takes_users and (run.began_in_empty_cluster(catalog) if with_users is None else with_users)
     saved_users = await run.verify(targets, passphrase, needs_users=restores_users, accept_loss=accept_loss)
     await run.check_level(client)
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
@@ -173,17 +186,16 @@ async def restore(
     accounts = users.UserRestore(cluster, saved_users, present, counts, may_create=restores_users)
     await accounts.resume(now)
     await run.create(targets, accounts if is_secured and manifest.is_secured else None)
-    if with_users and is_secured:
+    if with_users is not False and is_secured:
         created = {each.saved.name: each.name for each in targets}
         await users.restore_quotas(cluster, saved_users, created)
     await run.fill(targets, accounts, keeps_dead_letter_queue=keeps_dead_letter_queue)
     if is_whole:
         result.settings = await users.restore_settings(cluster, manifest, catalog)
     if restores_users:
-        result.warnings += await accounts.finish()
-        result.users = sorted(accounts.created)
-        if manifest.credentials == "omitted":
-            result.warnings.append("the backup was made with --no-users, so it has no users")
+        await run.finish_users(accounts)
+    elif takes_users and with_users is None and (missing := accounts.missing()):
+        result.warnings.append(_USERS_LEFT_OUT.format(abridged(sorted(missing), _NAMES_SHOWN)))
     if is_whole and is_secured:
         result.left_out = await accounts.left_out(now)
     run.note_reused_offsets()
@@ -241,6 +253,8 @@ class _RestoreRun:
         self._verified = SurveyedQueues()
         self._finished: list[SavedQueue] = []
         """The skipped queues that an earlier run has restored from this backup."""
+        self._begun: dict[str, int] = {}
+        """The ids of those and of the queues that it has left unfinished, by name, in the order of the backup."""
         self._cluster = cluster
         self._repository = repository
         self._manifest = manifest
@@ -268,18 +282,46 @@ class _RestoreRun:
             move = running.get((queue["id"], note)) if queue else None
             if queue is None or move or dict(queue["config"]).get(_LABEL) == note:
                 targets.append(_RestoredQueue(saved, name, note, queue, move))
+                if queue is not None:
+                    self._begun[name] = queue["id"]
             elif queue["state"] == "restoring":
                 raise await self._unfinished(queue)
             elif skip_existing:
                 self.result.skipped.append(name)
                 if (queue["id"], note) in switched:
                     self._finished.append(saved)
+                    self._begun[name] = queue["id"]
             else:
                 raise QueueExists(
                     f"queue {name!r} exists, and a restore overwrites nothing; delete it, give "
                     "another name with --as, or leave it out with --skip-existing"
                 )
         return targets
+
+    def began_in_empty_cluster(self, catalog: ops.Catalog) -> bool:
+        """Whether the cluster had no queues when this restore, or the interrupted one that it repeats, began.
+
+        Ids tell that, because they grow. A doubt counts as no.
+        """
+        own = list(self._begun.values())
+        others = dict.fromkeys(catalog["incomplete"], 0) | {each["name"]: each["id"] for each in catalog["queues"]}
+        other_ids = [id_ for name, id_ in others.items() if name not in self._begun and name not in SYSTEM_QUEUES]
+        if not own:
+            return not other_ids
+        if len(self._finished) == len(own):  # That restore has ended, and its cluster has been in use since.
+            return False
+        # A gap shows that one restore has made the finished queues, and a later one the others.
+        if self._finished and own != list(range(own[0], own[0] + len(own))):
+            return False
+        return all(each > min(own) for each in other_ids)
+
+    async def finish_users(self, accounts: users.UserRestore) -> None:
+        """Restore the users, unless `fill` has, and put them into the result."""
+        await accounts.complete()
+        self.result.users = sorted(accounts.created)
+        self.result.warnings += await accounts.quota_warnings()
+        if self._manifest.credentials == "omitted":
+            self.result.warnings.append("the backup was made with --no-users, so it has no users")
 
     async def _unfinished(self, queue: ops.QueueDefinition) -> QueueExists:
         """The error for a queue that another restore has begun. To skip it would hide that."""
@@ -398,7 +440,7 @@ class _RestoreRun:
             await self._fill_unless_switched(some, keeps_dead_letter_queue=keeps_dead_letter_queue)
             if some[-1] is targets[-1]:
                 # Any earlier, a creator's program could send to a queue whose import has not begun.
-                await accounts.complete_creators()
+                await accounts.complete()
             await self._switch(some)
             for target in some:
                 self._count_timed(target)

@@ -99,8 +99,12 @@ class UserRestore:
             self._incomplete.append(name)
         return name in self._present
 
-    async def complete_creators(self) -> None:
-        """Give the creators their grants and quotas. Call it before the last queue goes into service."""
+    async def complete(self) -> None:
+        """Give the creators their grants and quotas, and create the other users.
+
+        Call it before the last queue goes into service. After that, a repeated restore would take the cluster for
+        one in use, and leave the users out.
+        """
         client = self._cluster.client
         while self._incomplete:
             name = self._incomplete.pop()
@@ -109,20 +113,21 @@ class UserRestore:
                 await client.grant(name, [permission], queues)
             await client.set_quota(name, **_NO_LIMITS | (_limits(user.quota) if user.quota else {}))
             self.created.append(name)
+        for name in self.missing() if self._may_create else ():
+            await self._create(name, bytes(self._encoded[name]))
+            self.created.append(name)
 
-    async def finish(self) -> list[str]:
-        """Create the remaining users. Returns warnings."""
-        await self.complete_creators()
+    def missing(self) -> list[str]:
+        """The saved users that the cluster lacks."""
+        return [name for name in self._saved if name not in self._present]
+
+    async def quota_warnings(self) -> list[str]:
+        """Return a warning for each user who existed already, and lacks the saved quota."""
         quotas = await self._cluster.client.list_quotas() if self._saved else []
-        limited = {each.user for each in quotas}
-        warnings = []
-        for name, user in self._saved.items():
-            if name not in self._present:
-                await self._create(name, bytes(self._encoded[name]))
-                self.created.append(name)
-            elif user.quota and name not in limited:
-                warnings.append(_lacks_quota(name, user.quota))
-        return warnings
+        settled = {each.user for each in quotas} | set(self.created)
+        return [
+            _lacks_quota(name, user.quota) for name, user in self._saved.items() if user.quota and name not in settled
+        ]
 
     async def _create(self, name: str, data: bytes) -> None:
         await self._cluster.call(ops.RESTORE_USER(user=name, data=data))

@@ -44,6 +44,7 @@ from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.live_level import require_live_level
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.holds import partition_state
+from raftq.federation.weaker_place import TargetCheck
 
 _AT_ONCE: Final = 0
 """The due time of a message that is not delayed."""
@@ -157,17 +158,20 @@ async def resend(
     *,
     accept_relocation: bool = False,
     accept_duplicates: bool = False,
+    allow_open: bool | None = None,
 ) -> list[ResentQueue]:
     """Resend for the source's queues that match `patterns`, and for their dead-letter queues.
 
     `accept_relocation` takes the source for the old primary although its cluster id is another.
     `accept_duplicates` resends although the target may have forgotten an earlier run.
+    `allow_open` resends from a secured cluster to an open one.
 
     Raises: QueueNotFound if none matches; RaftqError.
     """
     selection = QueueSelection(patterns, target_queue)
     for client in (source, target):
         await require_live_level(client)
+    await TargetCheck(source, target, allow_open=allow_open).run()
     catalog, source_time = await ClusterRequests(source).catalog()
     _, target_time = await ClusterRequests(target).catalog()
     promoted = {row["name"]: row for row in await target.cluster.standbys() if row["state"] == "promoted"}

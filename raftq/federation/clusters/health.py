@@ -4,7 +4,7 @@ The results are what `raftq federation status` shows, and decide which cluster g
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, Literal, TypedDict
@@ -209,9 +209,10 @@ async def _status(registry: Registry, name: str, *, is_brief: bool = False) -> C
     )
 
 
-async def least_utilized(registry: Registry, avoid: Iterable[str] = ()) -> str:
-    """Return the best cluster for a new queue. Those in `avoid` are the last resort."""
+async def least_utilized(registry: Registry, avoid: Iterable[str] = (), never: Collection[str] = ()) -> str:
+    """Return the best cluster for a new queue. Those in `avoid` are the last resort, and those in `never` none."""
     names = [name for name, each in (await registry.list_clusters()).items() if not each.draining]
+    names = [name for name in names if name not in never]
     if not names:
         raise InvalidArgument("no cluster accepts queues; add one with `raftq federation add NAME CLUSTER_URL`")
     rows = await asyncio.gather(*(_status(registry, name, is_brief=True) for name in names))

@@ -92,7 +92,7 @@ def test_only_the_users_need_the_passphrase(world):
         assert restored(names={"q": "copy"}).queues == {"q": "copy"}
         assert len(new.call(lambda client: client.list_quotas())) == 1
         assert restored(with_users=False).users == []
-        assert restored(passphrase="cafe\u0301", skip_existing=True).users == ["bob"]
+        assert restored(passphrase="cafe\u0301", skip_existing=True, with_users=True).users == ["bob"]
         new.call(lambda client: client.send("q", b"m"), "bob")
         new.call(lambda client: client.send("q", b"m"), token=world.token.secret)
         assert new.call(lambda client: client.signing_key(world.key.id, **SCOPE)) == signing_key

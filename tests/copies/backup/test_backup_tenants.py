@@ -17,7 +17,7 @@ from raftq.copies.backup import restore as restoring
 from raftq.copies.backup.create import create
 from raftq.copies.backup.next_steps import after_restore
 from raftq.copies.backup.restore import restore
-from raftq.errors import AccessDenied, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 
 LIMIT = 10_000
 
@@ -136,6 +136,55 @@ def test_a_repeated_restore_leaves_revoked_grants_revoked(new, saved):
     new.call(lambda admin: admin.delete_queue("mails"))
     restored(new, saved, skip_existing=True)
     assert not new.call(lambda shop: shop.whoami(), "shop").grants
+
+
+def user_names(world):
+    return sorted(each.name for each in world.call(lambda admin: admin.list_users()))
+
+
+def interrupt(world, saved, monkeypatch, step, **options):
+    async def interrupted(*_, **__):
+        raise InterruptedError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restoring._RestoreRun, step, interrupted)
+        with pytest.raises(InterruptedError):
+            restored(world, saved, **options)
+
+
+@pytest.mark.parametrize("deleted", ["mails", "orders", None])
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_deleted_user_returns_to_a_cluster_in_use_only_on_request(new, saved, monkeypatch, deleted, is_interrupted):
+    restored(new, saved)
+    new.call(lambda admin: admin.delete_user("shop"))
+    if deleted:
+        new.call(lambda admin: admin.delete_queue(deleted, force=True))
+    if deleted and is_interrupted:
+        interrupt(new, saved, monkeypatch, "_fill", skip_existing=True)
+    result = restored(new, saved, skip_existing=True)
+    assert (result.users, user_names(new), set(new.call(creators))) == ([], ["admin"], {"mails", "orders"})
+    assert any("not restored: shop" in each and "--users" in each for each in result.warnings)
+    assert restored(new, saved, skip_existing=True, with_users=True).users == ["shop"]
+
+
+@pytest.mark.parametrize(("is_older", "users"), [(True, ["admin"]), (False, ["admin", "shop"])])
+def test_only_a_queue_from_before_the_first_attempt_keeps_the_users_out(new, saved, monkeypatch, is_older, users):
+    if is_older:
+        new.call(lambda admin: admin.create_queue("own"))
+    interrupt(new, saved, monkeypatch, "_fill")
+    new.call(lambda admin: admin.create_queue("own"))
+    assert restored(new, saved, skip_existing=True).users == users[1:]
+    assert user_names(new) == users
+
+
+@pytest.mark.parametrize("options", [{}, {"with_users": False}, {"names": {"orders": "orders"}}])
+def test_an_open_cluster_gets_a_secured_ones_queues_only_with_the_switch(saved, options):
+    with SecuredWorld("n1", secured=False, groups=1, seed=3) as world:
+        with pytest.raises(InvalidArgument, match=r"secured cluster.*--allow-open"):
+            restored(world, saved, **options)
+        assert world.call(creators) == {}
+        result = restored(world, saved, allow_open=True, **options)
+        assert ("orders" in result.queues, result.users) == (True, [])
 
 
 def test_a_namesake_with_the_quota_of_an_unfinished_restore_gets_no_grants(new, saved):
