@@ -434,7 +434,7 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
             self._receivers.forget(queue)
             old.discard()
         try:
-            if (await self._router.current_queue(queue, self.timeout)).id != old.queue_id:
+            if not old.sends_to(await self._router.current_queue(queue, self.timeout)):
                 return await self._producer(queue)
         except QueueNotFound as error:
             missing = error

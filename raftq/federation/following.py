@@ -59,7 +59,10 @@ class FollowingSettling(Settling):
         except QueueNotFound as error:
             rest = unapplied_items(error, items)
             with after_effect(has_effect=rest != items):
-                return await self._send_on(deadline, target, rest, action)
+                stale = await self._send_on(deadline, target, rest, action)
+            if stale and error.outcome == "unknown":
+                raise  # They may be stale because an earlier attempt has settled them.
+            return stale
         if not stale:
             return stale
         destination = None  # Once the old queue is deleted, every receipt of it is stale.

@@ -172,7 +172,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
     async def _settle(self, group: GroupId, handles: list[bytes], action: int, seconds: float) -> list[str]:
         rows = b"".join([leases.ROW.pack(handle, action) for handle in handles])
         request = ops.SETTLE_LEASES(group=group, queue=self._info.id, subscription=self._subscription, leases=rows)
-        return (await self._router.call(request, seconds, group=group))["results"]
+        return (await self._router.call(request, seconds, group=group, queue=self._info))["results"]
 
     async def _fetch(
         self,
@@ -206,6 +206,7 @@ class _LeaseReceiver(Receiver[BaseMessage]):
             if self._router.latest(info) is not info:
                 return Moved()
             connection = await self._router.to_leader(group, own.left())
+            await self._router.check_attempt(connection, info, own)
             try:
                 return await connection.control(fields, own.left())
             except Moved as error:
@@ -331,7 +332,7 @@ class Leasing:
                     fields = ops.PURGE_LEASES(group=group, queue=info.id, subscription=subscription)
                     found = MAX_LEASES
                     while found == MAX_LEASES:
-                        reply = await self._router.call(fields, self.timeout, group=group)
+                        reply = await self._router.call(fields, self.timeout, group=group, queue=info)
                         purged += reply["purged"]
                         found = reply["found"]
                 await self._router.locate(queue, self.timeout)
@@ -376,7 +377,7 @@ class Leasing:
                 if requeue:
                     fields["requeue"] = True
                 try:
-                    reply = await self._router.call(fields, self.timeout, group=group)
+                    reply = await self._router.call(fields, self.timeout, group=group, queue=info)
                 except RaftqError as error:
                     errors.append(error)
                     return

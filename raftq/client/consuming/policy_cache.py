@@ -66,6 +66,7 @@ class PolicyCache:
             connection = await router.to_leader(group, seconds)
             if not connection.names_release:
                 return NO_POLICY  # The last release has none.
+            await router.check_queue(connection, info, seconds)
             request = ops.SUBSCRIPTION_POLICY(group=group, queue=info.id, subscription=self._subscription)
             reply = await connection.control(request, seconds)
             if "policy" in reply:

@@ -477,7 +477,7 @@ class Receiver(Generic[AnyMessage]):
         if info.id == known.id:
             self._is_fair = is_fair(info)
         is_newer = (info.placement, len(info.groups)) > (known.placement, len(known.groups))
-        if info.id != known.id or not is_newer:
+        if not (is_newer and info.continues(known)):
             return
         self._info = info
         if not self._is_pinned:
@@ -647,6 +647,7 @@ class Receiver(Generic[AnyMessage]):
                 self._router.deadline(seconds),
                 session=target.session,
                 queue=target.queue_id,
+                name=target.queue,
                 subscription=target.subscription,
                 action=requests.ACK,
                 items=items,
@@ -667,7 +668,8 @@ class Receiver(Generic[AnyMessage]):
         /,
     ) -> tuple[SessionId, requests.Delivered]:
         timeout_us = self._policy.applied_to(self._info).visibility_us
-        return await self._sessions.of(group).receive(request, deadline, credit, visibility_us=timeout_us)
+        session = self._sessions.of(group)
+        return await session.receive(request, deadline, credit, queue=self._info, visibility_us=timeout_us)
 
     def _note_error_key(self, sealed: list[AnyMessage], target: Target) -> None:
         """Make the nacks of these messages encrypt their reasons, whichever client settles them."""
@@ -805,7 +807,7 @@ class Receivers(Generic[AnyMessage]):
                 is_new = self._router.known(queue) is None
                 receiver, _ = await self._find(queue, subscription, self._settler)
                 known = self._known.setdefault(queue, {})
-                if subscription in known and known[subscription].info.id == receiver.info.id:
+                if subscription in known and known[subscription].info.continues(receiver.info):
                     receiver = known[subscription]  # A concurrent call was first.
                 known[subscription] = receiver
                 if len(known) > RECEIVERS_MAX:

@@ -395,6 +395,7 @@ class Settling:
             deadline,
             session=target.session,
             queue=target.queue_id,
+            name=target.queue,
             subscription=target.subscription,
             action=action.kind,
             items=items,

@@ -56,14 +56,18 @@ class ReadinessWatches:
     async def connect(self, groups: list[GroupId], seconds: float) -> None:
         """Connect to the groups' leaders. Raises: RaftqError."""
         for group in groups:
-            self._connections[group] = await self._router.to_leader(group, seconds)
+            connection = await self._router.to_leader(group, seconds)
+            await self._router.check_queue(connection, self._info, seconds)
+            self._connections[group] = connection
 
     def send(self, group: GroupId, wait_us: int, *, session: int = 0, messages: int = 1, workers: int = 0) -> None:
         """Watch the group for a consumer that could take this many messages. Raises: RaftqError.
 
         A gateway states how many `workers` wait behind the watch, so that the node can count them.
         """
-        connection = self._router.open_to(group) or self._connections[group]
+        connection = self._router.open_to(group)
+        if connection is None or not self._router.is_checked(connection, self._info):
+            connection = self._connections[group]
         self._connections[group] = connection
         # A watch without a wait would ask the node to create a missing subscription.
         watch = self._request(group, session, messages, max(wait_us, 1))

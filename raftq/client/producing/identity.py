@@ -19,7 +19,6 @@ from xxhash import xxh3_64_intdigest
 from raftq.base.ids import GroupId, Partition, ProducerId
 from raftq.base.task_groups import at_most
 from raftq.base.wire import operations as ops
-from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import ProducerFenced, ProtocolError, RaftqError
@@ -96,7 +95,7 @@ class ProducerIdentity:
     async def confirm(self, seconds: float) -> None:
         """Check that it still holds the name. Raises: ProducerFenced, other RaftqError."""
         request = ops.OPEN_PRODUCER(**self._request, epoch=0)  # No holder has that epoch.
-        reply = await self._router.call(request, seconds, group=self.group)
+        reply = await self._router.call(request, seconds, group=self.group, queue=self.queue)
         if not reply["opened"]:
             raise self._fenced_error()
 
@@ -126,11 +125,10 @@ class ProducerIdentity:
         await self.renew(seconds)
 
     async def _open(self, epoch: int, seconds: float) -> ops.ProducerState:
-        clock = self._router.outside.clock
-        until = clock.monotonic() + int(seconds * SECOND_US)
+        deadline = self._router.deadline(seconds)
         connection = await self._router.to_leader(self.group, seconds)
-        left = max(until - clock.monotonic(), 0) / SECOND_US
-        reply = await connection.control(ops.OPEN_PRODUCER(**self._request, epoch=epoch), left)
+        await self._router.check_queue(connection, self.queue, deadline.left())
+        reply = await connection.control(ops.OPEN_PRODUCER(**self._request, epoch=epoch), deadline.left())
         try:
             if reply["opened"]:
                 self.epoch = int(reply["epoch"])

@@ -169,7 +169,7 @@ class Producer:
             if is_concurrent and not self._is_closed:
                 return self
             info = await self._router.queue(self.queue, self._seconds, refresh=True)
-            if not self._is_closed and self.name is None and info.id == self.queue_id:
+            if not self._is_closed and self.name is None and self.sends_to(info):
                 return self
             self._is_closed = True
             await self.drain()  # Nothing would wait for the batches of replaced send queues.
@@ -184,6 +184,10 @@ class Producer:
             else:
                 self.start(identities[-1].queue, identities)
             return self
+
+    def sends_to(self, info: QueueInfo) -> bool:
+        """Internal: whether this is the open producer's queue, as it is now."""
+        return info.continues(self._info)
 
     def start(self, info: QueueInfo, named: Sequence[ProducerIdentity] = ()) -> None:
         """Internal: open for a queue that was looked up. A named producer has an identity in each partition."""
@@ -580,7 +584,7 @@ class Producer:
         A named producer keeps its partitions: by opening another, it could fence its own successor.
         """
         known, dead = self._router.known(self.queue), self._router.dead_groups
-        if known is None or known.id != self.queue_id or len(known.groups) < len(self._send_queues):
+        if known is None or not self.sends_to(known):
             known = self._info
         if known is self._info and dead is self._dead:
             return

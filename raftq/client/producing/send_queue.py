@@ -269,15 +269,13 @@ class SendQueue:
         connection = self._connection
         direct = self._router.open_to(self._group)
         if connection is None or not connection.is_open:
-            connection = self._connection = direct
-            if connection is None:
-                if not self.is_idle:
-                    self._recover(None)
-                return
+            connection = self._switch_to(direct)
         elif direct is not None and direct is not connection:
             if self._outstanding:
                 return  # Wait for the forwarded batches, so that none is reordered.
-            connection = self._connection = direct
+            connection = self._switch_to(direct)
+        if connection is None:
+            return
         while self._queued and len(self._outstanding) < (self._window or 1):
             if self._must_wait_for_admission(self._queued[0], connection):
                 break
@@ -294,6 +292,16 @@ class SendQueue:
             if not self._send(batch, connection):
                 return
         self._watch()
+
+    def _switch_to(self, connection: Connection | None) -> Connection | None:
+        """Use the connection if the queue's id is checked on it. Otherwise leave it to a recovery to find one."""
+        if connection is not None and self._router.is_checked(connection, self._identity.queue):
+            self._connection = connection
+            return connection
+        self._connection = None
+        if not self.is_idle:
+            self._recover(None)
+        return None
 
     def _number(self, batch: OutgoingBatch) -> bool:
         identity = self._identity
@@ -743,8 +751,10 @@ class SendQueue:
             await self._identity.renew(self._left_seconds())
             self._renew = False
             self._sort_outstanding(self._identity.next_sequence - 1)
-        self._connection = await self._router.to_leader(self._group, self._left_seconds())
-        if self._connection.node == self._silent_node:
+        connection = await self._router.to_leader(self._group, self._left_seconds())
+        await self._router.check_queue(connection, self._identity.queue, self._left_seconds())
+        self._connection = connection
+        if connection.node == self._silent_node:
             self._silent_node = None
             if isinstance(self._reason, ConnectionFailed):
                 self._reason = None  # The node has responded again, so it was only busy.

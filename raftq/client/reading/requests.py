@@ -87,8 +87,9 @@ class QueueReads:
         Raises:
             QueueNotFound: The queue was deleted, even if another now has its name.
         """
-        info = await self._router.current_queue(self.info.name, self._seconds)
-        if info.id != self.info.id:
+        known = self.info
+        info = await self._router.current_queue(known.name, self._seconds)
+        if not info.continues(known):
             raise QueueNotFound(f"queue {info.name!r} was deleted and recreated")
         # Concurrent calls end in any order, and an older reply must not take partitions away.
         if len(info.groups) >= len(self.info.groups):
@@ -118,6 +119,7 @@ class QueueReads:
         async def attempt(deadline: RetryDeadline) -> BatchesReply:
             main = await router.to_leader(group, deadline.left())
             leader = await router.for_long_poll(main, deadline.left() / 2) if wait_us else main
+            await router.check_queue(leader, info, deadline.left())
             poll_us = wait_us
             if leader is not main:
                 poll_us = min(_OVERFLOW_WAIT_US, int(deadline.left() / 2 * SECOND_US))

@@ -46,6 +46,7 @@ from raftq.client.transactions.locations import Placements, TransactionLocations
 from raftq.client.transactions.stored import CommitResult
 from raftq.client.transactions.transaction_buffer import TransactionBuffer
 from raftq.client.transport.admission import UNASKED_OVER_LIMIT_BYTES_MAX, PendingWrite, is_over_limit
+from raftq.client.transport.queue_info import named_id
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
 from raftq.client.transport.send_backoff import SendBackoff
@@ -346,9 +347,12 @@ class TransactionCommit:
             return FrameKind.COMMIT, transactions.encode_commit(request)
 
         session = self._sessions.of(through)
+        queues = [named_id(target.queue, target.queue_id) for target in runs] + self.buffer.infos()
         while True:
             try:
-                reply = await session.command(make, _committed, deadline, None, write=write, is_commit=True)
+                reply = await session.command(
+                    make, _committed, deadline, None, write=write, is_commit=True, queues=queues
+                )
                 break
             except SessionExpired as error:
                 if deadline.unknown:

@@ -132,6 +132,11 @@ class TransactionBuffer:
         names = [each.queue.name for each in self._sends]
         return list(dict.fromkeys(names + [each.queue.name for each in self.conditional]))
 
+    def infos(self) -> list[QueueInfo]:
+        """Return the metadata with which the sends and appends were made, once for each queue."""
+        queues = [each.queue for each in self._sends] + [each.queue for each in self.conditional]
+        return list({(each.name, each.id, each.created_us): each for each in queues}.values())
+
     def groups(self) -> list[GroupId]:
         """Return the groups that a transaction which acknowledges nothing may use.
 

@@ -162,6 +162,8 @@ class Connection(asyncio.BufferedProtocol):
         self.node = ""
         self.cluster = ClusterId(0)
         """0 if the node belonged to no cluster at the handshake."""
+        self.serial = 0
+        """Its number among the client's connections, in the order in which their handshakes have ended."""
         self.is_open = False
         self.has_timed_out = False
         """Whether it was closed because the node stopped responding."""

@@ -101,6 +101,8 @@ class ConnectionPool(ABC):
         """The pinned cluster id; 0 until a node has named one."""
         self.epoch = object()
         """Replaced whenever a connection breaks. Cached log contents are valid for one epoch."""
+        self._last_serial = 0
+        """The `serial` of the newest connection."""
         self._agreement: asyncio.Task[None] | None = None
         self._is_agreed = False
         self._conflict: str | None = None
@@ -449,6 +451,8 @@ class ConnectionPool(ABC):
         if self.is_closed:  # The application's credentials function can swallow a cancellation.
             connection.abort()
             raise self.closed_error()
+        self._last_serial += 1
+        connection.serial = self._last_serial
         return connection
 
     async def _connect(self, address: Address) -> Connection:

@@ -29,6 +29,18 @@ class QueueInfo(NamedTuple):
     """Messages without a key go to this many partitions. In an autoscaling queue it follows the load."""
     placement: int = 0
     """Rises whenever a partition moves to another group."""
+    created_us: int = 0
+    """The log time of its creation, which tells it from a queue that has its name and id after a restore, or 0."""
+
+    def continues(self, earlier: "QueueInfo") -> bool:
+        """Whether this can be the same queue as `earlier`, then or at a later time."""
+        if self.id != earlier.id:
+            return False
+        if self.created_us != earlier.created_us and self.created_us and earlier.created_us:
+            return False
+        if self.placement == earlier.placement:
+            return self.groups[: len(earlier.groups)] == earlier.groups
+        return self.placement > earlier.placement and len(self.groups) >= len(earlier.groups)
 
     @property
     def max_message_bytes(self) -> int:
@@ -89,5 +101,17 @@ def queue_info(queue: ops.QueueDefinition) -> QueueInfo:
     groups = {each["partition"]: each["group"] for each in queue["partitions"]}
     ordered = tuple(groups[Partition(number)] for number in range(len(groups)))
     open_partitions = queue.get("open_partitions", len(ordered))
-    placement = queue.get("placement", 0)
-    return QueueInfo(queue["name"], queue["id"], ordered, queue["config"], open_partitions, placement)
+    return QueueInfo(
+        name=queue["name"],
+        id=queue["id"],
+        groups=ordered,
+        config=queue["config"],
+        open_partitions=open_partitions,
+        placement=queue.get("placement", 0),
+        created_us=queue.get("created_us", 0),
+    )
+
+
+def named_id(name: str, queue: QueueId) -> QueueInfo:
+    """Stand for a queue of which only the name and the id are known. Any queue with that id continues it."""
+    return QueueInfo(name, queue, (), {}, 0)

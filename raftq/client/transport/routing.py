@@ -7,13 +7,17 @@ another leader, and a broken connection drops its node's leaderships.
 Metadata is requested when something is unknown or turned out wrong, by one caller at a time, and at most
 once per `REFRESH_PAUSE_US`. A queue's *placement*, the versioned assignment of its partitions to groups, never
 goes back to an older one that a lagging node reports.
+
+Sends, receives, acks and reads name their queue only by its id, and after a restore of the nodes' directories
+another queue can have that id. Such a restore ends every connection. So an id may be sent over a connection only
+if a lookup has found it under the queue's name since that connection was opened: see `check_queue`.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from raftq.base.addresses import Address
 from raftq.base.backoff import Backoff
@@ -66,6 +70,14 @@ NO_CONFIRMATION_US: Final = 3_000_000
 """After no node could confirm its metadata, the first response is accepted for this long."""
 
 
+class _SeenQueue(NamedTuple):
+    """What the last lookup of a name has found."""
+
+    info: QueueInfo
+    serial: int
+    """The connections up to this one were open before the lookup was sent."""
+
+
 class Router(ConnectionPool):
     """The connections, cached metadata and encryption keys of one client."""
 
@@ -91,6 +103,8 @@ class Router(ConnectionPool):
         self.dead_groups: frozenset[GroupId] = frozenset()
         """Groups that cannot elect a leader, according to the latest metadata."""
         self._queues: dict[str, QueueInfo] = {}
+        self._seen: dict[str, _SeenQueue] = {}
+        self._queue_checks = SingleFlight[None]()
         self._refreshing: asyncio.Task[None] | None = None
         self._refreshed_at: int | None = None
         self._forwarded: dict[GroupId, None] = {}
@@ -197,13 +211,85 @@ class Router(ConnectionPool):
     async def _control(
         self, connection: Connection, request: ops.Call[ops.Reply], seconds: float, *, is_patient: bool = False
     ) -> ops.Reply:
+        serial = self._last_serial
         reply = await connection.control(request, seconds, is_patient=is_patient)
         if not connection.cluster and request["do"] != ops.STATUS.name:
             # The node has joined a cluster since the handshake; the next handshake names it.
             self._drain(connection)
             if request["do"] == ops.METADATA.name:
                 raise ConnectionFailed(f"the node at {connection.address} is still starting")
+        if request["do"] == ops.METADATA.name and (name := request.get("queue")):
+            self._seen[name] = _SeenQueue(_queue_in(cast("ops.Routes", reply), name), serial)
         return reply
+
+    def is_checked(self, connection: Connection, queue: QueueInfo) -> bool:
+        """Whether the queue's id means this queue on that connection."""
+        seen = self._seen.get(queue.name)
+        return seen is not None and connection.serial <= seen.serial and seen.info.continues(queue)
+
+    def first_unchecked(self, connection: Connection, queues: Iterable[QueueInfo]) -> QueueInfo | None:
+        for queue in queues:
+            if not self.is_checked(connection, queue):
+                return queue
+        return None
+
+    async def check_queue(self, connection: Connection, queue: QueueInfo, seconds: float) -> None:
+        """Make sure that the queue's id means this queue on that connection, before a request carries it.
+
+        Raises: QueueNotFound if the queue is gone, even if another has its name or its id. Any other
+        RaftqError is "not_applied" too.
+        """
+        if self.is_checked(connection, queue):
+            return
+        key = (connection.serial, queue.name, queue.id, queue.created_us, queue.placement, queue.groups)
+        try:
+            await self._queue_checks.run(key, partial(self._check, connection, queue, seconds), seconds=seconds)
+        except RaftqError as error:
+            error.outcome = "not_applied"
+            raise
+
+    async def check_attempt(self, connection: Connection, queue: QueueInfo, deadline: RetryDeadline) -> None:
+        """As `check_queue`, for an attempt of a call. Its refusal says nothing about the attempts before it."""
+        try:
+            await self.check_queue(connection, queue, deadline.left())
+        except QueueNotFound as error:
+            if deadline.unknown:
+                error.outcome = "unknown"
+            raise
+
+    async def _check(self, connection: Connection, queue: QueueInfo, seconds: float) -> None:
+        """Ask the connection's own node, so that a queue stays usable while the metadata has no leader."""
+        name = queue.name
+        deadline = self.deadline(seconds)
+        with suppress(QueueNotFound, NotLeader):
+            reply = await self._control(connection, ops.METADATA(queue=name, fresh=False), seconds)
+            if _queue_in(reply, name).continues(queue):
+                if reply["version"] < self._queue_versions.get(name, 0):
+                    # If the metadata has gone back, each refresh would pass for that of a lagging node.
+                    self.in_background(self.current_queue(name, seconds))
+                return
+        # The node may lag, so only the metadata leader can say that the queue is gone.
+        try:
+            reply = await self.call(ops.METADATA(queue=name, fresh=True), deadline.left())
+        except QueueNotFound as error:
+            self._forget_gone(queue)
+            if error.reason == "moved":
+                raise
+            raise QueueNotFound(f"queue {name!r} was deleted, or lost in a restore", reason=error.reason) from None
+        if not _queue_in(reply, name).continues(queue):
+            self._forget_gone(queue)
+            raise QueueNotFound(f"queue {name!r} was deleted and created again, or restored to an earlier state")
+
+    def _forget_gone(self, queue: QueueInfo) -> None:
+        """Drop what is cached of a queue that no longer exists, and that would pass for its successor's."""
+        known = self._queues.get(queue.name)
+        if known is not None and known.continues(queue):
+            self.forget(queue.name)
+        moved = self._moved.get(queue.name)
+        if moved is not None and moved.continues(queue):
+            del self._moved[queue.name]
+        self.skipped_ranges.pop(queue.id, None)
+        self.subscription_lists.pop(queue.id, None)
 
     def note_failure(self, group: GroupId, error: WireError) -> None:
         """Update the cached leader and metadata after a request to the group failed."""
@@ -243,6 +329,7 @@ class Router(ConnectionPool):
         self.skipped_ranges.pop(queue, None)
         if name not in self._queues or self._queues[name].id == queue:
             self.forget(name)
+            self._seen.pop(name, None)
         if self.moved(name, queue):
             del self._moved[name]
 
@@ -388,10 +475,12 @@ class Router(ConnectionPool):
         group: GroupId | None = None,
         no_retry: tuple[type[RaftqError], ...] = (),
         is_patient: bool = False,
+        queue: QueueInfo | None = None,
     ) -> ops.Reply:
         """Run a repeatable CONTROL operation, and retry it for up to `seconds`.
 
         If it `is_patient`, an attempt that is queued behind a slow transfer may take longer.
+        `queue` is the queue that the request names only by its id.
 
         Raises: RaftqError.
         """
@@ -404,6 +493,8 @@ class Router(ConnectionPool):
             connection = await (self.to_any(seconds) if group is None else self.to_leader(group, seconds))
             if rule is not None and not rule.at(LOWEST_LIVE_LEVEL) and not connection.names_release:
                 raise UnsupportedVersion(f"{rule.requirement}; upgrade every node")
+            if queue is not None:
+                await self.check_attempt(connection, queue, deadline)
             reply = await self._control(connection, request, deadline.left(), is_patient=is_patient)
             if request["do"] in ops.CONFIRMED_READS and reply.get("unconfirmed"):
                 return await self._ask_others(connection, request, deadline.left() / 2) or reply

@@ -36,7 +36,7 @@ Rules:
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -56,6 +56,7 @@ from raftq.client.transport.connection import Connection, ResponseWait
 from raftq.client.transport.credit import ReceiveCredit, SessionCredits
 from raftq.client.transport.displacing import Displaced, SentReceives
 from raftq.client.transport.in_transit import ReceiveInTransit
+from raftq.client.transport.queue_info import QueueInfo, named_id
 from raftq.client.transport.response import PromptResponse
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
@@ -66,6 +67,7 @@ from raftq.errors import (
     ConnectionFailed,
     ProtocolError,
     QueueFull,
+    QueueNotFound,
     RaftqError,
     SessionExpired,
     Timeout,
@@ -165,6 +167,7 @@ class GroupSession:
         deadline: RetryDeadline,
         credit: ReceiveCredit | None = None,
         *,
+        queue: QueueInfo,
         visibility_us: int,
     ) -> tuple[SessionId, Delivered]:
         """Receive, waiting only with `credit`. Returns the session's id and the deliveries.
@@ -196,7 +199,7 @@ class GroupSession:
         while True:
             try:
                 reply = await self.command(
-                    make, self._delivered, deadline, late, credit, waiting=self._waiting_receives
+                    make, self._delivered, deadline, late, credit, waiting=self._waiting_receives, queues=(queue,)
                 )
             except Displaced:
                 await asyncio.sleep(0)  # The commands that waited take their numbers first.
@@ -249,8 +252,10 @@ class GroupSession:
         count: bool = True,
         reason: str = "",
         reject: bool = False,
+        name: str = "",
     ) -> list[SettleItem]:
-        """Ack, nack or extend, and return the stale ranges."""
+        """Ack, nack or extend, and return the stale ranges. `name` is the queue's, unless the session names it."""
+        queues = (named_id(name, queue),) if name else ()
         stale: list[SettleItem] = []
         waiting = self._waiting_extensions if action == requests.EXTEND else None
         for begin in range(0, len(items), MAX_ACK_RANGES):
@@ -267,9 +272,13 @@ class GroupSession:
                 return FrameKind.SETTLE, requests.encode_settle(request)
 
             try:
-                stale += await self.command(make, _stale_items, deadline, None, waiting=waiting)
+                stale += await self.command(make, _stale_items, deadline, None, waiting=waiting, queues=queues)
             except SessionExpired:
                 stale += some
+            except QueueNotFound as error:
+                if error.reason == "moved" or error.outcome == "unknown" or error.failed:
+                    raise
+                stale += some  # As a group says of a queue that it has dropped.
         return stale
 
     async def command(
@@ -283,6 +292,7 @@ class GroupSession:
         waiting: WaitQueue | None = None,
         *,
         is_commit: bool = False,
+        queues: Sequence[QueueInfo] = (),
     ) -> Result:
         """Run one numbered command, retrying until it gets a response.
 
@@ -291,6 +301,7 @@ class GroupSession:
         `write` describes the messages of a transaction, which may have to wait for admission.
         `waiting` is where it waits for a number, if not among the writes (rule 11).
         `is_commit` applies rules 9 and 12. Other commands can be refused after a part was applied.
+        `queues` are those whose ids the command carries.
 
         Raises: SessionExpired (the session is replaced), Moved or Displaced (only a receive), RaftqError.
         """
@@ -310,6 +321,9 @@ class GroupSession:
                         if credit is not None:
                             credit.number = number
                         continue  # The connection may have broken while waiting for a number.
+                    if (unchecked := self._router.first_unchecked(connection, queues)) is not None:
+                        await self._router.check_attempt(connection, unchecked, deadline)
+                        continue
                     if session != self.id:
                         raise SessionExpired("the session was replaced meanwhile")
                     wanted = next(iter(self._outstanding))

@@ -107,10 +107,11 @@ class StandbyLag(TypedDict):
 
 
 class QueueDefinition(StandbyLag):
-    """A queue. `creator` is a user's name. Only `metadata` reports `open_partitions`.
+    """A queue. `creator` is a user's name. Only `metadata` reports `open_partitions` and `created_us`.
 
     Messages without a key go to the first `open_partitions` partitions. That number varies in an
     elastic queue, so poll it. `placement` rises whenever a partition changes groups, and is absent while it is 0.
+    `created_us` is the log time of its creation, or 0. It tells queues of one name and id apart after a restore.
     Outside the standby operations, `state` is "restoring" until a restore from a backup has finished,
     and "standby" until a standby queue is promoted.
     """
@@ -122,6 +123,7 @@ class QueueDefinition(StandbyLag):
     creator: NotRequired[str]
     partitions: list[PartitionRoute]
     open_partitions: NotRequired[int]
+    created_us: NotRequired[int]
     placement: NotRequired[int]
 
 

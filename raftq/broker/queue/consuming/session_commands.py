@@ -68,6 +68,9 @@ def open_session(state: QueueGroupState, meta: Meta, command: OpenSession) -> Re
     if state.has(levels.RECOVERY_SESSION_IDS):
         # Ids come from log indexes, which a forced recovery reuses.
         session = SessionId(session + recovery_offset(meta.term))
+    if state.has(levels.JUMPS):
+        # Restored directories reuse terms too. A client of the lost time would take over a new client's session.
+        session = SessionId(session + meta.log_time)
     state.open_session(session, meta.log_time)
     if tenant:
         state.set_session_owner(state.sessions[session], tenant.user)

@@ -133,7 +133,9 @@ class StatusOperations:
         # How many partitions, counted from 0, messages without a key should use now.
         open_partitions = self._stats.elastic.open_partitions(queue)
         shown = shown_queue(self._context, queue)
-        return {**routes, "queues": [{**shown, "open_partitions": open_partitions}]}
+        history = self._router.metadata().queue_history.get(queue.queue)
+        created_us = history.created_at if history is not None else 0
+        return {**routes, "queues": [{**shown, "open_partitions": open_partitions, "created_us": created_us}]}
 
     def _group_map(self, group: GroupId) -> ops.GroupRoute:
         replica = self._context.host.groups.get(group)
