@@ -399,6 +399,14 @@ groups:
         annotations:
           summary: "The standby of {{ $labels.queue }} is over a minute behind, or has no copy. Check raftq mirror --standby."
 
+      - alert: RaftqStandbyOutOfSpace
+        expr: max by (job) (raftq_standby_is_full) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The standby queues of {{ $labels.job }} have no room for their next copy, and keep an ever older one. Give the nodes more disk space."
+
       # From `raftq mirror --standby --metrics`.
       - alert: RaftqStandbyFull
         expr: max by (job, instance) (raftq_mirror_standby_is_full) > 0

@@ -44,6 +44,10 @@ TOOL_REPUBLISHES: Final = True
 Only that needs `subscribe_partition`, `close_queue` with a destination, and the field `unreadable` of `unsettled`.
 """
 
+PROVES_BY_UPTIME: Final = True
+"""A checkpoint has no mark if either cluster is at 0.9.0's level, or 0.9.0's mirror has made it. The nodes' uptime
+then proves that the primary has not gone back. Both modules `backup/uptime.py` serve only that."""
+
 NO_FILTERED_START: Final = "with a filter must start at 'latest'"
 """The words with which 0.9.0 refuses any other start."""
 

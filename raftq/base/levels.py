@@ -229,3 +229,5 @@ CHOSEN_MESSAGES: Final = Rule(10, "skip and redeliver", is_plural=True)
 """One subscription can skip a message or get it again, and an old lease's late ack does not end it then."""
 JUMPS: Final = Rule(10, "skipping the offsets of lost time")
 """When history goes back, a partition's offsets and delivery numbers jump above all that it can have used."""
+HISTORY_MARKS: Final = Rule(10, "marking the history for a standby")
+"""The metadata records a mark after each cut, and a standby stores the mark of its checkpoint."""

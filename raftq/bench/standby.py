@@ -98,7 +98,7 @@ async def measure(seconds: float, rate: int, size: int, delayed: int) -> Row:
             generations = await mirror.result()
         await StandbyMirror(primary, standby, _QUEUE).run(once=True)
         begin = time.monotonic()
-        await standby.cluster.promote(_QUEUE)
+        await standby.cluster.promote(_QUEUE, while_copying=True)  # Leaves out the wait for a quiet mirror.
         promotion = time.monotonic() - begin
         ours, theirs = [await each.describe_queue(_QUEUE) for each in (primary, standby)]
     return {

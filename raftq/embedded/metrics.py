@@ -122,6 +122,7 @@ class NodeCollector(Collector):
             value=node.context.damaged_backup_files,
         )
         yield self._standby_lag()
+        yield self._full_standbys()
         yield self._refused_requests()
         yield from self._requests()
         yield from self._latencies()
@@ -262,6 +263,20 @@ class NodeCollector(Collector):
             lags[name] = float("inf")
         for name, lag in lags.items():
             family.add_metric([name], lag)
+        return family
+
+    def _full_standbys(self) -> Metric:
+        metadata, context = self._node.metadata.machine, self._node.context
+        family = GaugeMetricFamily(
+            "raftq_standby_is_full",
+            "1 while a standby queue's mirror finds no room for its next copy; aggregate with max.",
+            labels=["queue"],
+        )
+        if metadata is None:
+            return family
+        for row in metadata.standbys.values():
+            if not row.move and (queue := metadata.queue_by_id(row.queue)):
+                family.add_metric([queue.name], context.standby_notices.is_full(row, context.now()))
         return family
 
     def _moves(self) -> Iterator[Metric]:

@@ -49,8 +49,8 @@ _TUNING: Final = Tuning(
 """A group compacts after a few dozen entries, and past the messages that are still needed."""
 
 _SMALL_DISK_FREE_BYTES: Final = _SIZES.pressed_bytes + 300 * KIB
-_MAKING_ROOM_SECONDS: Final = 25
-"""A mirror waits for 20 s before it gives up a full standby's last copy."""
+_FULL_SECONDS: Final = 25
+"""How long a mirror runs beside a full standby that has the only copy."""
 _BACKLOG_STEP_BYTES: Final = 128 * KIB
 _BACKLOG_STEPS: Final = (6, 12, 12)
 """A primary with that disk would accept the smaller backlog, but not the larger."""
@@ -116,10 +116,6 @@ class CopyRun:
         if self._happens(0.8):
             await self._application.cause_compaction()
 
-    async def _restart(self) -> None:
-        self._standby.expectations.note_restart()
-        await self._primary.restart()
-
     async def _catch_up(self) -> None:
         """Let the mirror catch up. The standbys that it leaves are usually promoted, as its problem advises."""
         left = await self._standby.catch_up()
@@ -137,7 +133,7 @@ class CopyRun:
         await self._standby.catch_up()
         self._standby.stop_mirror()
         if self._happens(0.4):
-            await self._restart()
+            await self._primary.restart()
         await self._move_on()
         await self._catch_up()
 
@@ -145,7 +141,7 @@ class CopyRun:
         """The primary restarts while the mirror runs."""
         await self._standby.catch_up()
         await self._work()
-        await self._restart()
+        await self._primary.restart()
         await self._move_on()
         await self._catch_up()
 
@@ -168,7 +164,6 @@ class CopyRun:
     async def _lose_time(self, way_back: AbstractAsyncContextManager[None]) -> None:
         """Copy a time that the primary then loses, and copy again once it has reused the offsets and ids."""
         async with way_back:
-            self._standby.expectations.note_restart()  # Each way back begins by stopping nodes.
             await self._work()
             if self._happens(0.7):
                 await self._application.send_to_all(self._choose.randint(2, 6))
@@ -194,7 +189,6 @@ class CopyRun:
             name = await self._send_backlog()
             if self._happens(0.25):
                 await self._standby.promote([name])
-            self._standby.expectations.allow_giving_up()
             await self._application.drain(name)
             await self._work()
             await self._standby.catch_up()
@@ -207,14 +201,12 @@ class CopyRun:
         await self._standby.catch_up()
         with self._standby.small_disk(_SMALL_DISK_FREE_BYTES):
             async with way_back():
-                self._standby.expectations.note_restart()
                 await self._application.send_to_all(1)
                 await self._standby.catch_up()
                 await self._send_backlog()
-            self._standby.expectations.allow_giving_up()
             await self._move_on()
             self._standby.start_mirror()
-            await asyncio.sleep(_MAKING_ROOM_SECONDS)
+            await asyncio.sleep(_FULL_SECONDS)
         await self._catch_up()
 
     async def _send_backlog(self) -> str:

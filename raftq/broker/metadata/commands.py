@@ -834,6 +834,18 @@ class CommitStandbys(_StandbyCommand, frozen=True, tag="commit_standbys"):
     generation: Version
     cut_at: Amount
     ends: tuple[tuple[AnyQueue, tuple[Annotated[int, Meta(ge=0)], ...]], ...]
+    mark: tuple[Amount, Amount] | msgspec.UnsetType = msgspec.UNSET
+
+    def required_level(self) -> int:
+        return (levels.HISTORY_MARKS if self.mark else self.needs).level
+
+
+class MarkHistory(Command, frozen=True, tag="mark_history"):
+    """Set a mark in the cluster's history (`epochs.py`). `epoch` is the random id of the leader's process."""
+
+    needs = levels.HISTORY_MARKS
+
+    epoch: Amount
 
 
 class PromoteStandbys(_StandbyCommand, frozen=True, tag="promote_standbys"):

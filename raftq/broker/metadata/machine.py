@@ -17,6 +17,7 @@ from raftq.broker.metadata import (
     backups,
     commands,
     departures,
+    epochs,
     feature_level,
     federation,
     floors,
@@ -44,6 +45,7 @@ from raftq.broker.metadata.name_index import NameIndex
 from raftq.broker.metadata.queue_index import QueueIndex
 from raftq.broker.metadata.records import (
     Backup,
+    Epoch,
     Group,
     Handover,
     Node,
@@ -118,6 +120,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.SetQuota: users.set_quota,
     commands.LeaseBackup: backups.set_backup_lease,
     commands.RestoreUser: users.restore,
+    commands.MarkHistory: epochs.mark,
     commands.CreateStandby: standbys.create,
     commands.ClaimStandby: standbys.claim,
     commands.ChangeStandby: standbys.change,
@@ -412,6 +415,10 @@ class MetadataMachine:
     def standbys(self) -> dict[QueueId, Standby]:
         """The standby queues (passive copies of other clusters' queues) by id, including promoted ones; read only."""
         return self._tables.standbys
+
+    def epochs(self) -> list[Epoch]:
+        """The marks that the cluster's history still has, oldest first."""
+        return [row for _, row in sorted(self._tables.epochs.items())]
 
     @property
     def settings(self) -> Settings:

@@ -128,6 +128,16 @@ class Standby(Struct, frozen=True, array_like=True):
     """The next offset of each partition in that state."""
     move: int = 0
     """The import that has promoted it; 0 until then."""
+    mark: tuple[int, int] | None = None
+    """The epoch's id and the number of the mark that the primary set after that state (`epochs.py`)."""
+
+
+class Epoch(Struct, frozen=True, array_like=True):
+    """The marks from `first` to `last` in the cluster's history, which the process with this random id has set."""
+
+    first: int
+    last: int
+    id: int
 
 
 class RepairMarker(Struct, frozen=True, array_like=True):

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, GroupId, QueueId, ReplicaId
-from raftq.broker.metadata import groups, lost_moves
+from raftq.broker.metadata import epochs, groups, lost_moves
 from raftq.broker.metadata.commands import MAX_ID, AbandonGroup, GroupRecovered
 from raftq.broker.metadata.records import Group, Replica
 from raftq.broker.metadata.replies import GroupReply
@@ -87,6 +87,7 @@ def recovered(tables: Tables, command: GroupRecovered) -> GroupReply:
     if not levels.WIDE_RECOVERIES.at(tables.level):
         return groups.reply(tables, groups.put(tables, group))
     group = groups.put(tables, replace(group, since=command.replica))
+    epochs.forget(tables)
     lost_moves.recovered(tables, group.group)
     _configure_again(tables, group.group)
     return groups.reply(tables, group)
@@ -149,6 +150,7 @@ def abandon(tables: Tables, command: AbandonGroup) -> GroupReply:
         floor=command.floor,
     )
     tables.put_group(group)
+    epochs.forget(tables)
     lost_moves.abandoned(tables, group.group)
     _configure_again(tables, group.group)
     return groups.reply(tables, group)

@@ -54,8 +54,9 @@ def commit(tables: Tables, command: commands.CommitStandbys) -> None:
     rows = [_followed(tables, queue, command.run) for queue, _ in command.ends]
     for row, (_, ends) in zip(rows, command.ends, strict=True):
         if row.generation < command.generation:
-            changes = {"generation": command.generation, "cut_at": command.cut_at, "ends": ends}
-            tables.put_standby(replace(row, **changes))
+            # An earlier mark must not stay, because it says nothing about this checkpoint.
+            mark = command.mark or None
+            tables.put_standby(replace(row, generation=command.generation, cut_at=command.cut_at, ends=ends, mark=mark))
 
 
 def promote(tables: Tables, command: commands.PromoteStandbys) -> None:

@@ -29,6 +29,7 @@ from raftq.broker.metadata import plain
 from raftq.broker.metadata.records import (
     WHOLE_CLUSTER,
     Backup,
+    Epoch,
     Floor,
     Group,
     Handover,
@@ -57,7 +58,7 @@ _SECTION_ROWS: Final = 32
 """A row takes about 10 us to encode and the largest 100 us, so a section stays below 5 ms."""
 
 _HEAD_FIELDS: Final = 9
-_FIELDS_MIN: Final[dict[type, int]] = {Node: 6, Group: 3, Queue: 9, QuotaRow: 4}
+_FIELDS_MIN: Final[dict[type, int]] = {Node: 6, Group: 3, Queue: 9, QuotaRow: 4, Standby: 8}
 """Fields that are always stored. Later ones must have an empty default."""
 _Key = TypeVar("_Key")
 _Row = TypeVar("_Row", bound=msgspec.Struct)
@@ -86,6 +87,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "backups": Backup,
     "standbys": Standby,
     "floors": Floor,
+    "epochs": Epoch,
 }
 """Tables added after feature level 1, with their row type. Each is an attribute of `Tables`: a dict
 of frozen, array-like rows keyed by their first field."""
@@ -141,6 +143,7 @@ class Tables:
         self.backups: dict[int, Backup] = {}
         self.standbys: dict[QueueId, Standby] = {}  # Passive copies of other clusters' queues.
         self.floors: dict[QueueId, Floor] = {}
+        self.epochs: dict[int, Epoch] = {}  # What copies of this cluster have marked of its history.
         self.queue_changes: list[QueueChange] = []
         """Changes made by the command being applied. The state machine empties the list."""
         self.decided_moves: list[PartitionMove] = []
@@ -253,6 +256,10 @@ class Tables:
 
     def put_floor(self, floor: Floor) -> None:
         self.floors[floor.queue] = floor
+        self.version += 1
+
+    def put_epoch(self, epoch: Epoch) -> None:
+        self.epochs[epoch.first] = epoch
         self.version += 1
 
     def security_changed(self, state: SecurityState | None = None) -> None:

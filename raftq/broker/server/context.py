@@ -19,7 +19,7 @@ from raftq.broker.server.given_settings import GivenSettings
 from raftq.broker.server.log_leases import LogLeases
 from raftq.broker.server.metadata_view import MetadataView
 from raftq.broker.server.skip_notices import SkipNotices
-from raftq.broker.server.standby_reports import StandbyReports
+from raftq.broker.server.standby_reports import StandbyNotices, StandbyReports
 from raftq.log.host import Group, Host, Member
 from raftq.log.host.group import GroupHooks
 from raftq.log.host.tuning import DEFAULT_TUNING, Tuning
@@ -106,6 +106,7 @@ class NodeContext:
     buffers: BufferBudget = field(init=False)
     standby_reports: StandbyReports = field(init=False)
     """What mirrors have said about the queues that have no standby here."""
+    standby_notices: StandbyNotices = field(init=False, default_factory=StandbyNotices)
 
     def __post_init__(self) -> None:
         sizes = self.config.tuning.sizes

@@ -5,23 +5,28 @@ So a mirror tells every node, and each keeps the report in a file of its own. Re
 
 A report belongs to the standbys that its mirror follows. It ends when they are deleted, or when a later
 report names one of them.
+
+A running mirror also sends notices of what it is doing. Nodes keep those in memory, for a few seconds.
 """
 
 from collections.abc import Collection, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.base.env import Disk
 from raftq.base.ids import QueueId
+from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.wire import cbor
-from raftq.base.wire.operations import StandbyReport
+from raftq.base.wire.operations import StandbyNotice, StandbyReport
 from raftq.broker.metadata import MetadataMachine
+from raftq.broker.metadata.records import Standby
 from raftq.errors import Corrupted, StorageFull
 from raftq.log.storage import small_file
 
 _log = logger("raftq.server")
 
 FILE: Final = "standby-reports"
+_NOTICE_MICROS: Final = 10 * SECOND
 
 
 class StandbyReports:
@@ -93,3 +98,37 @@ class StandbyReports:
 def _has_standby(metadata: MetadataMachine, report: StandbyReport) -> bool:
     """Whether a standby of the report is left. This node's metadata may not have the newest ones yet."""
     return not all(map(metadata.was_deleted, report["followed"]))
+
+
+class _FullNotice(NamedTuple):
+    time: int
+    generation: int
+    """The standby's checkpoint at that time. A later one has found room."""
+
+
+class StandbyNotices:
+    """Which standbys their mirrors have lately called busy or full. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self._busy_at: dict[QueueId, int] = {}
+        self._full: dict[QueueId, _FullNotice] = {}
+
+    def note(self, metadata: MetadataMachine, notice: StandbyNotice, now: int) -> None:
+        rows = metadata.standbys
+        self._busy_at = {queue: at for queue, at in self._busy_at.items() if queue in rows}
+        self._busy_at |= {queue: now for queue in notice["busy"] if queue in rows}
+        self._full = {queue: each for queue, each in self._full.items() if queue in rows}
+        for queue in notice["full"]:
+            if row := rows.get(queue):
+                self._full[queue] = _FullNotice(now, row.generation)
+
+    def quiet_micros(self, queue: QueueId, now: int) -> int | None:
+        """The time since the standby was busy, or None if that is not recent."""
+        busy_at = self._busy_at.get(queue)
+        if busy_at is None or now - busy_at > _NOTICE_MICROS:
+            return None
+        return now - busy_at
+
+    def is_full(self, row: Standby, now: int) -> bool:
+        notice = self._full.get(row.queue)
+        return notice is not None and notice.generation == row.generation and now - notice.time <= _NOTICE_MICROS

@@ -42,12 +42,16 @@ def promote(
     ] = None,
     everything: Annotated[bool, typer.Option("--all", help="All standby queues.")] = False,
     force: Annotated[bool, typer.Option("--force", help="Open queues empty if they have no complete copy.")] = False,
+    while_copying: Annotated[
+        bool, typer.Option("--while-copying", help="Promote although a mirror is still copying new sends.")
+    ] = False,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
     """Put standby queues and their dead-letter queues into service. It is safe to repeat.
 
     It needs neither the primary nor the mirror, and no mirror can change the queues afterwards.
+    It is refused while a mirror is still copying new sends, because the primary is then in use.
     Promote queues that belong together in one command: they are then copies of one cut.
     Versions, offsets and stored positions from the primary are invalid, because later offsets are used again.
     It names the queues that have no copy, and then exits with 1 unless you give --force.
@@ -63,7 +67,7 @@ def promote(
 
     async def work(client: AsyncClient) -> standbys.Promotion:
         router = client._router  # noqa: SLF001 - `cluster.promote` returns all queues or none.
-        return await standbys.promote(router, client.timeout, names or ["*"], force=force)
+        return await standbys.promote(router, client.timeout, names or ["*"], force=force, while_copying=while_copying)
 
     promotion = with_client(servers, work)
     if promotion.promoted:
@@ -193,10 +197,6 @@ def _notes(progress: "StandbyProgress", patterns: str) -> list[str]:
         for name in progress.split
     ]
     notes += _creator_notes(progress)
-    notes += [
-        f"the standby of {name} was deleted to make room, and has no complete copy until it has caught up"
-        for name in sorted(progress.given_up)
-    ]
     if progress.error:
         notes.append(f"retrying: {progress.error}")
     elif not progress.queues:

@@ -185,7 +185,9 @@ class ClusterAdmin:
         fetch = partial(standbys.list_standbys, self._router, fresh=fresh)
         return await list_completely(self._router, self._seconds, fetch)
 
-    async def promote(self, queues: str | Sequence[str], *, force: bool = False) -> list[StandbyStatus]:
+    async def promote(
+        self, queues: str | Sequence[str], *, force: bool = False, while_copying: bool = False
+    ) -> list[StandbyStatus]:
         """Put standby queues and their dead-letter queues into service. It is safe to repeat.
 
         New messages reuse the offsets of lost ones, so a stored position can name another message. That and
@@ -194,14 +196,17 @@ class ClusterAdmin:
         Args:
             queues: Names, or patterns such as "orders.*".
             force: Open a queue empty if it has no complete copy, and go on without one that has no standby.
+            while_copying: Promote although a mirror is still copying new sends. Later ones stay on the primary.
 
         Raises:
-            InvalidArgument: A named queue is no standby, and nothing has changed; or some queues have
-                no complete copy or no standby, and only the others were promoted.
+            InvalidArgument: A named queue is no standby, or a mirror is still copying new sends, and nothing has
+                changed; or some queues have no complete copy or no standby, and only the others were promoted.
             QueueNotFound: Nothing matches.
         """
         patterns = [queues] if isinstance(queues, str) else queues
-        promotion = await standbys.promote(self._router, self._seconds, patterns, force=force)
+        promotion = await standbys.promote(
+            self._router, self._seconds, patterns, force=force, while_copying=while_copying
+        )
         for warning in promotion.warnings():
             _log.warning("%s", warning)
         with after_effect(has_effect=bool(promotion.promoted)):

@@ -11,7 +11,7 @@ from typing import Final
 from raftq.base.ids import QueueId
 from raftq.base.partial_effects import after_effect
 from raftq.base.text import going_back
-from raftq.base.text.plurals import counted
+from raftq.base.text.plurals import abridged, counted
 from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
 from raftq.client.results import Listing
@@ -19,6 +19,12 @@ from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, Timeout
 
 _POLL_SECONDS: Final = 0.05
+_QUIET_MICROS: Final = 3 * SECOND_US
+"""A promotion waits until the mirror has reported no new message for this long."""
+_LAST_NOTICE_MICROS: Final = 3 * SECOND_US // 2
+"""A mirror may report the last messages of a primary this long after it has failed."""
+_QUIET_POLL_SECONDS: Final = 0.25
+_NAMES_SHOWN: Final = 10
 
 
 @dataclass(frozen=True)
@@ -95,9 +101,13 @@ async def list_standbys(router: Router, seconds: float, *, fresh: bool) -> Listi
     return rows
 
 
-async def promote(router: Router, seconds: float, patterns: Sequence[str], *, force: bool) -> Promotion:
+async def promote(
+    router: Router, seconds: float, patterns: Sequence[str], *, force: bool, while_copying: bool
+) -> Promotion:
     """Promote the matching queues, and wait until they are in service."""
     user = await router.call(ops.WHOAMI(), seconds)
+    if not while_copying:
+        await _await_quiet(router, seconds, ",".join(patterns))
     request = ops.PROMOTE_QUEUES(patterns=",".join(patterns), force=force)
     reply = await router.call(request, seconds)
     rows = await _opened(router, seconds, set(reply["queues"]))
@@ -110,6 +120,41 @@ async def promote(router: Router, seconds: float, patterns: Sequence[str], *, fo
         is_forced=force,
         is_secured=user["name"] is not None,
     )
+
+
+async def _await_quiet(router: Router, seconds: float, patterns: str) -> None:
+    """Wait until no mirror copies new messages into these standbys. Raises: InvalidArgument if one goes on.
+
+    The primary would keep confirming sends that no consumer of the promoted queues gets.
+    """
+    clock = router.outside.clock
+    began = clock.monotonic()
+    while True:
+        waited_micros = clock.monotonic() - began
+        rows = _with_dead_letter_queues(await list_standbys(router, seconds, fresh=True), patterns)
+        quiet = {row["name"]: row.get("quiet_us", _QUIET_MICROS) for row in rows}
+        busy = sorted(name for name, micros in quiet.items() if micros < _QUIET_MICROS)
+        if not busy:
+            return
+        if any(quiet[name] < waited_micros - _LAST_NOTICE_MICROS for name in busy):
+            raise InvalidArgument(
+                f"nothing was promoted: a mirror is still copying new sends to {abridged(busy, _NAMES_SHOWN)}, so the "
+                "primary is in use, and its later messages would not arrive here; stop its producers and let the "
+                "mirror finish, or go on without those messages with --while-copying (while_copying=True)"
+            )
+        await asyncio.sleep(_QUIET_POLL_SECONDS)
+
+
+def _with_dead_letter_queues(rows: Sequence[ops.StandbyStatus], patterns: str) -> list[ops.StandbyStatus]:
+    """The standbys that a promotion of these patterns would choose."""
+    others = {row["name"]: row for row in rows}
+    pending = [name for name in others if ops.matches(patterns, name)]
+    chosen = []
+    while pending:
+        if row := others.pop(pending.pop(), None):
+            chosen.append(row)
+            pending.append(row["queue"]["config"].get("dead_letter_queue") or "")
+    return chosen
 
 
 async def _opened(router: Router, seconds: float, numbers: set[QueueId]) -> list[ops.StandbyStatus]:

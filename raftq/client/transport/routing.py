@@ -502,18 +502,22 @@ class Router(ConnectionPool):
 
         return await self.with_retries(attempt, seconds, group=group, no_retry=no_retry)
 
-    async def tell_all(self, request: ops.Call[ops.Reply], seconds: float) -> None:
-        """Send a request once to every node, and pass over those that fail or take longer than `seconds`."""
-        await self.ask_all(request, seconds)
+    async def tell_all(self, request: ops.Call[ops.Reply], seconds: float, *, is_new: bool = False) -> None:
+        """Send a request once to every node, and pass over those that fail or take longer than `seconds`.
 
-    async def ask_all(self, request: ops.Call[ops.Reply], seconds: float) -> list[ops.Reply]:
+        With `is_new`, it also passes over those of the last release, which do not know the operation.
+        """
+        await self.ask_all(request, seconds, is_new=is_new)
+
+    async def ask_all(self, request: ops.Call[ops.Reply], seconds: float, *, is_new: bool = False) -> list[ops.Reply]:
         """Like `tell_all`, and return the replies."""
         replies: list[ops.Reply] = []
 
         async def ask(address: Address) -> None:
             with suppress(RaftqError, NotLeader, Moved):
                 connection = await self.to_address(address, seconds)
-                replies.append(await self._control(connection, request, seconds))
+                if connection.names_release or not is_new:
+                    replies.append(await self._control(connection, request, seconds))
 
         await self._fetch_metadata(None)
         addresses = dict.fromkeys([*self.node_addresses(), *self._servers.addresses])

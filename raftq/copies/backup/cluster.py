@@ -9,11 +9,12 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq.base import last_release
 from raftq.base.limits import MAX_BATCH_BYTES, SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import FRAGMENT_BYTES
 from raftq.client.client import AsyncClient
-from raftq.copies.backup.history import ClusterHistory
+from raftq.copies.backup.uptime import ClusterUptime
 from raftq.errors import (
     Busy,
     InvalidArgument,
@@ -50,7 +51,9 @@ class ClusterRequests:
         self.outside = client._outside  # noqa: SLF001
         self._router = client._router  # noqa: SLF001
         self._bytes_in_flight = 0
-        self.history = ClusterHistory()
+        self.epochs: list[tuple[int, int, int]] | None = None
+        """The marks in the cluster's history, as of the last `catalog`; None if its level has no marks."""
+        self.uptime = ClusterUptime()
         """As of the last `catalog`. Concurrent calls of that could note their responses out of order."""
 
     async def call(self, request: ops.Call[ops.Reply], seconds: float | None = None) -> ops.Reply:
@@ -76,9 +79,14 @@ class ClusterRequests:
                 raise InvalidArgument(str(error), reason=error.reason) from error
         return await self.call(request)
 
-    def tell_all_nodes(self, request: ops.Call[ops.Reply], seconds: float) -> asyncio.Task[None]:
-        """Begin to send a request to every node that can be reached. Nobody has to await the task."""
-        return self._router.in_background(self._router.tell_all(request, seconds))
+    def tell_all_nodes(
+        self, request: ops.Call[ops.Reply], seconds: float, *, is_new: bool = False
+    ) -> asyncio.Task[None]:
+        """Begin to send a request to every node that can be reached. Nobody has to await the task.
+
+        With `is_new`, it leaves out the nodes of the last release.
+        """
+        return self._router.in_background(self._router.tell_all(request, seconds, is_new=is_new))
 
     async def _transfer(self, request: ops.Call[ops.Reply], size: int, seconds: float | None) -> ops.Reply:
         self._bytes_in_flight += size
@@ -110,7 +118,9 @@ class ClusterRequests:
         now = self.outside.clock.monotonic
         asked_at = now()
         data, page = await self._pages(ops.BACKUP_CATALOG(position=0))
-        self.history.note(page["history"], asked_at=asked_at, now=now())
+        self.epochs = page.get("epochs")
+        if last_release.PROVES_BY_UPTIME:
+            self.uptime.note(page["history"], asked_at=asked_at, now=now())
         return msgspec.json.decode(data, type=ops.Catalog), page["now"]
 
     async def users(self) -> bytes:

@@ -9,6 +9,7 @@ primary, as a backup does, and commits it on the standby as a numbered checkpoin
     continuity   whether the primary continues a standby, or may have lost its messages
     placement    chooses their groups, so that transactions work after a promotion
     reporting    tells the standby's nodes which queues have no standby
+    notices      tells them which queues get new messages, and that the standby is full
     partition    copies one partition's batches and states
     needs        which of its messages the next checkpoint needs
     space        what to do about a standby that is short of disk space
@@ -22,5 +23,5 @@ primary, as a backup does, and commits it on the standby as a numbered checkpoin
     runs         what its earlier runs have sent
     originals    the dead letters that it leaves out, because a promoted queue has got their originals
 
-The mirror stores nothing, and leaves nothing on the primary but a backup lease that expires.
+The mirror stores nothing, and leaves nothing on the primary but its marks, and a backup lease that expires.
 """

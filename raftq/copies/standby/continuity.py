@@ -9,11 +9,14 @@ Rules:
    message at the same offset.
 2. A standby is deleted only if the primary has not gone back since then. Otherwise the id that the primary has
    deleted may be that of another queue.
+3. The proof of that is the checkpoint's mark in the primary's history (`broker/metadata/epochs.py`). It says nothing
+   about the batches that were copied after the checkpoint.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from raftq.base import last_release
 from raftq.base.ids import GroupId, Partition
 from raftq.base.wire import operations as ops
 from raftq.copies.backup.cluster import ClusterRequests
@@ -59,8 +62,16 @@ class PrimaryHistory:
 
     def continues(self, row: ops.StandbyStatus) -> bool:
         """Whether the primary had not gone back at the last catalog. False without a checkpoint."""
+        if mark := row.get("mark"):
+            return self.includes(mark)
         cut_at = row["cut_at"] - self.target_clock
-        return row["generation"] > 0 and self._source.history.unbroken_since <= cut_at
+        is_up_since_cut = self._source.uptime.unbroken_since <= cut_at
+        return last_release.PROVES_BY_UPTIME and row["generation"] > 0 and is_up_since_cut
+
+    def includes(self, mark: ops.HistoryMark) -> bool:
+        """Whether the primary's history had this mark at the last catalog."""
+        epoch_id, number = mark
+        return any(each == epoch_id and first <= number <= last for each, first, last in self._source.epochs or ())
 
     async def continues_under(self, leader: Leadership, row: ops.StandbyStatus) -> bool:
         """As `continues`, for the log of a leader that may be newer than the last catalog."""
@@ -77,16 +88,23 @@ class StandbyMessages:
     Args:
         follow: Sends `follow_partition` with this `single_at`.
         followed: The reply to that request without the field.
-        saved_end: The next offset in its committed state. No state needs the batches after it yet.
+        saved_end: The next offset in its last saved state. No state needs the batches after it yet.
+        vouched_end: The offset up to which the primary's history can vouch for its batches (rule 3).
     """
 
     def __init__(
-        self, follow: Callable[[int], Awaitable[ops.FollowedPartition]], followed: ops.FollowedPartition, saved_end: int
+        self,
+        follow: Callable[[int], Awaitable[ops.FollowedPartition]],
+        followed: ops.FollowedPartition,
+        *,
+        saved_end: int,
+        vouched_end: int,
     ) -> None:
         self._follow = follow
         last_offset, self._last_checksum = followed["last_batch"]
         self._last_batch = range(last_offset, followed["copied"])
         self._saved_end = saved_end
+        self._vouched_end = vouched_end
         self._lost: list[tuple[int, int]] = []
         """The offsets whose bodies a recovery of the primary has given up."""
 
@@ -107,7 +125,7 @@ class StandbyMessages:
         except CopyDiffers:
             raise Diverged(partition) from None
         except ComparisonFailed:
-            if await is_unbroken():
+            if end <= self._vouched_end and await is_unbroken():
                 return
             raise Unproven(f"partition {partition} cannot be compared with the primary's") from None
         is_proven = proven == end and not self._lost

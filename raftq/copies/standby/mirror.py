@@ -14,6 +14,7 @@ from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.moves import MovePause
+from raftq.copies.standby.notices import MirrorNotices, WatchedQueue
 from raftq.copies.standby.old_standby import OldStandbyNotice
 from raftq.copies.standby.progress import StandbyProgress
 from raftq.copies.standby.run import MirrorContext, MirrorRun
@@ -27,7 +28,6 @@ from raftq.errors import (
     QueueNotFound,
     RaftqError,
     SessionExpired,
-    StorageFull,
 )
 from raftq.federation.live_level import require_live_level
 
@@ -54,6 +54,7 @@ class StandbyMirror:
         self._shared = MirrorContext(primary, standby, selection, self.progress, space)
         self._moves = MovePause(primary)
         """Pauses the primary's partition moves if they keep breaking its captures (consistent cuts)."""
+        self._run = MirrorRun(self._shared)
 
     async def run(self, *, once: bool = False) -> None:
         """Mirror until cancelled or, with `once`, until the standby has all that the primary had at this call.
@@ -69,27 +70,32 @@ class StandbyMirror:
             await require_live_level(cluster.client)
         notice = OldStandbyNotice(primary, standby)
         await notice.send()
-        repeating = asyncio.create_task(notice.repeat())
+        repeating = [asyncio.create_task(notice.repeat())]
+        if not once:  # A planned switch promotes as soon as that has ended.
+            notices = MirrorNotices(primary, standby, self.progress, watched=self._watched)
+            repeating.append(asyncio.create_task(notices.repeat()))
         try:
             await self._follow(once=once)
         finally:
-            repeating.cancel()
+            for task in repeating:
+                task.cancel()
+
+    def _watched(self) -> list[WatchedQueue]:
+        return self._run.watched()
 
     async def _follow(self, *, once: bool) -> None:
         shared, progress = self._shared, self.progress
-        run, pauses = MirrorRun(shared), _BACKOFF_SECONDS.pauses()
+        self._run = MirrorRun(shared)
+        pauses = _BACKOFF_SECONDS.pauses()
         give_up_at, failures, is_repeated = None, 0, False
         while True:
             hold = shared.hold.needed_micros  # How long a capture needs to freeze the primary.
             try:
-                wait = await run.step(always_cuts=once)
+                wait = await self._run.step(always_cuts=once)
             except RaftqError as error:
                 failures += 1
                 if isinstance(error, SessionExpired) and shared.hold.needed_micros > hold:
                     failures = 0  # The next capture may freeze the primary for longer.
-                if shared.space.is_making_room and isinstance(error, StorageFull):
-                    give_up_at = None
-                    shared.space.is_making_room = False
                 give_up_at = give_up_at or progress.now() + shared.source.client.timeout * SECOND
                 is_spent = failures >= _ATTEMPTS_MIN and progress.now() > give_up_at
                 is_transient = error.retriable or isinstance(error, _TRANSIENT)
@@ -99,8 +105,8 @@ class StandbyMirror:
                 progress.error = str(error)
                 if isinstance(error, Busy | QueueNotFound):
                     await self._moves.cut_lost()
-                if run.has_ended or isinstance(error, ProducerFenced | Corrupted):
-                    run = MirrorRun(shared)
+                if self._run.has_ended or isinstance(error, ProducerFenced | Corrupted):
+                    self._run = MirrorRun(shared)
                 await asyncio.sleep(next(pauses))
                 continue
             progress.error, pauses = None, _BACKOFF_SECONDS.pauses()
@@ -108,7 +114,8 @@ class StandbyMirror:
             is_flawed = any(each.problem or each.warning for each in progress.queues.values())
             if once and is_flawed and not is_repeated:
                 # The obstacle may have been a standby that this step has since changed or deleted.
-                run, is_repeated = MirrorRun(shared), True
+                self._run = MirrorRun(shared)
+                is_repeated = True
                 continue
             self._check(once=once)
             if once:

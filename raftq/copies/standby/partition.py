@@ -87,6 +87,11 @@ class FollowedPartition:
         self.known_generation = 0
         """The highest generation that the standby's group knows to be committed."""
 
+    @property
+    def copied(self) -> int:
+        """The offset after the last batch that the standby has."""
+        return self._copy.offset
+
     def _now(self) -> int:
         return self._source.outside.clock.monotonic()
 
@@ -215,7 +220,10 @@ class FollowedPartition:
             return await self._history.continues_under(leader, self._row)
 
         followed = await self._follow()
-        messages = StandbyMessages(self._follow, followed, saved_end=self._end or 0)
+        vouched_end = _END  # The nodes' uptime also covers the time after the checkpoint.
+        if "mark" in self._row:
+            vouched_end = dict(enumerate(self._row["ends"])).get(self.key[1], 0)
+        messages = StandbyMessages(self._follow, followed, saved_end=self._end or 0, vouched_end=vouched_end)
         await messages.check(self._read, Partition(self.key[1]), is_unbroken)
         self._leader, self._compares = leader, True
         self.needs = None

@@ -35,16 +35,10 @@ class StandbyProgress:
     """The standbys that are in other groups than the queues that share their transactions."""
     is_full: bool = False
     """Whether the standby has refused a write for lack of space since the last checkpoint."""
-    given_up: set[str] = field(default_factory=set)
-    """The queues whose standby has since been deleted to make room, and is being copied again."""
     generations: int = 0
     copied_bytes: int = 0
     error: str | None = None
     """Why the last attempt failed, if it did."""
-
-    def note_given_up(self, name: str) -> None:
-        self.given_up.add(name)
-        self.queues[name].cut_at = None
 
     def lag_seconds(self, name: str) -> float | None:
         cut_at = self.queues[name].cut_at

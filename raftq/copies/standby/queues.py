@@ -294,57 +294,15 @@ class StandbyQueues:
                 found.append(row["name"])
         return found
 
-    def removed(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
-        """The standbys of deleted queues, which `delete_removed` deletes after the next checkpoint."""
-        return [
-            row
-            for row in self._ours(catalog)
-            if _was_deleted(catalog, row) and self._may_delete(row)
-            if not self._is_restored(catalog, row)
-        ]
-
-    def colocation_base(self, row: ops.StandbyStatus) -> str:
-        """The name of the standby whose groups this one shares, which may be its own."""
-        names = [row["name"]]
-        while base := self.rows.get(row["queue"]["config"].get(_COLOCATION, "")):
-            if base["name"] in names:
-                break
-            names.append(base["name"])
-            row = base
-        return names[-1]
-
-    async def give_up(self, catalog: ops.Catalog, row: ops.StandbyStatus) -> None:
-        """Delete a standby, and create it again at once, so that a promotion does not overlook its queue.
-
-        That includes a queue that the primary has deleted, because the other standbys' checkpoint is from before.
-
-        Raises: CannotFollow.
-        """
-        await self.report(catalog, leaving=row)  # The mirror may end between the two steps.
+    async def restart_first_copy(self, catalog: ops.Catalog, queue: ops.CatalogQueue) -> None:
+        """Replace a standby that has no complete copy by an empty one. Raises: CannotFollow."""
+        row = self.row(queue)
+        if row is None or row["generation"]:
+            return
+        # The mirror may end between the two steps, and a promotion must not overlook the queue then.
+        await self.report(catalog, leaving=row)
         await self._delete(row)
-        if row["generation"] and _was_deleted(catalog, row):
-            await self._create_placeholder(row)
-        for queue in catalog["queues"]:
-            if queue["id"] == row["source_queue"]:
-                await self.claim(catalog, queue)
-
-    async def _create_placeholder(self, row: ops.StandbyStatus) -> None:
-        """Create an empty standby of a deleted queue. `delete_removed` deletes it after the next checkpoint.
-
-        Raises: CannotFollow.
-        """
-        request = ops.CREATE_STANDBY(
-            name=row["name"],
-            config=_without_links(row["queue"]["config"]),
-            source=row["source"],
-            source_queue=row["source_queue"],
-            run=self._run,
-        )
-        try:
-            reply = await self._target.call_unless_full(request)
-        except (InvalidArgument, QueueExists) as error:
-            raise CannotFollow(str(error)) from error
-        self.rows[row["name"]] = reply["standby"]
+        await self.claim(catalog, queue)
 
     def ahead_of(self, catalog: ops.Catalog) -> list[ops.StandbyStatus]:
         """The standbys with partitions that the primary has lost, or created after this catalog."""

@@ -13,19 +13,20 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.ids import KEPT_RUN, GroupId
 from raftq.base.limits import MIB, SECOND
 from raftq.base.task_groups import at_most, together
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.commands.packing import OFFSET_MAX
 from raftq.copies.backup.cluster import ClusterRequests, renewing
 from raftq.copies.backup.cut import ConsistentCut, FreezeTimeout, Key, partitions_by_group
 from raftq.copies.standby.continuity import CannotFollow, Diverged, PrimaryHistory
+from raftq.copies.standby.notices import REVISIONS_AT_ONCE, WatchedQueue
 from raftq.copies.standby.partition import FollowedPartition
 from raftq.copies.standby.progress import QueueProgress, StandbyProgress
 from raftq.copies.standby.queues import WAITING, StandbyQueues
 from raftq.copies.standby.selection import QueueSelection
-from raftq.copies.standby.space import ShortOfSpace, SpaceBalance, StandbySpace
+from raftq.copies.standby.space import ShortOfSpace, StandbySpace
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueNotFound, StorageFull
 
 PAUSE_MICROS: Final = SECOND // 4
@@ -36,7 +37,6 @@ QUEUES_MAX: Final = 10_000
 _IDLE_COMMIT_MICROS: Final = 3 * SECOND // 4
 _RETRY_MICROS: Final = 5 * SECOND
 _PARTITIONS_AT_ONCE: Final = 16
-_REVISIONS_AT_ONCE: Final = 2_000
 _PASSES_MAX: Final = 4
 
 
@@ -91,6 +91,8 @@ class MirrorRun:
         self._revisions: dict[Key, tuple[int, int]] = {}
         """By the primary's queue id and partition, its change counter and its next offset."""
         self._generation = self._committed_at = 0
+        self._mark: ops.HistoryMark | None = None
+        """The mark that the primary has set after the last cut."""
         self._target_level = 0
         self._missing_since: dict[int, int] = {}
         """By the primary's ids, the queues that the last cuts have missed."""
@@ -123,6 +125,12 @@ class MirrorRun:
             self._progress.queues.pop(queue["name"], None)
         self._progress.orphans = await queues.delete_removed(catalog, self._dropped)
         return max(PAUSE_MICROS, pause)
+
+    def watched(self) -> list[WatchedQueue]:
+        return [
+            WatchedQueue(each.source, each.row["queue"]["id"], sum(one.copied for one in each.partitions))
+            for each in self._followed.values()
+        ]
 
     # --- Queues -------------------------------------------------------------------------------
 
@@ -270,8 +278,8 @@ class MirrorRun:
         self._revisions = {}
 
         async def read(group: GroupId, keys: list[Key]) -> None:
-            for first in range(0, len(keys), _REVISIONS_AT_ONCE):
-                some = keys[first : first + _REVISIONS_AT_ONCE]
+            for first in range(0, len(keys), REVISIONS_AT_ONCE):
+                some = keys[first : first + REVISIONS_AT_ONCE]
                 request = ops.PARTITION_REVISIONS(
                     group=group, partitions=list(map(list, some)), level=self._target_level
                 )
@@ -295,7 +303,12 @@ class MirrorRun:
         )
         await at_most(_PARTITIONS_AT_ONCE, steps)
 
+    def _has_marks(self) -> bool:
+        return self._source.epochs is not None and levels.HISTORY_MARKS.at(self._target_level)
+
     def _is_unchanged(self) -> bool:
+        if self._has_marks() and not (self._mark and self._history.includes(self._mark)):
+            return False  # An idle standby needs a new mark too, as after the recovery of another group.
         return self._is_saved and all(
             one.revision and one.revision == self._revisions[one.key][0] for _, one in self._partitions()
         )
@@ -355,12 +368,22 @@ class MirrorRun:
                 self._next_generation()
                 self._is_saved = False
                 await self._each(save)
+                self._mark = await self._mark_history(cut)
         finally:
             await cut.end()
         for each in self._followed.values():
             each.ends = [cut.partitions[one.key].end for one in each.partitions]
         await self._commit(began)
         return catalog, self._pause_after_cut(began, size)
+
+    async def _mark_history(self, cut: ConsistentCut) -> ops.HistoryMark | None:
+        """Have the primary set a mark after the cut. Raises: SessionExpired."""
+        if not self._has_marks():
+            return None
+        reply = await self._source.call(ops.MARK_HISTORY())
+        # Only the cut's leaders can renew it. Otherwise the primary may have gone back before it set the mark.
+        await cut.renew()
+        return reply["mark"]
 
     async def _follow_cut(
         self, queues: StandbyQueues, catalog: ops.Catalog, cut: ConsistentCut, taken: list[ops.CatalogQueue]
@@ -398,6 +421,8 @@ class MirrorRun:
             cut_at=max(cut_at + self._history.target_clock, 0),
             ends={str(each.row["queue"]["id"]): each.ends for each in self._followed.values()},
         )
+        if self._mark:
+            request["epoch"], request["mark"] = self._mark
         await self._target.call(request)
         self.has_ended, self._is_saved, self._committed_at = False, True, cut_at
         self._progress.generations += 1
@@ -418,7 +443,7 @@ class MirrorRun:
             return await self._cut(queues, catalog)
         except StorageFull:
             if self._space.is_refused:  # Otherwise it is the primary that is full.
-                await self._make_room(queues, catalog)
+                await self._weigh_space(queues, catalog)
                 await asyncio.sleep(pause / SECOND)
             raise
 
@@ -475,43 +500,20 @@ class MirrorRun:
         if refusals:
             raise refusals[0]
 
-    async def _make_room(self, queues: StandbyQueues, catalog: ops.Catalog) -> None:
-        """Give up standbys if it is time for that. The next step follows the new ones."""
-        balances = await self._balances(queues)
-        for row in queues.removed(catalog):
-            stored_bytes = 0
-            for number in range(len(row["queue"]["partitions"])):
-                stored_bytes += await self._space.stored_bytes(row, number, [(0, OFFSET_MAX)])
-            balances.append(SpaceBalance([row], 0, stored_bytes, is_wanted=False))
-        for balance in self._space.to_give_up(balances):
-            for row in balance.rows:
-                if followed := self._followed.pop(row["source_queue"], None):
-                    self._progress.note_given_up(followed.source["name"])
-                with suppress(CannotFollow):  # The next step reports it.
-                    await queues.give_up(catalog, row)
+    async def _weigh_space(self, queues: StandbyQueues, catalog: ops.Catalog) -> None:
+        """After a refusal, measure what the next checkpoint would free, and restart first copies if that suffices."""
+        finished_bytes: dict[int, int] = {}
 
-    async def _balances(self, queues: StandbyQueues) -> list[SpaceBalance]:
-        """Measure the standbys whose partitions have all been compared with the primary's, and have a state.
-
-        Colocated ones count together, in the order of their creation, so that they can be placed together again.
-        """
-        finished_bytes: dict[Key, int] = {}
-
-        async def measure(_: _FollowedQueue, one: FollowedPartition) -> None:
-            finished_bytes[one.key] = await one.finished_bytes()
+        async def measure(each: _FollowedQueue, one: FollowedPartition) -> None:
+            size = await one.finished_bytes()
+            finished_bytes[each.source["id"]] = finished_bytes.get(each.source["id"], 0) + size
 
         await self._each(measure)
-        colocated: dict[str, list[_FollowedQueue]] = {}
-        for each in self._followed.values():
-            colocated.setdefault(queues.colocation_base(each.row), []).append(each)
-        balances = []
-        for members in colocated.values():
-            partitions = [one for each in members for one in each.partitions]
-            if all(one.needs is not None for one in partitions):
-                balance = SpaceBalance(
-                    rows=[each.row for each in members],
-                    lacking_bytes=sum(one.lacking_bytes() for one in partitions),
-                    finished_bytes=sum(finished_bytes[one.key] for one in partitions),
-                )
-                balances.append(balance)
-        return balances
+        self._space.note_finished(sum(finished_bytes.values()))
+        outdated = [q for key, q in self._followed.items() if not q.row["generation"] and finished_bytes.get(key)]
+        lacking_bytes = sum(one.lacking_bytes() for _, one in self._partitions())
+        if self._space.would_fit(lacking_bytes, sum(finished_bytes[each.source["id"]] for each in outdated)):
+            for each in outdated:
+                del self._followed[each.source["id"]]
+                with suppress(CannotFollow):  # The next step reports it.
+                    await queues.restart_first_copy(catalog, each.source)

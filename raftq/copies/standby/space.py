@@ -6,19 +6,18 @@ Rules:
 
 1. The mirror usually copies every batch that the primary retains. If that takes more than a share of the
    standby's room, it copies only what the next checkpoint needs (`needs.py`), until that is committed.
-2. A standby that refuses even that is full. It keeps its checkpoint, and the mirror tries again.
-3. A checkpoint is given up only if that makes room: the standby stores at least as many bytes that the primary has
-   finished with as it lacks. The mirror then deletes the fewest standby queues that suffice, and copies them again.
-4. It first waits for as long as the lack shrinks, because compaction or the primary's consumers may make that
-   unnecessary.
+2. A standby that refuses even that is full. It keeps its checkpoint, and the mirror tries again. The primary may be
+   lost at any moment, so a complete copy is never deleted for the sake of a newer one.
+3. An incomplete first copy starts again if it would fit without the messages that the primary has since finished.
+   It has nothing to lose, and no checkpoint that could free those.
 """
 
 import asyncio
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from typing import Final, NamedTuple
+from typing import Final
 
-from raftq.base.limits import MIB, SECOND
+from raftq.base.limits import MIB
 from raftq.base.wire import operations as ops
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.progress import StandbyProgress
@@ -30,24 +29,10 @@ _AMPLE_ROOM_BYTES: Final = 1_024 * MIB
 """They may take half of the room beyond this. Readers and audits of a promoted queue would miss them."""
 _CONCURRENT_ROOM_BYTES_MIN: Final = 128 * MIB
 """Twice what the mirror can have in flight. A node's free space does not show those batches yet."""
-_PATIENCE_MICROS: Final = 20 * SECOND
-"""Compaction frees a full disk within a few passes, which are 5 seconds apart."""
-_SHRINKING_PERCENT: Final = 90
-"""The wait of rule 4 begins again whenever the lack has fallen to this share."""
 
 
 class ShortOfSpace(Exception):
     """The mirror must find out which batches are needed before it copies more (rule 1)."""
-
-
-class SpaceBalance(NamedTuple):
-    """What the next checkpoint takes and frees in some standby queues that can be given up only together."""
-
-    rows: list[ops.StandbyStatus]
-    lacking_bytes: int
-    finished_bytes: int
-    is_wanted: bool = True
-    """False if the primary has deleted the queue."""
 
 
 def unchecked_bytes_max(room_bytes: int) -> int:
@@ -67,29 +52,19 @@ class StandbySpace:
         """Whether the standby has refused a write in this attempt."""
         self.lacking_bytes: int | None = None
         """What the next checkpoint lacks, if it frees as much. It may then use some of the nodes' reserve."""
-        self.is_making_room = False
-        """Whether this attempt has found that giving up a checkpoint makes room, now or after the wait."""
         self._last_room_bytes: int | None = None
         self._one_at_a_time = asyncio.Lock()
         self._unchecked_bytes = 0
         self._finished_bytes = 0
         self._deficit_bytes = 0
         """How far the fullest node is into its reserve."""
-        self._waiting_since: int | None = None
-        self._awaited_bytes = 0
-        """The lack at that time."""
 
     def note_caught_up(self) -> None:
         self.is_short = False
         self._progress.is_full = False
-        self._progress.given_up.clear()
         self._unchecked_bytes = 0
-        self._start_over()
-
-    def _start_over(self) -> None:
         self.lacking_bytes = None
         self._finished_bytes = 0
-        self._waiting_since = None
 
     def note_refused(self) -> None:
         self.is_short = True
@@ -122,7 +97,7 @@ class StandbySpace:
     async def stored_bytes(self, row: ops.StandbyStatus, partition: int, ranges: Sequence[tuple[int, int]]) -> int:
         """The size of a standby partition's batches within these ranges. Raises: RaftqError."""
         total = 0
-        # A standby that is being deleted has nothing to give up.
+        # A standby that is being deleted has nothing to free.
         with suppress(InvalidArgument, QueueNotFound):
             for first in range(0, len(ranges), ops.MEASURED_RANGES_MAX):
                 request = ops.MEASURE_STANDBY(
@@ -136,31 +111,10 @@ class StandbySpace:
                 self._deficit_bytes = max(self._deficit_bytes, -reply["room_bytes"])
         return total
 
-    def to_give_up(self, balances: list[SpaceBalance]) -> list[SpaceBalance]:
-        """After a refusal, choose the standbys to delete now (rules 3 and 4)."""
-        now = self._progress.now()
-        self._finished_bytes = sum(each.finished_bytes for each in balances)
-        lacking_bytes = self._deficit_bytes + sum(each.lacking_bytes for each in balances)
-        if not 0 < lacking_bytes <= self._finished_bytes:
-            self._waiting_since = None
-            return []
-        self.is_making_room = True
-        has_shrunk = 100 * lacking_bytes <= _SHRINKING_PERCENT * self._awaited_bytes
-        if self._waiting_since is None or has_shrunk:
-            self._waiting_since = now
-            self._awaited_bytes = lacking_bytes
-        if now - self._waiting_since < _PATIENCE_MICROS:
-            return []
-        self._start_over()
-        chosen = []
-        for balance in sorted(balances, key=_cheapest_first):
-            if lacking_bytes > 0 and balance.finished_bytes:
-                chosen.append(balance)
-                lacking_bytes -= balance.finished_bytes
-        return chosen
+    def note_finished(self, size: int) -> None:
+        """Note how much the next checkpoint would free."""
+        self._finished_bytes = size
 
-
-def _cheapest_first(balance: SpaceBalance) -> tuple[bool, int]:
-    """Standbys without a checkpoint to lose come first, and then those that free the most."""
-    has_checkpoint = balance.is_wanted and any(row["generation"] for row in balance.rows)
-    return has_checkpoint, -balance.finished_bytes
+    def would_fit(self, lacking_bytes: int, freed_bytes: int) -> bool:
+        """Whether a refused checkpoint would fit if so much were freed first (rule 3)."""
+        return 0 < self._deficit_bytes + lacking_bytes <= freed_bytes

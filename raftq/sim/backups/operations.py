@@ -314,7 +314,10 @@ class BackupOperator:
         self.counters["operation promote"] += 1
         self._is_promoting = True
         command = OperatorCommand(OPERATOR, site)
-        rows = await repeated(partial(command.run, lambda client: client.cluster.promote(queues)))
+        is_beside_mirror = killed_at is None
+        rows = await repeated(
+            partial(command.run, lambda client: client.cluster.promote(queues, while_copying=is_beside_mirror))
+        )
         firsts = {row["cut_at"]: self._virtual_time(site, row["cut_at"]) for row in rows}
         last = killed_at or self._loop.now
         windows = {row["name"]: Window(firsts[row["cut_at"]], last) for row in rows}

@@ -110,7 +110,7 @@ class StandbyOperator:
         expected = self.expectations.by_name[name]
         if present is None and expected.has_cluster_changed:
             return True  # For all that the mirror knows, the standby is that of another primary.
-        return self._problem(name) is not None and expected.may_be_left(present)
+        return self._problem(name) is not None and expected.may_be_left
 
     def _note_current(self, name: str) -> None:
         if only_copies := self.expectations.by_name[name].only_copies:

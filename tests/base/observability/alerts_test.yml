@@ -229,12 +229,16 @@ tests:
           - exp_labels: {severity: warning, job: raftq, queue: jobs}
             exp_annotations: {summary: "The standby of jobs is over a minute behind, or has no copy. Check raftq mirror --standby."}
 
-  # One standby stays full, and its queue has lost its complete copy. Another was full for a moment.
+  # One standby stays full, and its queue has no complete copy. Another was full for a moment.
   - interval: 1m
     input_series:
       - series: 'raftq_mirror_standby_is_full{job="mirror",instance="m1"}'
         values: 1x10
       - series: 'raftq_mirror_standby_is_full{job="mirror",instance="m2"}'
+        values: 0x9 1
+      - series: 'raftq_standby_is_full{job="raftq",instance="n1",queue="jobs"}'
+        values: 1x10
+      - series: 'raftq_standby_is_full{job="other",instance="n1",queue="jobs"}'
         values: 0x9 1
       - series: 'raftq_standby_lag_seconds{job="raftq",instance="n1",queue="jobs"}'
         values: Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf Inf
@@ -245,6 +249,12 @@ tests:
           - exp_labels: {severity: warning, job: mirror, instance: m1}
             exp_annotations:
               summary: The standby of the mirror m1 has no room for its next checkpoint. Give it more disk space, or consume messages on the primary.
+      - eval_time: 10m
+        alertname: RaftqStandbyOutOfSpace
+        exp_alerts:
+          - exp_labels: {severity: warning, job: raftq}
+            exp_annotations:
+              summary: The standby queues of raftq have no room for their next copy, and keep an ever older one. Give the nodes more disk space.
       - eval_time: 10m
         alertname: RaftqStandbyBehind
         exp_alerts:

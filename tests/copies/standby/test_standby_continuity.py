@@ -10,7 +10,10 @@ from support.kept_copies import churn, groups
 from support.standby_world import Sites, following, numbered, recover_whole, roll_back, states, sync
 
 from raftq.base.limits import SECOND
-from raftq.copies.backup.history import ClusterHistory
+from raftq.broker.metadata.commands import MarkHistory, encode
+from raftq.broker.metadata.epochs import EPOCHS_MAX
+from raftq.copies.backup.uptime import ClusterUptime
+from raftq.copies.standby.run import MirrorRun
 from raftq.errors import QueueExists
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
@@ -258,6 +261,96 @@ def test_a_frozen_mirror_takes_no_id_for_deleted_after_a_restore(sites):
     assert sites.run(states, sites.west)["lost"] == "standby"
 
 
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_mirror_resumes_after_it_has_missed_restarts_a_compaction_and_a_deletion(nodes):
+    async def before(east, west):
+        await create_queues(east)
+        await east.create_queue("q-deleted")
+        await send_each(east, LOST)
+        await sync(east, west, "q*")
+
+    async def after(east, west):
+        await finish_and_compact(east, sites.east, keeps_first=0)
+        await east.delete_queue("q-deleted")
+        await sync(east, west, "q*")
+        assert list(await states(west)) == ["q"]
+        await west.cluster.promote("q")
+        assert await drain(west, "q") == [b"new"]
+
+    with Sites(nodes=nodes, groups=(1, 1), tuning=COMPACTING) as sites:
+        sites.run(before)
+        restart_all(sites.east)
+        restart_all(sites.west)
+        sites.run(after)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_disk_snapshot_of_a_running_primary_is_noticed_whatever_is_marked_later(nodes):
+    """The snapshot has the checkpoint's epoch, and another mirror takes the restored cluster past its mark."""
+
+    async def go_on(east, west):
+        await create_queues(east)
+        await sync(east, west, "q")
+        snapshot = copies_on_disk(sites.east)
+        await send_each(east, LOST)
+        await sync(east, west, "q")
+        return snapshot
+
+    async def scenario(east, west):
+        for _ in range(10):
+            await sync(east, west, "jobs")
+        await reuse_offsets(east, sites.east, waiting=())
+        await check_kept(east, west, waiting=())
+
+    with Sites(nodes=nodes, groups=(1, 1), tuning=COMPACTING) as sites:
+        restart_all(sites.east, sites.run(go_on))
+        sites.run(scenario)
+
+
+def test_a_cut_is_not_committed_with_a_mark_from_after_a_rollback(sites, monkeypatch):
+    mark_history = MirrorRun._mark_history
+    is_marking, may_mark = asyncio.Event(), asyncio.Event()
+
+    async def mark_later(run, cut):
+        is_marking.set()
+        await may_mark.wait()
+        return await mark_history(run, cut)
+
+    async def release(_east, west):
+        may_mark.set()
+        with pytest.raises(QueueExists, match="has lost messages"):
+            await mirror
+        assert await states(west) == {"q": "copying"}
+
+    sites.run(create_queues)
+    earlier = restart_all(sites.east)
+    sites.run(lambda client: send_each(client, LOST), sites.east)
+    monkeypatch.setattr(MirrorRun, "_mark_history", mark_later)
+    mirror = sites.start_mirror("q")
+    sites.east.until(is_marking.is_set, 30)
+    restart_all(sites.east, earlier)
+    sites.run(release)
+
+
+def test_an_idle_standby_gets_a_new_mark_when_its_own_has_ended(sites):
+    async def scenario(east, west):
+        await create_queues(east)
+        async with following(east, west) as mirror:
+            await mirror.caught_up()
+            before = (await west.cluster.standbys())[0]["mark"]
+            await mirror.caught_up()
+            assert (await west.cluster.standbys())[0]["mark"] == before, "an idle mirror writes to the primary"
+            for epoch in range(EPOCHS_MAX):
+                sites.east.nodes["e1"].host.groups[0].propose(encode(MarkHistory(epoch)), b"", lambda *_: None)
+            await mirror.caught_up()
+            await east.delete_queue("jobs")
+            await mirror.caught_up()
+        assert list(await states(west)) == ["q"]
+        assert len(sites.east.nodes["e1"].metadata.machine.epochs()) == EPOCHS_MAX
+
+    sites.run(scenario)
+
+
 def report(unbroken, *, recovery=0, runs=(), members=()):
     return {"unbroken_us": unbroken, "recovery": recovery, "runs": runs, "members": members}
 
@@ -275,7 +368,7 @@ def report(unbroken, *, recovery=0, runs=(), members=()):
     ],
 )
 def test_reports_are_joined_only_if_nothing_can_lie_between_them(second, since):
-    history = ClusterHistory()
+    history = ClusterUptime()
     history.note(report(20, members=[(7, 5)]), asked_at=99, now=100)
     history.note(second, asked_at=199, now=200)
     assert history.unbroken_since == since

@@ -1,4 +1,4 @@
-"""A standby whose disk fills catches up by itself, and stays promotable wherever it can."""
+"""A standby whose disk fills keeps its last complete copy, says so, and catches up once the next one fits."""
 
 import asyncio
 import math
@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 
 import pytest
-from support.standby_world import Sites, following, roll_back, states, sync
+from support.standby_world import Sites, following, roll_back, sync
 
 from raftq.base.limits import KIB, MIB, SECOND
 from raftq.base.wire import operations as ops
@@ -14,6 +14,7 @@ from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.metrics import StandbyCollector
 from raftq.copies.standby.queues import StandbyQueues
 from raftq.copies.standby.space import unchecked_bytes_max
+from raftq.embedded.metrics import NodeCollector
 from raftq.errors import InvalidArgument, StorageFull
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
@@ -103,6 +104,11 @@ async def queue_ids(west):
     return {row["name"]: row["queue"]["id"] for row in await west.cluster.standbys()}
 
 
+def full_queues(node):
+    [family] = [each for each in NodeCollector(node).collect() if each.name == "raftq_standby_is_full"]
+    return {each.labels["queue"]: each.value for each in family.samples}
+
+
 def gauges(mirror):
     families = StandbyCollector(mirror.progress).collect()
     return {each.name: each.value for family in families for each in family.samples}
@@ -124,6 +130,7 @@ def test_a_standby_keeps_its_checkpoint_while_a_backlog_outgrows_it_and_drains(n
             assert not is_current(await west.cluster.standbys())
             assert gauges(mirror)["raftq_mirror_standby_is_full"] == 1
             assert "the standby is full" in mirror.progress.error
+            assert [row["is_full"] for row in await west.cluster.standbys()] == [True, True]
 
             await traffic.send(east, "a", 0.01)  # These fit only in the reserve.
             await traffic.consume(east, "a", 0.7)
@@ -133,6 +140,7 @@ def test_a_standby_keeps_its_checkpoint_while_a_backlog_outgrows_it_and_drains(n
             assert not await catch_up(west)
             assert await queue_ids(west) == ids
             assert gauges(mirror)["raftq_mirror_standby_is_full"] == 0
+            assert not any(row["is_full"] for row in await west.cluster.standbys())
         await traffic.check_promoted(west)
 
     with small_standby(nodes=nodes) as sites:
@@ -176,32 +184,29 @@ def test_finished_messages_between_needed_ones_are_left_out_also_after_a_restart
         sites.run(scenario)
 
 
-def test_a_backlog_that_turns_over_costs_only_its_own_checkpoint():
+@pytest.mark.parametrize("gets_space", [False, True])
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_full_standby_keeps_its_last_copy_although_the_next_would_fit_alone(is_deleted, gets_space):
     async def scenario(east, west):
         traffic = Traffic()
-        await east.create_queue("dead")
-        await east.create_queue("a", partitions=2, dead_letter_queue="dead")
-        await east.create_queue("beside", partitions=2, colocate_with="a")
-        await traffic.send(east, "dead", 0.05)
-        await traffic.send(east, "a", 0.65)
+        await east.create_queue("a", partitions=2)
+        await east.create_queue("b")
+        await traffic.send(east, "a", 0.7)
         await sync(east, west)
-        ids = await queue_ids(west)
+        expected = {"a": set(traffic.waiting["a"]), "b": set()}
         await traffic.consume(east, "a")
-        await traffic.send(east, "a", 0.65)
-        async with following(east, west) as mirror:
-            await watch(west, 60, lambda rows: any(row["state"] == "copying" for row in rows))
-            await asyncio.sleep(0.5)
-            assert (await states(west))["a"] == "copying"
-            assert mirror.progress.lag_seconds("a") is None
-            with pytest.raises(InvalidArgument, match="complete copy"):
-                await west.cluster.promote("beside")
-            assert mirror.progress.given_up == {"a", "beside"}
-            await catch_up(west)
-        rows = {row["name"]: row["queue"] for row in await west.cluster.standbys()}
-        assert rows["dead"]["id"] == ids["dead"]
-        assert rows["a"]["config"]["dead_letter_queue"] == "dead"
-        assert rows["a"]["partitions"] == rows["beside"]["partitions"]
-        await traffic.check_promoted(west)
+        await traffic.send(east, "b", 0.7)
+        if is_deleted:
+            await east.delete_queue("a")
+            del traffic.waiting["a"]
+        async with following(east, west):
+            assert not await watch(west, 30)
+            assert full_queues(sites.west.nodes["w1"]) == {"a": not is_deleted, "b": True}
+            if gets_space:
+                sites.west.machines["w1"].disk.capacity_bytes += ROOM_BYTES
+                assert not await catch_up(west)
+                expected = traffic.waiting
+            await traffic.check_promoted(west, expected)
 
     with small_standby() as sites:
         sites.run(scenario)
@@ -312,9 +317,9 @@ def test_a_checkpoint_stays_if_the_next_one_would_not_fit_alone():
 
 
 def test_compressed_messages_count_with_their_stored_size():
-    async def send(client):
+    async def send(client, share=0.75):
         random = Random(1)
-        for _ in range(round(0.75 * ROOM)):
+        for _ in range(round(share * ROOM)):
             await client.send("a", random.randbytes(BODY_BYTES) + bytes(3 * BODY_BYTES))
 
     async def scenario(east, west):
@@ -322,7 +327,7 @@ def test_compressed_messages_count_with_their_stored_size():
         await send(east)
         assert (await sync(east, west)).copied_bytes < ROOM_BYTES
         await east.purge_queue("a")
-        await send(east)
+        await send(east, 0.05)
         await sync(east, west)
 
     with small_standby() as sites:
@@ -346,49 +351,7 @@ def test_a_first_copy_that_did_not_fit_completes_once_it_does():
         sites.run(scenario)
 
 
-def test_the_standby_of_a_deleted_queue_makes_room_for_the_others():
-    async def scenario(east, west):
-        traffic = Traffic()
-        await east.create_queue("a")
-        await east.create_queue("b")
-        await traffic.send(east, "a", 0.8)
-        await sync(east, west)
-        await east.delete_queue("a", force=True)
-        del traffic.waiting["a"]
-        await traffic.send(east, "b", 0.6)
-        async with following(east, west):
-            assert await catch_up(west) <= {"a"}
-        assert list(await states(west)) == ["b"]
-        await traffic.check_promoted(west)
-
-    with small_standby() as sites:
-        sites.run(scenario)
-
-
-def test_a_promotion_misses_a_deleted_queue_that_was_given_up_before_the_next_checkpoint():
-    """Its messages went to another queue, whose last checkpoint does not have them."""
-
-    async def scenario(east, west):
-        traffic = Traffic()
-        await east.create_queue("a", partitions=2)
-        await east.create_queue("b")
-        await traffic.send(east, "a", 0.8)
-        await sync(east, west)
-        ids = await queue_ids(west)
-        await traffic.send(east, "b", 0.8)
-        await east.delete_queue("a", force=True)
-        async with following(east, west):
-            await watch(west, 60, lambda rows: rows[0]["queue"]["id"] != ids["a"])
-            await asyncio.sleep(0.3)
-        with pytest.raises(InvalidArgument, match="no complete copy of a"):
-            await west.cluster.promote("*")
-
-    with small_standby() as sites:
-        sites.run(scenario)
-
-
-@pytest.mark.parametrize("is_deleted", [False, True])
-def test_a_promotion_misses_a_queue_whose_mirror_died_while_giving_it_up(monkeypatch, is_deleted):
+def test_a_promotion_misses_a_queue_whose_mirror_died_while_restarting_its_first_copy(monkeypatch):
     delete = StandbyQueues._delete
 
     async def delete_and_die(queues, row):
@@ -397,14 +360,13 @@ def test_a_promotion_misses_a_queue_whose_mirror_died_while_giving_it_up(monkeyp
 
     async def scenario(east, west):
         traffic = Traffic()
-        await east.create_queue("a")
         await east.create_queue("b")
-        await traffic.send(east, "a", 0.8)
         await sync(east, west)
-        await traffic.consume(east, "a")
-        await traffic.send(east, "b", 0.8)
-        if is_deleted:
-            await east.delete_queue("a")
+        await east.create_queue("a")
+        await traffic.send(east, "a", 1.5)
+        async with following(east, west):
+            await watch(west, 30, lambda rows: any(row["is_full"] for row in rows))
+        await traffic.consume(east, "a", 0.8)
         with pytest.raises(ConnectionAbortedError):
             await sync(east, west)
         with pytest.raises(InvalidArgument, match="no copy of a"):
@@ -421,10 +383,11 @@ def test_three_nodes_catch_up_across_restarts_of_the_mirror_and_changes_of_leade
 
     async def fill(east, west):
         await east.create_queue("a", partitions=3)
-        await traffic.send(east, "a", 0.75)
+        await traffic.send(east, "a", 0.3)
         await sync(east, west)
+        await traffic.send(east, "a", 0.9)
         await traffic.consume(east, "a")
-        await traffic.send(east, "a", 0.75)
+        await traffic.send(east, "a", 0.3)
 
     async def finish(_east, west):
         await catch_up(west)

@@ -9,6 +9,7 @@ requests that name it fail with SessionExpired.
 import re
 from typing import Annotated, Any, NotRequired, TypedDict
 
+from raftq.base import levels
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import KIB, MIB, SECOND
 from raftq.base.text.commands import queue_command
@@ -57,6 +58,7 @@ class CatalogPage(TypedDict):
     digest: bytes
     now: int
     history: NotRequired[NodeHistory]
+    epochs: NotRequired[list[Annotated[tuple[int, int, int], "id, first, last"]]]
 
 
 class CatalogQueue(TypedDict):
@@ -106,9 +108,18 @@ BACKUP_CATALOG = Operation(
 )
 """A page of the queue definitions and settings, as JSON. With the first page's `digest`, later pages are of the
 same version if the node still has that. Start again if the `digest` changes.
-`history` shows that the cluster has not gone back in time. For `unbroken_us`, the node has run and `recovery`, which
+From feature level 10, `epochs` has the marks of `mark_history` that the cluster has not gone back behind.
+`history` serves copies without a mark. For `unbroken_us`, the node has run and `recovery`, which
 rises with every recovery or abandonment, has not changed. `runs` has the last generation of each recent process on its
 data directory, and `members` the latest one of this process and of each linked peer."""
+
+HistoryMark = Annotated[tuple[int, int], "epoch, number"]
+Marked = TypedDict("Marked", {"mark": HistoryMark})
+MARK_HISTORY = Operation(
+    "mark_history", Empty, Marked, "admin", "metadata leader", needs=levels.HISTORY_MARKS, audit="first read"
+)
+"""Sets a mark in the cluster's history. The cluster has all that it has now for as long as an epoch of
+`backup_catalog` has that id, and includes that number."""
 
 BACKUP_USERS = Operation("backup_users", GetCatalog, CatalogPage, "admin", "metadata leader", linearizable=True)
 """The users, paged like `backup_catalog`, with their password verifiers, credentials and master keys, and the

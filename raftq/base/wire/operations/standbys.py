@@ -9,6 +9,7 @@ from fnmatch import fnmatchcase
 from typing import Annotated, Any, NotRequired, TypedDict
 
 from raftq.base.ids import QueueId
+from raftq.base.wire.operations.backups import HistoryMark
 from raftq.base.wire.operations.declaration import (
     Empty,
     Field,
@@ -46,6 +47,9 @@ class StandbyStatus(TypedDict):
     `cut_at`, `lag_us` ago. Its partitions have the next offsets `ends`. A promoted queue has no `lag_us`.
 
     Queues that transactions use together have one `family`, and a `reach` as in `QueueTies`; others have 0.
+
+    `mark` is what `mark_history` returned on the primary after that copy. `is_full` says that the mirror finds no room
+    for the next copy. `quiet_us` is how long ago it last reported new messages, if that was in the last 10 seconds.
     """
 
     name: str
@@ -60,6 +64,9 @@ class StandbyStatus(TypedDict):
     ends: list[int]
     family: int
     reach: int
+    mark: NotRequired[HistoryMark]
+    is_full: NotRequired[bool]
+    quiet_us: NotRequired[int]
 
 
 class GetStandbys(TypedDict):
@@ -118,11 +125,14 @@ class CommitStandbys(TypedDict):
     generation: MoveNumber
     cut_at: Timestamp
     ends: dict[str, Any]
+    epoch: NotRequired[int]
+    mark: NotRequired[int]
 
 
 COMMIT_STANDBYS = Operation("commit_standbys", CommitStandbys, Empty, "admin", "metadata leader", audit="first read")
 """Declares the checkpoint `generation` complete for all the queues in `ends`, or for none. `ends` has the
-partitions' next offsets by queue id, in decimal. `cut_at` is a time of this cluster."""
+partitions' next offsets by queue id, in decimal. `cut_at` is a time of this cluster. `epoch` and `mark` are
+from the primary's `mark_history`, and need feature level 10."""
 
 
 class StandbyReport(TypedDict):
@@ -140,6 +150,20 @@ REPORT_STANDBYS = Operation("report_standbys", ReportStandbys, Empty, "admin", a
 """Tells this node what the mirror of the standbys `followed` has found, in place of any earlier report on one of
 them. `missing` has the ids of the queues of `source` that have no standby, by the names that those would have.
 `split` has the standbys that are not in the groups of the queues that share their transactions."""
+
+
+class StandbyNotice(TypedDict):
+    busy: list[QueueId]
+    full: list[QueueId]
+
+
+class NoteStandbys(TypedDict):
+    notice: Annotated[StandbyNotice, Field("map")]
+
+
+NOTE_STANDBYS = Operation("note_standbys", NoteStandbys, Empty, "admin", audit="first read")
+"""Tells this node, for 10 seconds, the ids of the standbys whose mirror has just found or copied new messages (`busy`),
+and of those for whose next checkpoint it finds no room (`full`)."""
 
 
 class PromoteQueues(TypedDict):

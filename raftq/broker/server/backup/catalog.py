@@ -13,16 +13,17 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from raftq.base import last_release, levels
 from raftq.base.limits import KIB
 from raftq.base.reserved_names import RESTORE_LABEL
 from raftq.base.security import scram
 from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import MetadataMachine, Queue, commands
-from raftq.broker.metadata.records import OUTSIDE, QueueHistory, Settings, TransactionUse
+from raftq.broker.metadata.records import OUTSIDE, Epoch, QueueHistory, Settings, TransactionUse
 from raftq.broker.server.access.master_keys import MasterKeys
 from raftq.broker.server.admin.paging import SLICE_QUEUES
-from raftq.broker.server.backup.history import HistoryReports
+from raftq.broker.server.backup.uptime import UptimeReports
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
@@ -49,7 +50,9 @@ class BackupCatalog:
     def __init__(self, context: NodeContext, master_keys: MasterKeys) -> None:
         self._context = context
         self._master_keys = master_keys
-        self._history = HistoryReports(context)
+        self._uptime = UptimeReports(context)
+        self._epoch_id: int | None = None
+        """The random id under which this process marks the cluster's history."""
         self._reported_run = 0
         """The last backup that has reported damage. Its request may be repeated."""
         self._versions: dict[bytes, bytearray] = {}
@@ -91,8 +94,18 @@ class BackupCatalog:
     async def _catalog(self, call: ServerCall, fields: ops.GetCatalog) -> ops.CatalogPage:
         metadata, cluster = call.metadata, self._context.host.identity.cluster
         page = await self._page(lambda: _catalog_of(metadata, cluster), fields)
-        page["history"] = self._history.report()
+        if levels.HISTORY_MARKS.at(metadata.level):
+            page["epochs"] = [(each.id, each.first, each.last) for each in metadata.epochs()]
+        if last_release.PROVES_BY_UPTIME:
+            page["history"] = self._uptime.report()
         return page
+
+    @serves(ops.MARK_HISTORY)
+    async def _mark_history(self, call: ServerCall, _fields: ops.Empty) -> ops.Marked:
+        if self._epoch_id is None:
+            self._epoch_id = self._context.environment.entropy.bits(62)
+        epoch = await call.change(commands.MarkHistory(self._epoch_id), Epoch)
+        return {"mark": (epoch.id, epoch.last)}
 
     @serves(ops.BACKUP_USERS)
     async def _users(self, call: ServerCall, fields: ops.GetCatalog) -> ops.CatalogPage:

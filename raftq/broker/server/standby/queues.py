@@ -41,7 +41,7 @@ def _status(call: ServerCall, number: QueueId) -> ops.StandbyStatus:
     elif row.generation:
         state, lag = "standby", max(call.context.environment.clock.wall() - row.cut_at, 0)
     use = call.metadata.transaction_use.get(number)
-    return {
+    status: ops.StandbyStatus = {
         "name": queue.name,
         "queue": queue_map(queue),
         "state": state,
@@ -55,6 +55,14 @@ def _status(call: ServerCall, number: QueueId) -> ops.StandbyStatus:
         "family": use.family if use else 0,
         "reach": use.reach if use else 0,
     }
+    if row.mark:
+        status["mark"] = row.mark
+    if not row.move:
+        notices, now = call.context.standby_notices, call.context.now()
+        status["is_full"] = notices.is_full(row, now)
+        if (quiet_micros := notices.quiet_micros(number, now)) is not None:
+            status["quiet_us"] = quiet_micros
+    return status
 
 
 @serves(ops.STANDBY_QUEUES)
@@ -158,7 +166,9 @@ def _check_ends(fields: ops.CommitStandbys) -> None:
 @serves(ops.COMMIT_STANDBYS, check=_check_ends)
 async def _commit(call: ServerCall, fields: ops.CommitStandbys) -> ops.Empty:
     ends = tuple((QueueId(int(queue)), each) for queue, each in fields["ends"].items())
-    command = commands.CommitStandbys(fields["run"], fields["generation"], fields["cut_at"], ends)
+    epoch, number = fields.get("epoch"), fields.get("mark")
+    mark = UNSET if epoch is None or number is None else (epoch, number)
+    command = commands.CommitStandbys(fields["run"], fields["generation"], fields["cut_at"], ends, mark)
     await call.change(command)
     return {}
 
@@ -170,6 +180,16 @@ async def _report(call: ServerCall, fields: ops.ReportStandbys) -> ops.Empty:
     except ValidationError as error:
         raise InvalidArgument(f"the report is malformed: {error}") from error
     call.context.standby_reports.replace(call.metadata, report)
+    return {}
+
+
+@serves(ops.NOTE_STANDBYS)
+async def _note(call: ServerCall, fields: ops.NoteStandbys) -> ops.Empty:
+    try:
+        notice = convert(fields["notice"], ops.StandbyNotice)
+    except ValidationError as error:
+        raise InvalidArgument(f"the notice is malformed: {error}") from error
+    call.context.standby_notices.note(call.metadata, notice, call.context.now())
     return {}
 
 

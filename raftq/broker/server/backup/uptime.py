@@ -1,7 +1,8 @@
-"""Reports what this node can tell about steps back in time of its cluster, for `raftq/copies/backup/history.py`.
+"""Reports this node's uptime for `raftq/copies/backup/uptime.py`. Only `last_release.PROVES_BY_UPTIME` needs it.
 
-There are two kinds. The metadata records a group's recovery or abandonment. A restore of all data directories
-leaves no record, but it stops every node. So nothing has gone back while a node has run and seen no recovery.
+A cluster goes back in two ways. The metadata records a group's recovery or abandonment. A restore of all data
+directories leaves no record, but it stops every node. So nothing has gone back while a node has run and seen no
+recovery.
 """
 
 from raftq.base.ids import Micros
@@ -9,7 +10,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.server.context import NodeContext
 
 
-class HistoryReports:
+class UptimeReports:
     """Notes when this node has joined its cluster's work, or last learned of a recovery."""
 
     def __init__(self, context: NodeContext) -> None:

@@ -1,14 +1,14 @@
-"""Works out since when a cluster is known not to have gone back in time. Pure.
+"""Works out since when a cluster is known not to have gone back in time, from its nodes' uptime. Pure.
 
-Compaction removes the batches that would show a step back, and a deleted queue leaves nothing to compare. A
-standby's mirror then relies on what the metadata leader reports with each catalog (`broker/server/backup/history.py`).
+The metadata leader reports that with each catalog (`broker/server/backup/uptime.py`). Only
+`last_release.PROVES_BY_UPTIME` needs it.
 """
 
 from raftq.base.ids import NEVER
 from raftq.base.wire import operations as ops
 
 
-class ClusterHistory:
+class ClusterUptime:
     """Joins a cluster's reports, which must be noted in the order in which it made them. Times are monotonic."""
 
     def __init__(self) -> None:
