@@ -42,7 +42,6 @@ class ReservedName:
 
 
 COPIES: Final[dict[Kind, str]] = {
-    "cursor": "a move between clusters that republishes the messages",
     "subscription": "the copying of subscriptions between the clusters of a federation",
     "label": "a queue that a mirror, a move or a restore creates",
     "header": "a dead letter that is sent back to its queue",
@@ -64,35 +63,34 @@ READY_CANCELS_CURSOR: Final = _declare(ReservedName(
     "cursor", "raftq-cancels-ready", is_prefix=True, owner="queue.administration.cancelling",
     meaning="A ready message of this partition has been cancelled. Without it, a mirror looks only for "
             "cancellations of scheduled messages, and would deliver the copy.",
-    is_node_only=True, is_copied=False,
+    is_node_only=True,
 ))
 PENDING_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-pending-", is_prefix=True, owner="server.subscriptions",
     meaning="The subscription whose hashed name follows is being created or deleted. "
             "The offset is the fencing token of that change.",
-    is_node_only=True, is_copied=False,
+    is_node_only=True,
 ))
 READS_ALL_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-pending-all-", is_prefix=True, owner="server.admin.all_readers",
     meaning="The reader of the cursor whose hashed name follows reads all partitions.",
-    is_node_only=True, is_copied=False,
+    is_node_only=True,
 ))
 SKIPPED_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-skipped-", is_prefix=True, owner="server.standby.skipped",
     meaning="The promotion of a standby has left out the range of offsets that follows.",
-    is_node_only=True, is_copied=False,
+    is_node_only=True,
 ))
 WITHHELD_CURSOR: Final = _declare(ReservedName(
     "cursor", "raftq-skipped-settled", owner="queue.administration.withholding",
     meaning="Below its offset, readers get no settled message, because `delete_key` could not reach them all. "
             "It shares the prefix of promotions, so that released nodes do not take it for a reader.",
-    is_node_only=True, is_copied=False,
+    is_node_only=True,
 ))
 _UNFOLDED_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-unfolded-", is_prefix=True, owner="queue.administration.folding",
     meaning="Followed by `until`. The offset is the log time until which the partition keeps a record of each "
             "finished message. Only stored data has it.",
-    is_copied=True,
 ))
 UNFOLDED_UNTIL_CURSOR: Final = _UNFOLDED_CURSOR_PREFIX + "until"
 
@@ -101,32 +99,26 @@ UNFOLDED_UNTIL_CURSOR: Final = _UNFOLDED_CURSOR_PREFIX + "until"
 FIRST_PASS_CURSOR: Final = _declare(ReservedName(
     "cursor", "raftq-first-pass", is_prefix=True, owner="federation.mirrors.first_pass",
     meaning="The mirror into this queue has not yet finished copying the backlog that it began with.",
-    is_copied=True,
 ))
 MIRRORED_FROM_CURSOR: Final = _declare(ReservedName(
     "cursor", "raftq-mirrored-from", is_prefix=True, owner="federation.mirrors.first_pass",
     meaning="The source offset from which the mirror into this queue has copied every message. Audits read it.",
-    is_copied=True,
 ))
 UPSTREAM_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-mirror-", is_prefix=True, owner="federation.mirrors.lineage",
     meaning="The ids of a mirror's source and of one queue upstream of it follow. They reveal a loop of mirrors.",
-    is_copied=True,
 ))
 ORIGIN_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-origin-", is_prefix=True, owner="federation.copying.origin",
     meaning="The cluster and id that this queue had before it moved follow. Mirrors recognize it by them.",
-    is_copied=False,
 ))
 LAYOUT_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-slot-", is_prefix=True, owner="federation.clusters.slot_markers",
     meaning="This queue's position in a federated queue follows, so that a lost registry can be rebuilt.",
-    is_copied=True,
 ))
 SUBSCRIBED_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-slot-subscribed-", is_prefix=True, owner="federation.subscription_markers",
     meaning="Every cluster of this federated queue has the subscription whose hashed name follows.",
-    is_copied=True,
 ))
 HOLD_PREFIX: Final = _declare(ReservedName(
     "subscription", "raftq-mirror-", is_prefix=True, owner="federation.mirrors.holds",
@@ -135,8 +127,8 @@ HOLD_PREFIX: Final = _declare(ReservedName(
     is_copied=False,
 ))
 MOVE_GUARD_PREFIX: Final = _declare(ReservedName(
-    "subscription", "raftq-move", is_prefix=True, owner="federation.moves.republishing",
-    meaning="Keeps a queue's messages while it moves between clusters.",
+    "subscription", "raftq-move", is_prefix=True, owner="federation.moves.legacy",
+    meaning="Keeps a queue's messages during an unfinished move of 0.9.0 or earlier.",
     is_copied=True,
 ))
 STAND_IN_SUBSCRIPTION: Final = _declare(ReservedName(

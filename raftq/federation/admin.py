@@ -322,12 +322,15 @@ class FederationAdministration:
         """
         registry = self._registry
         record = await registry.registered(name)
-        if not cancel:
-            await self._check_drain(name, allow_open=allow_open)
+        queues = [] if cancel else await self._queues_on(name)
+        if queues:
+            await self._check_drain(name, queues, allow_open=allow_open)
         await self._put(record, draining=not cancel)
         moved: dict[str, str] = {}
         closed: list[str] = []
-        while not cancel and (queues := [each for each in await self._queues_on(name) if each.name not in closed]):
+        if not (cancel or queues):  # One may have been created before the cluster was closed.
+            queues = await self._queues_on(name)
+        while queues:
             member = registry.member(name)
             await member.reach()
             fed = {each.config.get("dead_letter_queue") for each in await member.list_queues()}
@@ -337,6 +340,7 @@ class FederationAdministration:
             for queue in unfed or queues[:1]:
                 if to := await self._move_away(queue.name, name, progress, closed, allow_open=allow_open):
                     moved[queue.name] = to
+            queues = [each for each in await self._queues_on(name) if each.name not in closed]
         if closed:
             raise QueueNotEmpty(
                 f"cluster {name!r} is draining, and has closed its parts of {abridged(closed, _NAMES_SHOWN)} to sends; "
@@ -344,13 +348,11 @@ class FederationAdministration:
             )
         return moved
 
-    async def _check_drain(self, name: str, *, allow_open: bool | None) -> None:
+    async def _check_drain(self, name: str, queues: list[QueueRecord], *, allow_open: bool | None) -> None:
         """Refuse a drain before it changes anything, if one of its parts can neither move nor be closed."""
         registry = self._registry
         others = {each.name for each in (await registry.list_clusters()).values() if not each.draining} - {name}
-        source, queues = registry.member(name), await self._queues_on(name)
-        if not queues:
-            return
+        source = registry.member(name)
         await source.reach()
         await check_admin([source])
         weaker = await self._weaker_than(name, allow_open=allow_open)

@@ -7,26 +7,25 @@ from raftq.base.reserved_names import is_compared, is_copied, is_internal_cursor
 
 
 @pytest.mark.parametrize(
-    ("cursor", "hidden_by", "copied"),
+    ("cursor", "hidden_by"),
     [
-        ("raftq-cancels-ready", "raftq-cancels-ready", False),
-        ("raftq-pending-0a", "raftq-pending-", False),
-        ("raftq-pending-all-0a", "raftq-pending-", False),
-        ("raftq-skipped-3-9", "raftq-skipped-", False),
-        ("raftq-skipped-settled", "raftq-skipped-", False),
-        ("raftq-origin-0a-7", None, False),
-        ("raftq-first-pass", None, True),
-        ("raftq-mirrored-from", None, True),
-        ("raftq-mirror-0a-0b", None, True),
-        ("raftq-slot-0-of-2", None, True),
-        ("raftq-slot-subscribed-0a-", None, True),
-        ("raftq-unfolded-until", None, True),
+        ("raftq-cancels-ready", "raftq-cancels-ready"),
+        ("raftq-pending-0a", "raftq-pending-"),
+        ("raftq-pending-all-0a", "raftq-pending-"),
+        ("raftq-skipped-3-9", "raftq-skipped-"),
+        ("raftq-skipped-settled", "raftq-skipped-"),
+        ("raftq-origin-0a-7", None),
+        ("raftq-first-pass", None),
+        ("raftq-mirrored-from", None),
+        ("raftq-mirror-0a-0b", None),
+        ("raftq-slot-0-of-2", None),
+        ("raftq-slot-subscribed-0a-", None),
+        ("raftq-unfolded-until", None),
     ],
 )
-def test_internal_cursors(cursor, hidden_by, copied):
+def test_internal_cursors(cursor, hidden_by):
     assert is_internal_cursor(queue="q", cursor=cursor)
     assert node_only_prefix(cursor) == hidden_by
-    assert is_copied("cursor", cursor) is copied
 
 
 @pytest.mark.parametrize("name", ["billing", "raftq-billing", "raftq", "checkpoint", "my-raftq-dead-"])

@@ -25,6 +25,7 @@ from raftq.federation.member import MemberClient
 from raftq.federation.mirrors.holds import list_holds
 from raftq.federation.moves.checks import cannot_leave
 from raftq.federation.queues import holds_messages
+from raftq.federation.subscriptions import check_unfiltered
 
 _TIES_KEYS: Final = ("ordering", "max_in_flight_per_key", "delivery_rate_per_key")
 """With these options, a key's messages depend on each other (rule 2)."""
@@ -56,6 +57,7 @@ async def check_closable(queue: QueueRecord, source: MemberClient, heir: MemberC
         raise _keys_in_two_parts(name, source, option)
     if await list_holds(source, name):
         raise _refusal(name, source, "leave its mirror without messages", "end that with `raftq mirror --remove`")
+    check_unfiltered(name, part.filters)
     present = (await heir.run(heir.describe_queue(name))).subscriptions
     if has_slots and (lacking := sorted(part.subscriptions.keys() - present.keys())):
         problem = f"leave subscription {lacking[0]!r} without messages"
