@@ -95,7 +95,8 @@ class Jobs:
         on_start: A plain or async function that each process of a worker calls before its first job.
         on_stop: Like `on_start`, but called after the last job.
         **client_options: Options of `AsyncClient`, such as `timeout` and `token`. Without
-            `encryption_keys`, it reads `RAFTQ_ENCRYPTION_KEYS`.
+            `encryption_keys`, it reads `RAFTQ_ENCRYPTION_KEYS`. A queue that a key fits is created encrypted,
+            and a plain one takes no new calls, unless its options have `"encrypted": False`.
 
     Raises:
         InvalidArgument: An option is not valid.

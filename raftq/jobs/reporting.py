@@ -93,7 +93,7 @@ def _amount(value: Any, name: str) -> float:
         number = int(value) if isinstance(value, Integral) else float(value)
         if 0 <= number < _AMOUNT_LIMIT:
             return number
-    # The error is stored in the clear, so it must not quote what may be an encrypted task's data.
+    # The error is logged, so it must not quote what may be an encrypted task's data.
     raise InvalidArgument(f"{name} is a number from 0 to 2**63, not this {type(value).__name__}")
 
 

@@ -103,7 +103,8 @@ class Site:
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
         self._stack = AsyncExitStack()
-        self.url = self._enter(Cluster(1, data=data, groups=2, **options)).url
+        self.cluster = self._enter(Cluster(1, data=data, groups=2, **options))
+        self.url = self.cluster.url
 
     def _run(self, coroutine):
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()

@@ -23,6 +23,9 @@ import raftq
 from raftq.base.labels import OwnLabels
 from raftq.base.queue_options import labels_of
 from raftq.cli.main import app as command_line
+from raftq.client.encryption import Keyring
+from raftq.client.transport.connection import Connection
+from raftq.embedded.metrics import metrics_page
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs import Jobs, Retry, current
 
@@ -30,7 +33,7 @@ pytestmark = pytest.mark.cluster
 
 SECRET = "the-banks-marked-secret"
 BANK_ERROR = "the bank's own error"
-"""A task's error is not encrypted, but no view of the shop may show it."""
+"""No view of the shop may show it, although the tools have the bank's key."""
 KEY = bytes(range(32))
 BANK_QUEUES = "bank.default", "bank.vault", "bank.raftq-flows"
 SHOP_QUEUES = "default", "forwarding", "letters", "raftq-flows"
@@ -83,6 +86,19 @@ class TenantSite:
         self.keys = {f"bank.{name}": [KEY] for name in ("vault", "raftq-results", "raftq-flows")}
         endpoint = site.gateway(client_options=LOGIN, encryption_keys=self.keys)
         self.visitor = Visitor(endpoint).log_in(**LOGIN)
+
+    def files(self):
+        contents = []
+        for path in self.directory.rglob("*"):
+            with suppress(FileNotFoundError, IsADirectoryError):
+                contents.append(path.read_bytes())
+        return contents
+
+    def node_metrics(self):
+        async def scrape():
+            return (await metrics_page(self.site.cluster.nodes["n1"]._runtime._node)()).body
+
+        return self.site._run(scrape())
 
     def user(self, name, *patterns):
         self.admin.create_user(name)
@@ -142,7 +158,7 @@ def open_bank(world):
 
     def refuse(secret):
         current().report(1, cursor=secret)
-        raise ValueError(BANK_ERROR)
+        raise ValueError(f"{BANK_ERROR} quotes {secret}")
 
     pay = jobs.task(name="pay", queue="vault", keep_result=True)(lambda secret: secret)
     fail = jobs.task(name="refuse", queue="vault", keep_result=True, delivery_limit=1)(refuse)
@@ -161,6 +177,31 @@ def open_bank(world):
         waiting.add(pay, SECRET)
     later = pay.using(delay="1h").enqueue(SECRET)
     return [*found, waiting.job, later, note.using(delay="1h").enqueue(1), note.enqueue(1)]
+
+
+def record_traffic(monkeypatch):
+    """Return a list that gets the frames which nodes send to any client."""
+    frames, take = [], Connection._take
+
+    def record(connection, frame):
+        frames.append(bytes(frame.body))
+        take(connection, frame)
+
+    monkeypatch.setattr(Connection, "_take", record)
+    return frames
+
+
+def places_with(text, world, traffic, caplog):
+    """Return where the text is readable. A worker's own log does not count, because it keeps its tracebacks."""
+    others = [caplog.handler.format(each) for each in caplog.records if each.name != "raftq.worker"]
+    contents = {
+        "files": world.files(),
+        "logs": [line.encode(errors="replace") for line in others],
+        "metrics": [world.page("/metrics").encode(), world.node_metrics()],
+        "traffic": traffic,
+    }
+    assert all(map(any, contents.values()))
+    return {place for place, parts in contents.items() if any(text.encode() in part for part in parts)}
 
 
 def view_of_bank(world, jobs):
@@ -298,11 +339,12 @@ def act_on_the_shop(world, ids, generator):
 def test_one_application_reaches_nothing_of_another(seed, tmp_path, caplog, monkeypatch):
     caplog.set_level(logging.INFO)
     generator = random.Random(seed)
+    traffic = record_traffic(monkeypatch)
     with ExitStack() as stack:
         world = TenantSite(tmp_path, stack)
         bank_jobs = open_bank(world)
         before = view_of_bank(world, bank_jobs)
-        assert SECRET in str(before)
+        assert f"quotes {SECRET}" in str(before)
         token = world.user("shop", *SHOP_QUEUES, "raftq-*")
         client = stack.enter_context(raftq.Client(world.site.url, token=token))
         real_ids, records = open_shop(world, world.shop(token), client)
@@ -346,8 +388,21 @@ def test_one_application_reaches_nothing_of_another(seed, tmp_path, caplog, monk
             if view != after[name]
         ]
         assert not world.faults, "\n".join(world.faults)
-    assert SECRET not in caplog.text
-    files = [path for path in tmp_path.rglob("*") if path.is_file()]
-    contents = [path.read_bytes() for path in files]
-    assert any(b"still works" in content for content in contents)
-    assert not any(SECRET.encode() in content for content in contents)
+        assert places_with("still works", world, traffic, caplog) >= {"files", "traffic"}
+        assert not places_with(SECRET, world, traffic, caplog)
+    assert f"{BANK_ERROR} quotes {SECRET}" in caplog.text  # In the worker's log.
+    assert not any(SECRET.encode() in content for content in world.files())
+
+
+def test_the_search_for_secrets_finds_planted_leaks(tmp_path, caplog, monkeypatch):
+    caplog.set_level(logging.INFO)
+    traffic = record_traffic(monkeypatch)
+    monkeypatch.setattr(Keyring, "seal_error", lambda _keyring, _key, error: error)
+    with ExitStack() as stack:
+        world = TenantSite(tmp_path, stack)
+        open_bank(world)
+        assert places_with(SECRET, world, traffic, caplog) == {"files", "traffic"}
+        logging.getLogger("raftq.node").info(SECRET)
+        assert "logs" in places_with(SECRET, world, traffic, caplog)
+        world.admin.create_queue(SECRET)  # Metrics name the queues.
+        until(lambda: "metrics" in places_with(SECRET, world, traffic, caplog))

@@ -122,3 +122,17 @@ def test_a_time_limit_or_an_expiry_is_one_unhandled_event_in_the_senders_trace(p
     for event in events:
         assert event["exception"]["values"][-1]["mechanism"]["handled"] is False
         assert event["contexts"]["trace"]["trace_id"] == trace_id
+
+
+@pytest.mark.parametrize(("is_encrypted", "processes"), [(False, 0), (True, 0), (True, 1)])
+def test_sentry_gets_no_local_variables_of_an_encrypted_job(
+    create, work, tmp_path, monkeypatch, is_encrypted, processes
+):
+    if is_encrypted:
+        monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"*={'ab' * 32}")
+    enqueue(create(), "raises")
+    work(*[f"--processes={processes}"] * processes)
+    errors = [error for event in read_events(tmp_path / "events") for error in event["exception"]["values"]]
+    frames = [frame for error in errors for frame in error["stacktrace"]["frames"]]
+    assert "raises" in {frame["function"] for frame in frames}
+    assert any("vars" in frame for frame in frames) != is_encrypted

@@ -35,7 +35,7 @@ _AllowHost = Annotated[
 ]
 _KeyFile = Annotated[
     Path | None,
-    typer.Option(**FILE, help="Encrypt new queues. Each line is KEY or QUEUE=KEY, with 64 hex digits per key."),
+    typer.Option(**FILE, help="Encrypt new queues. Each line has a key of 64 hex digits, alone or as orders=HEX."),
 ]
 _Certificate = Annotated[Path | None, typer.Option(**FILE, help="Serve HTTPS with this PEM chain.")]
 _Federation = Annotated[bool, typer.Option("--federation", help="Serve the federation whose home cluster is --url.")]

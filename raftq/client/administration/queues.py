@@ -467,6 +467,7 @@ class Administration(ChosenMessages):
 
         Each status reflects everything that was confirmed before the call. It is "unknown" once raftq
         has forgotten the outcome, and for a receipt of an earlier queue with this name.
+        Its error needs the receive permission, and in an encrypted queue the key.
 
         Args:
             name: The name of the queue.

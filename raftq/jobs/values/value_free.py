@@ -1,6 +1,7 @@
 """Gives raftq's errors about a task's arguments and results a second text, which quotes no value.
 
-A job's error is stored in the clear, and logged. So for an encrypted task, only that text leaves raftq.
+Such an error reaches logs and error trackers, and may be stored with a plain job of the same flow.
+So for an encrypted task, only that text leaves raftq.
 
 Rules:
 1. An error has a value-free text only if `with_value_free` gave it one. So a new error, or one of pydantic or of a

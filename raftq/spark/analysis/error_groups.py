@@ -12,6 +12,8 @@ from typing import Final
 MASK: Final = "#"
 
 PATTERNS: Final = (
+    # The text of an encrypted error.
+    r"(?<=\[encrypted:)[\w=-]+",
     # An email address. The lookbehind keeps a long word from being scanned once for each character.
     r"(?<![\w.+-])[\w.+-]+@[\w-]+\.[\w.-]*\w",
     # A UUID, a hash or a MAC address, parts of which may happen to have no digit.

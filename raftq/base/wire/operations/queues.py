@@ -678,7 +678,8 @@ StatusRow = Annotated[tuple[str, str, str, int, int], "state, reason, error, del
 MessageStatuses = TypedDict("MessageStatuses", {"statuses": list[StatusRow]})
 MESSAGE_STATUS = Operation("message_status", GetMessageStatus, MessageStatuses, "send", "partition leader")
 """A linearizable read of the status of messages, which must all be in `partition`. They are "unknown" if the
-queue has another `id`. `until` is as in `message_states`."""
+queue has another `id`. `until` is as in `message_states`. Without the receive permission, an error has only the
+marks of a job that is unknown or given up."""
 
 
 AWAITED_MAX = 256
