@@ -14,7 +14,7 @@ from raftq.broker.queue.replies import Committed, PartlySettled
 from raftq.errors import RaftqError
 
 
-def _joined(ranges):
+def joined(ranges):
     """Joins equal neighbours. Where a release in steps has split a span is of no consequence."""
     found = []
     for start, stop, *rest in ranges:
@@ -55,6 +55,17 @@ class Site:
 
     def partition(self, queue):
         return self.group.state.partitions[self.queues[queue], 0]
+
+    def offset(self, queue, offset):
+        """The offset in the group of a message that the site calls `offset`."""
+        return offset
+
+    def position(self, queue, offset):
+        """The same for a place before that message."""
+        return offset
+
+    def range(self, queue, start, stop):
+        return self.offset(queue, start), self.offset(queue, stop)
 
     def batch(self, queue, bodies, **options):
         """`times`, `due` and `expire` are relative to now."""
@@ -124,7 +135,7 @@ class Site:
             delivery=self._numbers[found.delivery],
             queue=self.queues.index(found.queue),
             deadline=self.time(found.deadline),
-            ranges=_joined(ranges),
+            ranges=joined(ranges),
             suspicions=(),
             failures=(),
         )
@@ -137,7 +148,9 @@ class Site:
 
     def _items(self, delivery, ranges):
         where = (self.queues[delivery.queue], 0, delivery.subscription)
-        return [(*where, self._deliveries[delivery.delivery], *each[:2]) for each in ranges]
+        return [
+            (*where, self._deliveries[delivery.delivery], *self.range(delivery.queue, *each[:2])) for each in ranges
+        ]
 
     def _home(self, client, queue):
         """The client's own group, unless the queue has left its cluster."""
@@ -177,7 +190,10 @@ class Site:
         ]
 
     def settle_leases(self, queue, subscription, changes):
-        rows = [leases.LeaseChange(0, self._deliveries[number], *rest) for number, *rest in changes]
+        rows = [
+            leases.LeaseChange(0, self._deliveries[number], self.offset(queue, offset), action)
+            for number, offset, action in changes
+        ]
         command = leases.SettleLeases(self.queues[queue], subscription, tuple(rows))
         return self.send(leases.encode_settle(command))
 
@@ -207,7 +223,7 @@ class Site:
             "next": [
                 (each.first_ready, self.time(each.next_due), self.time(each.next_expiry)) for each in stats.statuses
             ],
-            "messages": {name: _joined(map(self._standing, found)) for name, found in standings.items()},
+            "messages": {name: joined(map(self._standing, found)) for name, found in standings.items()},
             "outcomes": [(each.discarded, each.released) for each in partition.subscriptions.values()],
             "shipments": [each.dead.shipment for each in partition.subscriptions.values()],
             "cursors": machine.cursors(*where),

@@ -66,15 +66,17 @@ def use_same_draws(monkeypatch):
     monkeypatch.setattr(requeueing, "xxh3_64_intdigest", lambda data: xxh3_64_intdigest(data[4:]))
 
 
-def _plain(reply):
+def plain(reply):
     """The texts of errors name queues by id."""
     return (type(reply), reply.outcome) if isinstance(reply, RaftqError) else reply
 
 
 class Twins:
+    copy_site = Site
+
     def __init__(self, seed):
         self.draw, self.clock = Random(seed), Clock()
-        self.original, self.copy = Site(Group(0, self.clock)), Site(Group(1, self.clock))
+        self.original, self.copy = Site(Group(0, self.clock)), self.copy_site(Group(1, self.clock))
         self.groups = [self.copy.group]
         usual = {"delivery_limit": 3, "visibility_timeout": 6, "max_messages": 60, "dedup_window": 20}
         kinds = QUEUE_KINDS[seed % len(QUEUE_KINDS)], self.draw.choice(QUEUE_KINDS)
@@ -90,8 +92,8 @@ class Twins:
             self.connect()
 
     def both(self, request):
-        expected = _plain(request(self.original))
-        found = _plain(request(self.copy))
+        expected = plain(request(self.original))
+        found = plain(request(self.copy))
         assert found == expected
         return expected
 
@@ -330,9 +332,12 @@ class Twins:
         end = self.original.partition(queue).next_offset + 1
         chosen = dict.fromkeys(self.draw.choices(range(max(end - 20, 0), end), k=3))
         request, skips = self._next(), self.draw.random() < 0.5
-        self._retriable(
-            lambda site: site.send(chosen_command(site.partition(queue), name, chosen, request, skips=skips))
-        )
+
+        def send(site):
+            offsets = dict.fromkeys(site.offset(queue, each) for each in chosen)
+            return site.send(chosen_command(site.partition(queue), name, offsets, request, skips=skips))
+
+        self._retriable(send)
 
     def sweep(self):
         draw = self.draw
@@ -355,34 +360,45 @@ class Twins:
     def seek(self):
         queue, name = self._where()
         target = self.draw.choice((0, self._offset(queue)))
-        self.both(lambda site: site.send(seek_command(site.partition(queue), name, target)))
+        self.both(lambda site: site.send(seek_command(site.partition(queue), name, site.position(queue, target))))
 
     def forward(self):
         self.shipped += self.draw.randrange(2)
         (queue, name), shipment = self._where(), DeadLetterShipment(NEIGHBOUR, 0, self.shipped)
         start = self._offset(queue)
-        ranges = [(start, start + 9)] * self.draw.randrange(2)
-        self.both(lambda site: site.send(encode_forward(site.queues[queue], 0, name, shipment, ranges)))
+        count = self.draw.randrange(2)
+
+        def request(site):
+            ranges = [site.range(queue, start, start + 9)] * count
+            return site.send(encode_forward(site.queues[queue], 0, name, shipment, ranges))
+
+        self.both(request)
 
     def mark(self):
         """Set a cursor or a hold, or cancel scheduled messages."""
         (queue, name), kind = self._where(), self.draw.randrange(3)
         offset = self._offset(queue)
-        if not kind:
-            self._operate(queue, encode_cancel, offsets=range(offset, offset + 20))
-            return
-        offset = self.draw.choice((offset, None))
-        if kind == 1:
-            self._operate(queue, encode_set_cursor, cursor=name, offset=offset)
-        else:
-            self.both(lambda site: site.send(encode_set_hold(SetHold(site.queues[queue], 0, name, offset))))
+        is_set = not kind or self.draw.choice((True, False))
+
+        def request(site):
+            where = {"queue": site.queues[queue], "partition": 0}
+            position = site.position(queue, offset) if is_set else None
+            if not kind:
+                offsets = [site.offset(queue, each) for each in range(offset, offset + 20)]
+                return site.send(encode_cancel(SESSIONLESS, **where, offsets=offsets))
+            if kind == 1:
+                return site.send(encode_set_cursor(SESSIONLESS, **where, cursor=name, offset=position))
+            return site.send(encode_set_hold(SetHold(*where.values(), name, position)))
+
+        self.both(request)
 
     def retain(self):
         (queue, _), expires = self._where(), self.draw.random() < 0.4
-        offset = self._offset(queue) if expires else self.original.partition(queue).bounds.needed_from
+        offset = self._offset(queue) if expires else None
 
         def request(site):
-            machine, bounds = site.group.machine, (RetentionBound(site.queues[queue], 0, offset),)
+            bound = site.position(queue, offset) if expires else site.partition(queue).bounds.needed_from
+            machine, bounds = site.group.machine, (RetentionBound(site.queues[queue], 0, bound),)
             if expires:
                 return site.send(machine.expire_command(bounds))
             reply = site.send(machine.release_command(site.group.index, bytes(16), bounds))
@@ -538,7 +554,8 @@ class MovingTwins(Twins):
             partition = self.copy.partition(queue)
             expected, found = _bodies(self.original, queue), _bodies(self.copy, queue)
             for offset, body in expected.items():
-                assert found.get(offset) == body or partition.is_gone(offset, offset + 1)
+                there = self.copy.offset(queue, offset)
+                assert found.get(there) == body or partition.is_gone(there, there + 1)
             hosts = [each for each in self.groups if each.machine.has_queue(partition.queue)]
             assert hosts == [self.copy.group]
 

@@ -277,7 +277,7 @@ def check_invariants(machine):
         for found in stats.subscriptions:
             unfinished = found.ready + found.in_flight + found.delayed
             ended = found.settled + found.dead + found.discarded
-            assert stats.next_offset - found.start == unfinished + ended
+            assert state.partitions[queue, partition].messages_from(found.start) == unfinished + ended
             assert min(found[2:]) >= 0
             most = max(most, unfinished)
         assert most <= stats.messages <= stats.next_offset - stats.needed_from
@@ -320,7 +320,8 @@ def check_retention(partition):
                 continue  # Its oldest ranges are forgotten, and truncation counts it with "settled".
             assert count == remembered.get(reason, 0) + subscription.released.get(reason, 0)
         below = max(0, partition.bounds.released - subscription.start)
-        assert below + subscription.folded.count() == sum(subscription.released.values())
+        jumped = partition.jumps.skipped_between(subscription.start, partition.next_offset)
+        assert below + subscription.folded.count() - jumped == sum(subscription.released.values())
         assert subscription.released.get("settled", 0) <= subscription.settled
 
 

@@ -48,9 +48,12 @@ def jump(state: QueueGroupState, partition: Partition, floor: int) -> None:
     state.touch(state.shared)
     partition.jump_to(stop)
     state.shared.next_delivery = max(state.shared.next_delivery, stop)
-    # Epochs are too narrow to follow the clock. This way, two restores of one backup still almost surely differ.
-    skipped = _SKIPPED_EPOCHS + stop // _OFFSETS_PER_MILLISECOND % _SKIPPED_EPOCHS
-    partition.epoch = (partition.epoch + skipped) % EPOCH_MAX
+    partition.epoch = (partition.epoch + skipped_epochs(stop)) % EPOCH_MAX
+
+
+def skipped_epochs(floor: int) -> int:
+    """Epochs are too narrow to follow the clock. With this skip, two restores of one backup almost surely differ."""
+    return _SKIPPED_EPOCHS + floor // _OFFSETS_PER_MILLISECOND % _SKIPPED_EPOCHS
 
 
 def reach_floor(state: QueueGroupState, partition: Partition, floor: int) -> None:

@@ -33,7 +33,9 @@ from raftq.log.machine import Applied, Meta
 def _most_wanted(partition: Partition, start: int, counted: MatchCount) -> tuple[int, int]:
     """Return bounds on the messages and bytes from `start` on that match the filter."""
     end = partition.next_offset
-    uncounted_from = min(max(start, counted.counted_to), end)
+    uncounted_from = partition.bounds.skip_unneeded(max(start, counted.counted_to))
+    if uncounted_from >= end:
+        return counted.messages, counted.message_bytes
     messages = counted.messages + partition.messages_from(uncounted_from)
     return messages, counted.message_bytes + partition.sizes.between(uncounted_from, end)
 

@@ -98,7 +98,8 @@ def _derive_arrivals(partition: Partition, old: QueueConfig, now: int) -> None:
                 for part in arrivals.waiting.missing(start, stop)
             ]
         )
-    unknown = arrivals.waiting.missing(partition.bounds.needed_from, partition.next_offset)
+    stored = partition.jumps.missing(partition.bounds.needed_from, partition.next_offset)
+    unknown = [part for each in stored for part in arrivals.waiting.missing(*each)]
     arrivals.add([(now, *part) for part in unknown])
 
 

@@ -291,7 +291,7 @@ def truncate_history(state: QueueGroupState, meta: Meta, command: ReleaseHistory
         if partition is not None and found.offset > found.before:
             state.touch(partition)
             partition.truncate_below(found.offset)
-            messages += found.offset - found.before
+            messages += partition.jumps.messages_between(found.before, found.offset)
         if partition is not None:
             state.rest(partition)
     return Applied(HistoryReleased(command.through, messages))

@@ -163,7 +163,8 @@ class PerKeyQueue:
     def deliverable(self) -> int:
         """An estimate of what can be delivered now: one for each unblocked key, plus the unscanned messages."""
         unscanned = 0 if self.is_window_full else self.last - self.first
-        return self._deliverable_scanned() + unscanned
+        # The range may span a jump. But it must not count as empty, because that decides whether a receive scans.
+        return self._deliverable_scanned() + min(unscanned, self.messages or 1)
 
     def _deliverable_scanned(self) -> int:
         staged = self._staged_stop - self._staged_start

@@ -118,10 +118,13 @@ def apply_options(
     if not partition.subscriptions:
         _end_without_subscription(partition, [base + position for position, _ in repeated], stale)
     effects: dict[Effect, None] = {}
+    earlier_end = base if times is None else partition.jumps.skip_back(base)
     for subscription in partition.subscriptions.values():
         for position, _ in repeated:
             partition.discard(subscription, base + position, base + position + 1, REPEATED)
-        for part in () if times is None else _late(state, subscription, overdue, base=base, oldest=oldest):
+        for part in (
+            () if times is None else _late(state, subscription, overdue, earlier_end=earlier_end, oldest=oldest)
+        ):
             for start, stop in list(subscription.finished.missing(*part)):
                 span = MessageSpan(start, stop, 0, 0, ())
                 effects[dead_letter(partition, subscription, span, LATE, "", now)] = None
@@ -257,16 +260,24 @@ def _note_traits(partition: Partition, header: Header, body: Buffer, clock: _Bat
 
 
 def _late(
-    state: QueueGroupState, subscription: Subscription, overdue: list[tuple[int, int, int]], *, base: int, oldest: int
+    state: QueueGroupState,
+    subscription: Subscription,
+    overdue: list[tuple[int, int, int]],
+    *,
+    earlier_end: int,
+    oldest: int,
 ) -> list[tuple[int, int]]:
-    """The ranges that the subscription cannot deliver in timestamp order, of those that missed the reorder window."""
+    """The ranges that the subscription cannot deliver in timestamp order, of those that missed the reorder window.
+
+    `earlier_end` is the offset after the message before their batch.
+    """
     if not state.has(levels.OVERTAKEN_ONLY):
         return [(start, stop) for start, stop, _ in overdue]
     ready_queue = subscription.ready_queue
     assert isinstance(ready_queue, TimestampQueue), "the partition is ordered by timestamp"
     if not ready_queue.delivered_time:
         # It has not counted from its start, so any message that was due may have been delivered.
-        ready_queue.delivered_time = NONE_DELIVERED if base == subscription.start else oldest
+        ready_queue.delivered_time = NONE_DELIVERED if earlier_end <= subscription.start else oldest
     return [(start, stop) for start, stop, time in overdue if time < ready_queue.delivered_time]
 
 
