@@ -40,14 +40,14 @@ def test_a_new_mirror_copies_what_is_left_once(world, monkeypatch):
     world.play(scenario)
 
 
-def test_a_lagging_mirror_leaves_out_a_deleted_key_and_keeps_what_it_had_copied(world):
+def test_a_lagging_mirror_leaves_out_a_deleted_key_and_deletes_what_it_had_copied(world):
     async def scenario(client):
         await client.create_queue("log", **LOG)
         await fill(client, 2)
         assert await mirrored(client) == [0, 1]
         await fill(client, 3, 1)
         await world.remove([0, 2, 4, 5])
-        assert await mirrored(client) == [0, 1, 3]
+        assert await mirrored(client) == [1, 3]
 
         await fill(client, 1, 1, 1)
         await world.remove([7])
@@ -114,7 +114,7 @@ def test_a_single_run_ends_although_its_target_is_slower_than_the_writers(world,
             await Mirror(client, client, "log", "copy").run(once=True)
         copies = [each async for each in client.reader("copy", follow=False)]
         assert [each.key for each in copies[-4:]] == keys
-        assert len((await mirrored(client))[len(copies) :]) == len(keys)
+        assert await mirrored(client) == [int(each.body) async for each in client.reader("log", follow=False)]
 
     world.play(scenario)
 

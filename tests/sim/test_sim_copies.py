@@ -16,10 +16,9 @@ from raftq.copies.standby.continuity import PrimaryHistory, StandbyMessages
 from raftq.copies.standby.mirror import StandbyMirror
 from raftq.copies.standby.placement import StandbyPlacement
 from raftq.copies.standby.queues import StandbyQueues
+from raftq.copies.standby.run import MirrorRun
 from raftq.copies.standby.runs import SentMessages
 from raftq.errors import StorageFull
-from raftq.sim.copies.expectations import ExpectedStandby
-from raftq.sim.copies.record import RecordedMessage, RecordedQueue
 from raftq.sim.copy_scenario import CopyRun, run_copies
 
 SEEDS_MAX = 150
@@ -38,27 +37,6 @@ def test_a_seed_is_clean(seed):
 def test_a_seed_repeats_its_run():
     episodes = (CopyRun.rollback,)
     assert run_copies(1, episodes).trace_hash == run_copies(1, episodes, table=True).trace_hash
-
-
-def queue_with(state):
-    return RecordedQueue(serial=1, group=1, messages={0: RecordedMessage(b"order", state)})
-
-
-@pytest.mark.parametrize(
-    ("has_restarted", "has_stopped", "present", "may_be_left"),
-    [
-        (True, True, queue_with("acked"), True),
-        (True, True, None, True),
-        (True, True, queue_with("ready"), False),
-        (True, False, queue_with("acked"), False),
-        (False, True, queue_with("acked"), False),
-    ],
-)
-def test_a_primary_that_never_went_back_excuses_one_case(has_restarted, has_stopped, present, may_be_left):
-    expected = ExpectedStandby(
-        [queue_with("ready")], has_primary_restarted=has_restarted, has_mirror_stopped=has_stopped
-    )
-    assert expected.may_be_left(present) == may_be_left
 
 
 def assert_is_found(rule, *episodes, first_seed=1):
@@ -178,3 +156,8 @@ def test_the_dead_letter_of_a_resent_message_is_found(monkeypatch):
 
     monkeypatch.setattr(originals, "begin_run", forget_earlier_runs)
     assert_is_found("resent twice", CopyRun.failback)
+
+
+def test_a_mirror_that_needs_the_primarys_uptime_is_found(monkeypatch):
+    monkeypatch.setattr(MirrorRun, "_has_marks", lambda _: False)
+    assert_is_found(("needless stop", "standby outlives queue"), CopyRun.stopped_mirror)

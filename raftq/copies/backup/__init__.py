@@ -11,7 +11,7 @@ talks to the cluster as a client; see docs/decisions/0020-online-backup.md.
     cluster      the requests that a backup and a restore send
     cut          captures all partitions at one consistent point
     comparison   finds how far a backup or standby equals its source
-    history      since when a cluster has not gone back in time
+    uptime       since when a cluster has not gone back in time, for a standby without a mark
     saving       stores one partition's batches and state
     survey       reads what a restore needs, and works out what damage costs
     times        what becomes of messages that have expired since the backup

@@ -2,7 +2,7 @@
 
 It polls the source and publishes new messages to the target, exactly once and in order
 (`copying/partition.py`). A retention hold on the source keeps the messages until they are copied. The mirror
-also follows changes of the queue's options and cancellations, and refuses to close a loop of mirrors.
+also follows changes of the queue's options, its cancellations and deleted keys, and refuses to close a loop.
 """
 
 import asyncio
@@ -17,7 +17,7 @@ from raftq.base.batch import read_header
 from raftq.base.limits import MAX_MESSAGE_BYTES
 from raftq.base.redaction import printable
 from raftq.base.reserved_names import HOLD_PREFIX
-from raftq.base.task_groups import together
+from raftq.base.task_groups import race, together
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
@@ -32,6 +32,7 @@ from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.live_level import require_live_level
 from raftq.federation.member import ClusterClient, log
+from raftq.federation.mirrors.deletions import KeyDeletions, follow_deletions
 from raftq.federation.mirrors.first_pass import FirstPass
 from raftq.federation.mirrors.holds import (
     HoldStatus,
@@ -223,11 +224,27 @@ class Mirror:
             return self._target.epoch is not epoch
 
         try:
-            return await self._follow(await self._open(), may_have_gone_back, once=once)
+            return await self._follow_with_deletions(await self._open(), may_have_gone_back, once=once)
         except SequenceGap:
             if may_have_gone_back():
                 return False
             raise
+
+    async def _follow_with_deletions(
+        self, session: _MirrorSession, is_outdated: Callable[[], bool], *, once: bool
+    ) -> bool:
+        """As `_follow`. The search for deleted keys runs beside it, because it may read much of the target."""
+        source, target = (self._source, session.queue), (self._target, session.target_queue)
+        deletions = [KeyDeletions(source, target, copy) for copy in session.copies]
+        if not once:
+            copying = partial(self._follow, session, is_outdated, once=False)
+            await race([copying, partial(follow_deletions, deletions, self._stored.__getitem__)])
+            return False
+        await together(each.read_source() for each in deletions)
+        is_done = await self._follow(session, is_outdated, once=True)
+        if is_done:
+            await together(each.pass_on(self._stored[number]) for number, each in enumerate(deletions))
+        return is_done
 
     async def _follow(self, session: _MirrorSession, is_outdated: Callable[[], bool], *, once: bool) -> bool:
         loop = asyncio.get_running_loop()

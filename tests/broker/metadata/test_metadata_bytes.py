@@ -128,6 +128,8 @@ COMMANDS = {
     "claim_standby": commands.ClaimStandby(queue=1, run=7),
     "change_standby": commands.ChangeStandby(1, 7, commands.UpdateQueue("orders", {}, 2)),
     "commit_standbys": commands.CommitStandbys(7, 3, 9, ((1, (5, 0)),)),
+    "commit_standbys_with_mark": commands.CommitStandbys(7, 3, 9, ((1, (5, 0)),), mark=(2**61, 12)),
+    "mark_history": commands.MarkHistory(epoch=2**61),
     "promote_standbys": commands.PromoteStandbys((1, 2), at_least=9, force=False),
     "restore_user": commands.RestoreUser(
         account=Account("app", 3, "v", (("send", "orders*"),)),

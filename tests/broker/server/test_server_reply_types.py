@@ -311,6 +311,8 @@ def use_standbys(world):
         group, queue = row["queue"]["partitions"][0]["group"], row["queue"]["id"]
         request = ops.MEASURE_STANDBY(group=group, queue=queue, partition=0, ranges=[[0, 1]])
         await ClusterRequests(client).call(request)
+        await ClusterRequests(client).call(ops.MARK_HISTORY())
+        await ClusterRequests(client).call(ops.NOTE_STANDBYS(notice={"busy": [queue], "full": [queue]}))
         await client.list_queues()
         await client.queue_stats()
         await client.describe_queue("copy")
