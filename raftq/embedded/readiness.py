@@ -12,11 +12,16 @@ from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.base.limits import SECOND
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.broker.server import Node
+from raftq.broker.server.admin.discovery import alone_text
 from raftq.broker.server.stats.replication import replica_problem
+from raftq.broker.server.stats.space import space_wait
 from raftq.errors import NoQuorum
 
 REFUSAL_MICROS: Final = 30 * SECOND
 """A refused peer retries sooner than this, so an older refusal no longer applies."""
+
+_NODES_FOR_REPLICAS: Final = 3
+"""With fewer nodes, a group keeps its one replica."""
 
 
 def not_ready(node: Node) -> list[str]:
@@ -34,7 +39,10 @@ def not_ready(node: Node) -> list[str]:
             + (f" (not connected: {', '.join(missing)})" if missing else "")
         )
         return [f"the cluster has not formed yet: {why}"]
+    if node.host.is_holding_elections:
+        return [alone_text(node.config)]
     reasons = node.access.not_ready()
+    reasons += filter(None, [space_wait(node.context), _growth_problem(node)])
     machine = node.metadata.machine
     if machine is None or len(machine.groups()) < 2:
         reasons.append("the cluster has no groups for queues yet")
@@ -66,6 +74,27 @@ async def unavailable_queues(node: Node) -> list[str]:
         for queue in machine.queues()
         if queue.name not in SYSTEM_QUEUES and not leaderless.isdisjoint(queue.groups)
     )
+
+
+def _growth_problem(node: Node) -> str | None:
+    """Why a cluster that is meant to have replicas still confirms messages on one disk."""
+    machine, config = node.metadata.machine, node.config
+    if machine is None or machine.settings.replication_factor == 1:
+        return None
+    # A group that has lost replicas is no longer growing, and must serve until they are replaced.
+    single = [
+        group
+        for group in machine.groups()
+        if group.group != METADATA_GROUP and len(group.replicas) - len(group.joining) == 1 and not group.leaving
+    ]
+    has_seeds_for_replicas = config.has_seeds and len(config.members) >= _NODES_FOR_REPLICAS
+    growing = [group.group for group in single if has_seeds_for_replicas or len(group.planned_nodes) > 1]
+    if not growing:
+        return None
+    linked = {config.name, *node.host.links.up()}
+    missing = [seed.name for seed in config.members if seed.name not in linked]
+    remedy = f"start {', '.join(missing)}" if missing else "its messages are being copied"
+    return f"the cluster is growing, and group {', '.join(map(str, growing))} still confirms on one disk; {remedy}"
 
 
 def _recent_refusal(node: Node) -> str:

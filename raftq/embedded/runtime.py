@@ -412,9 +412,12 @@ class LoopRuntime:
             else:
                 await node.start()
         except OSError as error:
-            # The peer port is opened first.
-            argument = "`listen`" if node.peer_address else self._peer_argument
-            self._wording.blame_address(error, argument)
+            if node.peer_address:  # The peer port is opened first.
+                self._wording.blame_address(error, "`listen`")
+            elif _binds_stored_address(node):
+                self._wording.blame_stored_address(error)
+            else:
+                self._wording.blame_address(error, self._peer_argument)
             raise
 
     async def _send_join(self, request: ops.Join, seconds: float) -> ops.Joined:
@@ -588,6 +591,13 @@ def _check_addresses(options: NodeOptions) -> None:
                 parse_address(address)
         except InvalidArgument as error:
             raise InvalidArgument(f"{error}; correct {option}") from None
+
+
+def _binds_stored_address(node: ServerNode) -> bool:
+    """Whether the node binds its peer port where its cluster has stored it, whatever it was given."""
+    config = node.config
+    is_given = config.has_seeds or config.peer_listen is not None or config.new_peer_address is not None
+    return node.host.identity.state == "active" and not is_given
 
 
 def _peer_argument(options: NodeOptions) -> str:

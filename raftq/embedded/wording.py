@@ -57,6 +57,12 @@ _DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 _ADDRESS_ERRORS: Final = (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES, None)
 """From Python 3.12, asyncio gives no `errno` for an address of another machine."""
 
+_STORED_ADDRESS_REMEDY: Final = (
+    "that is the peer address that the cluster has stored for this node, and editing --cluster does not change it. "
+    "To move nodes, list their new addresses in --seeds instead; or give this one --peer-listen and --peer-advertise; "
+    "or stop all, and run `raftq cluster relocate` on each"
+)
+
 
 def in_arguments(text: str, paths: Sequence[str] = ()) -> str:
     """Return the text with arguments of `Node` in place of flags, except within these absolute paths."""
@@ -93,6 +99,11 @@ class FlagWording:
     def blame_address(self, error: OSError, argument: str) -> None:
         """If a port could not be opened, add which argument has its address."""
 
+    def blame_stored_address(self, error: OSError) -> None:
+        """If the peer port could not be opened at the address that the cluster has stored, add how to move it."""
+        if _is_of_address(error):
+            _add_remedy(error, self.text(_STORED_ADDRESS_REMEDY))
+
     @contextmanager
     def applied(self) -> Iterator[None]:
         """Reword the error that leaves the block, and the logs of the block and of all that it starts."""
@@ -117,10 +128,14 @@ class ArgumentWording(FlagWording):
             _add_remedy(error, "`data` must be a writable directory on a working disk with space")
 
     def blame_address(self, error: OSError, argument: str) -> None:
-        is_of_lookup = (error.errno or 0) < 0
-        is_of_address = is_of_lookup or error.errno in _ADDRESS_ERRORS
-        if is_of_address and not isinstance(error, RaftqError) and not _is_of_disk(error):
+        if _is_of_address(error):
             _add_remedy(error, f"give {argument} a free address of this machine")
+
+
+def _is_of_address(error: OSError) -> bool:
+    is_of_lookup = (error.errno or 0) < 0
+    has_such_number = is_of_lookup or error.errno in _ADDRESS_ERRORS
+    return has_such_number and not isinstance(error, RaftqError) and not _is_of_disk(error)
 
 
 def _is_of_disk(error: OSError) -> bool:

@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import socket
 import sys
 from contextlib import ExitStack
 
@@ -145,3 +146,29 @@ def test_a_directory_under_another_name_is_told_its_seed(tmp_path):
     seeds = [f"a=127.0.0.1:{peer_port}"]
     with pytest.raises(ClusterMismatch, match="write 'n1=HOST' in `seeds`"):
         Node("a", data=tmp_path, listen=f"127.0.0.1:{client_port}", seeds=seeds).open()
+
+
+def test_a_stored_address_that_cannot_be_bound_names_the_ways_to_move(tmp_path):
+    old, new = free_ports(2)
+    with Node("n1", data=tmp_path, members={"n1": f"127.0.0.1:{old}"}) as node:
+        node.ready(seconds=90)
+    moved = Node("n1", data=tmp_path, members={"n1": f"127.0.0.1:{new}"})
+    remedy = "editing `members` does not change it.*`seeds`.*`peer_advertise`.*cluster relocate"
+    with socket.create_server(("127.0.0.1", old)), pytest.raises(OSError, match=remedy), moved:
+        pass
+
+
+def test_a_single_node_with_a_password_grows(tmp_path):
+    client_port, peer_port = free_ports(2)
+    seeds = [f"{name}={host}:{peer_port}" for name, host in HOSTS.items()]
+
+    def node(name, seeds):
+        listen = f"{HOSTS[name]}:{client_port}"
+        return Node(name, data=tmp_path / name, listen=listen, seeds=seeds, admin_password="one for all seeds")
+
+    with node("n1", seeds[:1]) as first:
+        first.ready(seconds=90)
+    with node("n1", seeds) as first:
+        assert "list only this node in `seeds`" in first.not_ready()[0]
+        with node("n2", seeds), node("n3", seeds):
+            first.ready(seconds=90)

@@ -6,6 +6,7 @@ That table is advisory, and is replicated in memory (see `raftq.broker.presence`
     trouble/GROUP                        text: what is wrong with the node's replica
     trouble/slow/KIND[/PEER]             text: its disk, process or link to a peer is slow
     trouble/cut/PEER                     text: the node through which it reaches that peer
+    trouble/space                        text: what waits for disk space there
     rates/QUEUE/PARTITION                PartitionRates of a partition that it leads
     demand/QUEUE                         number: bytes a second that it takes in for an elastic
                                          queue (one that opens partitions as load grows)
@@ -29,6 +30,7 @@ LOAD: Final = "load"
 TROUBLE: Final = "trouble"
 SLOW: Final = f"{TROUBLE}/slow"
 CUT: Final = f"{TROUBLE}/cut"
+SPACE: Final = f"{TROUBLE}/space"
 RATES: Final = "rates"
 DEMAND: Final = "demand"
 BACKLOG: Final = "backlog"

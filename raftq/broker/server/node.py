@@ -79,6 +79,7 @@ from raftq.broker.server.controller.queue_history import QueueHistoryController
 from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.broker.server.controller.replica_search import ReplicaSearch
 from raftq.broker.server.controller.restart import GroupRestarts
+from raftq.broker.server.controller.starvation import StarvedLeaderRelief
 from raftq.broker.server.dead_letters.forwarder import DeadLetterForwarder
 from raftq.broker.server.erasure import ErasureDriver
 from raftq.broker.server.events import NodeEvents
@@ -307,6 +308,7 @@ class Node:
         add, stats, health, replicas = self.dispatcher.add, self.stats, self.health, self.replicas
         self.disk_pressure = add(DiskPressure(context, calls, stats.rows))
         add(LeaderBalancer(context, calls, stats, self.disk_pressure))
+        StarvedLeaderRelief(context, stats)
         members = add(MembershipController(context, calls))
         controller = self._controller = ClusterController(context, router, calls, stats)
         search = add(ReplicaSearch(context, calls, replicas))

@@ -280,6 +280,7 @@ class Group:
         old = self.raft
         state = HardState(old.term, old.vote, old.commit_index, old.persistence.seq)
         core = self._make_core(state, draw, may_vote=old.may_vote)
+        core.is_held = old.is_held
         core.recall_commit(old.commit_index, old.commit_chain)
         core.applied_index = max(core.applied_index, self.applied_index)
         core.apply_next = Index(core.applied_index + 1)

@@ -94,6 +94,7 @@ class Host:
         self.environment = environment
         self.loop = loop
         self.groups: dict[GroupId, Group] = {}
+        self.is_holding_elections = False
         self.links = Links(environment, identity, self, loop, supported_level, tuning)
         self.delays = self.links.delays
         self.delays.on_change = self._delays_changed
@@ -277,11 +278,18 @@ class Host:
             tuning=self._tuning,
             hooks=self._hooks,
         )
+        member.raft.is_held = self.is_holding_elections
         self.groups[group] = member
         for node in self.links.up():
             member.link_changed(node, is_up=True)
         member.wake_for_maintenance()
         return member
+
+    def hold_elections(self, *, is_held: bool) -> None:
+        """Keep all replicas from campaigning, or let them again."""
+        self.is_holding_elections = is_held
+        for member in self.groups.values():
+            member.raft.is_held = is_held
 
     def remove_group(self, group: GroupId) -> None:
         member = self.groups.pop(group, None)

@@ -93,6 +93,8 @@ class Replica:
         # All roles: whether this replica can be trusted.
         self.may_vote = may_vote
         """Permanently False once this replica has lost durable state."""
+        self.is_held = False
+        """While the host sets this, the replica does not campaign."""
         self.diverged: str | None = None
         self.corrupt_messages = 0
         self.checkpoints: dict[Index, bytes] = {}
@@ -203,6 +205,7 @@ class Replica:
     def may_campaign(self) -> bool:
         return (
             self.may_vote
+            and not self.is_held
             and self.diverged is None
             and not self.log.damaged
             and (self.electorate.is_voter(self.replica) or self._leaves_uncommitted())

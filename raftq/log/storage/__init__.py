@@ -48,7 +48,8 @@ Rules
 8.  A segment that was open at a crash is never appended to. Sequences never repeat, including those
     of temporary and spare files. A spare's name is durable once it is prepared; its rename need not
     be. A segment's header and first unit share one write and one sync, so after a power loss the
-    second unit may exist without them. Every later segment repeats the `AMNESIAC` (lost state) flag.
+    second unit may exist without them. Every later segment repeats the `AMNESIAC` (lost state) flag,
+    until a new replica inherits the log.
 9.  Corruption never deletes a file, and nothing that could fill a hole (lost entries) is removed. Reads are
     verified: entries by the chain, batches by their checksum.
 10. A range of lost entries is a hole. It is reported, never served and never skipped. Patches

@@ -158,6 +158,7 @@ class GroupLog(LogWriter):
         progress: recovery.Progress | None = None,
         keeps_history: bool = False,
         check_end: Callable[[SegmentWalk], None] | None = None,
+        is_inherited: bool = False,
     ) -> "GroupLog":
         """Recover the log in `directory`. All of it is durable when this returns.
 
@@ -167,6 +168,9 @@ class GroupLog(LogWriter):
 
         With `keeps_history`, the installation of a snapshot keeps the committed entries before it (`resets.py`).
         A log with messages needs that. Otherwise only those resets do that the horizon names.
+
+        With `is_inherited`, the log is no longer amnesiac once it is closed. The caller must see to it that the
+        replica which has lost state never votes with it.
 
         Raises: OSError if the disk cannot be written.
         """
@@ -179,6 +183,7 @@ class GroupLog(LogWriter):
             progress=progress,
             keeps_history=keeps_history,
             check_end=check_end,
+            is_inherited=is_inherited,
         ).run()
         return cls(disk, clock, directory, recovered, sizes=sizes)
 

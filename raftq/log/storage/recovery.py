@@ -150,7 +150,9 @@ class LogRecovery:
         progress: Progress | None = None,
         keeps_history: bool = False,
         check_end: Callable[[SegmentWalk], None] | None = None,  # It may raise, to prevent step 8.
+        is_inherited: bool = False,
     ) -> None:
+        self._is_inherited = is_inherited  # A new replica takes the log over, and has made no promise to lose.
         self._check_end = check_end
         self._disk = disk
         self._progress = progress
@@ -184,6 +186,8 @@ class LogRecovery:
             self._check_newest_segment(walk)
             if self._check_end is not None:
                 self._check_end(walk)
+            if self._is_inherited:
+                walk.amnesia.clear()
             self._restore_base()
             self._snapshots.scan()
             self._rename_used_spares(walk)
@@ -260,12 +264,18 @@ class LogRecovery:
             walk.amnesia.append(f"the segment that continued segment {sealed} is missing")
 
     def _restore_base(self) -> None:
-        """If the first unit is lost, read the initial membership from the `members` file."""
+        """If the first unit is lost, read the initial membership from the `members` file.
+
+        A replica that inherits the log starts without members, like any other that joins a group.
+        """
         contents = self._replay.contents
         if contents.base is not NO_BASE:
             return
+        path = f"{self._directory}/{MEMBERS}"
+        if self._is_inherited:
+            small_file.save(self._disk, path, encode_membership(Membership(())))
         try:
-            stored = small_file.load(self._disk, f"{self._directory}/{MEMBERS}")
+            stored = small_file.load(self._disk, path)
         except (Corrupted, OSError) as error:
             self._missing.append(str(error))
             return

@@ -216,15 +216,11 @@ def test_a_replica_that_forgot_comes_back_under_a_new_id(world):
     world.until(lambda: world.digests_agree(group))
     assert world.group(victim, group).raft.may_vote
     assert world.group(victim, group).replica > replica.replica
-    # What it held is still there, under a name that nothing opens, and is told.
-    (aside,) = moved_aside(world.machines[victim].disk)
-    assert aside.startswith(f"group-{group}.forgot-")
-    assert any(name.startswith("segment-") for name in world.machines[victim].disk.names(aside))
-    assert world.connect(victim).try_control(do="status")["moved_aside"] == [aside]
     world.kill(victim)
     world.start(victim)
     world.until(lambda: world.digests_agree(group))
-    assert moved_aside(world.machines[victim].disk) == [aside]
+    assert world.group(victim, group).raft.may_vote
+    assert moved_aside(world.machines[victim].disk) == [], "its successor has inherited the log"
 
 
 def test_a_replica_that_forgot_is_kept_as_long_as_nobody_leads(world):

@@ -354,6 +354,20 @@ async def replicated(site):
     await site.until("three replicas", is_replicated, seconds=120)
 
 
+async def assert_waits_alone(site, host):
+    await asyncio.sleep(12)
+    [reason] = not_ready(site.servers[host])
+    assert "waits for its seeds" in reason
+    assert not any(group.leading for group in site.servers[host].host.groups.values())
+
+
+async def until_joined(site, *hosts):
+    def has_joined(host):
+        return host in site.servers and len(identity(site, host).members) == len(hosts)
+
+    await site.until("the members", lambda: all(map(has_joined, hosts)))
+
+
 async def grow(site):
     site.list_seeds(THREE)
     site.start(*THREE)
@@ -390,7 +404,7 @@ def test_a_single_node_grows_to_three(first, order):
             await assert_stay_empty(site, *empty)
         site.start(first)
         if order == "data first":
-            await ready(site, first)
+            await assert_waits_alone(site, first)
         if order != "empty first":
             site.start(*empty)
         await replicated(site)
@@ -422,12 +436,30 @@ def test_crashes_and_lost_volumes_while_a_single_node_grows(seed):
     play(scenario, hosts=(), seed=seed)
 
 
+def test_a_growing_cluster_is_not_ready_while_it_confirms_on_one_disk():
+    async def scenario(site):
+        await begin_alone(site)
+        site.list_seeds(THREE)
+        site.start("n1", "n2")
+        await until_joined(site, "n1", "n2")
+        await asyncio.sleep(12)
+        for host in ("n1", "n2"):
+            [reason] = not_ready(site.servers[host])
+            assert reason.endswith("still confirms on one disk; start n3")
+        site.start("n3")
+        await ready(site, "n2")
+        groups = site.servers["n1"].host.groups.values()
+        assert {len(group.raft.membership.voters) for group in groups} == {3}
+
+    play(scenario, hosts=())
+
+
 def test_the_first_volume_is_awaited_while_it_has_the_only_copy():
     async def scenario(site):
         await begin_alone(site)
         site.list_seeds(THREE)
         site.start("n1", "n2")
-        await ready(site, "n1", "n2")
+        await until_joined(site, "n1", "n2")
         site.kill("n1")
         volume = site.copy("n1")
         lose_volumes(site, "n1")
@@ -464,20 +496,22 @@ def test_a_volume_from_before_the_growth_does_not_serve_beside_the_cluster(since
     play(scenario, hosts=())
 
 
-def test_a_replaced_single_volume_stops_once_the_cluster_is_back():
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_volume_from_before_the_growth_waits_for_its_seeds_and_then_stops(is_replaced):
     async def scenario(site):
         await begin_alone(site)
         volume = site.copy("n1")
         await grow(site)
-        lose_volumes(site, "n1")
+        if is_replaced:
+            lose_volumes(site, "n1")
         await ready(site)
         await replicated(site)
         site.kill(*THREE)
         site.restore("n1", volume)
         site.start("n1")
-        await ready(site, "n1")
+        await assert_waits_alone(site, "n1")
         site.start("n2", "n3")
-        await site.until("its exit", lambda: "has grown" in site.exits.get("n1", ""))
+        await site.until("its exit", lambda: "with an empty --data" in site.exits.get("n1", ""))
 
     play(scenario, hosts=())
 

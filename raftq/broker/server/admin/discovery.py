@@ -13,6 +13,8 @@ operator can give it up. An empty node never votes in any case: see `log/host/bo
 A node with data takes its peer address from its own seed (`NodeContext.peer_address`), so a directory that
 began as one node can be joined. While it needs no other node for a quorum, no election can keep it from
 being a second cluster. So it polls the seeds too, and stops if one has another cluster or refuses its directory.
+A single node may be a copy from before its cluster grew, so it elects no leader until a majority of the seeds,
+itself included, has responded without objection.
 """
 
 import asyncio
@@ -27,7 +29,7 @@ from raftq.base.ids import METADATA_GROUP
 from raftq.base.observability.logs import logger
 from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
-from raftq.broker.server.context import NodeContext
+from raftq.broker.server.context import NodeConfig, NodeContext
 from raftq.broker.server.routing.router import Router
 from raftq.errors import AccessDenied, AuthenticationFailed, ClusterMismatch, NoQuorum, RaftqError, TlsError
 from raftq.log.host import Member
@@ -98,6 +100,7 @@ class SeedDiscovery:
         if identity.state == "active" and len(identity.members) == 1:
             self._seconds = _START_SECONDS
             await self._check_no_other_cluster()
+            self._context.host.hold_elections(is_held=bool(self._seeds))
 
     async def run(self) -> None:
         """Poll the seeds until this node is a member, has a link, and reaches the metadata leader."""
@@ -112,6 +115,8 @@ class SeedDiscovery:
             try:
                 if state == "empty":
                     await self._enter()
+                elif host.is_holding_elections:
+                    await self._end_hold_if_safe()
                 elif has_leader:
                     await self._stop_beside_other_cluster()
                 elif state == "active":
@@ -141,6 +146,20 @@ class SeedDiscovery:
                 response = await client.cluster.join(self._request())
             if not response.get("waiting"):
                 self._accept(response)
+
+    async def _end_hold_if_safe(self) -> None:
+        """Let a single node lead once enough seeds have shown that its cluster has not continued without it."""
+        host = self._context.host
+        # On the peer port, because an empty node cannot verify a login.
+        welcomes = await asyncio.gather(*map(host.links.probe, self._seeds))
+        agreeing = sum(
+            welcome is not None and welcome.node == seed.name and welcome.cluster in {0, host.identity.cluster}
+            for seed, welcome in zip(self._seeds, welcomes, strict=True)
+        )
+        self._seconds = REQUEST_SECONDS
+        await self._stop_beside_other_cluster()
+        if 2 * (agreeing + 1) > len(self._seeds) + 1 and not self._context.stopped:
+            host.hold_elections(is_held=False)
 
     async def _stop_beside_other_cluster(self) -> None:
         try:
@@ -253,6 +272,15 @@ def _active(seeds: list[Member], results: list[ops.Status | RaftqError]) -> dict
         for seed, result in zip(seeds, results, strict=True)
         if not isinstance(result, RaftqError) and result["state"] == "active"
     }
+
+
+def alone_text(config: NodeConfig) -> str:
+    """Why a single node whose seeds have not responded does not serve."""
+    others = ", ".join(seed.name for seed in config.members if seed.name != config.name)
+    return (
+        f"node {config.name!r} has the data of a single node, and waits for its seeds ({others}), which may have "
+        "newer data. Start them. To run it alone, list only this node in --seeds"
+    )
 
 
 def _two_clusters_text(name: str, seed: str) -> str:

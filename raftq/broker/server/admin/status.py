@@ -203,10 +203,12 @@ class StatusOperations:
     def _node(self, member: Member, load: ops.NodeLoad | None, level: int | None) -> ops.NodeStatus:
         host, machine = self._context.host, self._context.metadata.machine
         node = machine.node(member.name) if machine else None
+        # A single node that waits for its seeds has no leader to store its address, by which they recognise it.
+        peer_host, peer_port = self._context.peer_address() if host.is_holding_elections else (member.host, member.port)
         return {
             "name": member.name,
             # No brackets around an IPv6 address: 0.9.0 compares this with its seeds.
-            "peer": f"{member.host}:{member.port}",
+            "peer": f"{peer_host}:{peer_port}",
             "client": f"{node.host}:{node.port}" if node and node.host else None,
             "up": member.name == host.identity.name or member.name in host.links.up(),
             # An empty data directory has tried to connect under this name.
@@ -272,6 +274,7 @@ class StatusOperations:
             "warnings": [
                 # Both report a member that --seeds lacks.
                 *dict.fromkeys([*context.host.warnings(), *self._ignored_settings()]),
+                *self._stats.space_waits(),
                 *map(_cut_text, cut_links),
                 *(self._rack_warnings(machine) if machine else ()),
             ],

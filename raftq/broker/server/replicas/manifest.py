@@ -7,7 +7,7 @@ never runs under another replica's id, and a request for a lower id than the lis
 `former` is set from `raftq cluster recover` until the metadata group accepts the replica. It lists the
 members that the log knew when this replica became the only voter.
 
-An obsolete directory is moved aside intact, as `group-7.forgot-<incarnation>`, and only the
+An obsolete directory that no successor inherits is moved aside intact, as `group-7.forgot-<incarnation>`, and only the
 operator deletes it. That precedes the new replica's row. After a crash in between, the old id has
 no directory and is reported lost, which it already was.
 """

@@ -8,12 +8,16 @@ never votes:
 
 A node that has reported its replica, or is listed in an active group, and finds no directory has
 lost the replica. It reports that, and never creates the same replica id again. A replica that
-lost durable state is reported too, once its group has a leader. Group 0 then assigns the node a new
-id. The new replica knows no voters, so it neither campaigns nor counts until the leader adds it.
+lost durable state, or is damaged beyond repair, is reported too, once its group has a leader. Group 0 then
+assigns the node a new id. No configuration has that id, so it neither campaigns nor counts until the leader adds it.
+
+The new replica *inherits* the log of one that lost durable state, so the disk needs no space for a second copy.
+Votes and acknowledgements belong to the old id, which never runs again. The leader compares the log
+with its own, as that of any learner.
 
 The local metadata may lag and still request a replica that was activated or replaced long ago, so
-created replicas are also recorded outside their directories (`manifest.py`). An obsolete directory
-is moved aside intact: damage never causes a deletion.
+created replicas are also recorded outside their directories (`manifest.py`). Any other obsolete
+directory is moved aside intact: damage never causes a deletion.
 
 Checksums are seeded with an incarnation, a random id. A group's first directory uses the node's. A later one
 gets its own, so that stale blocks of its predecessor never verify.
@@ -45,14 +49,14 @@ from raftq.broker.server.replicas.manifest import AMNESIAC, NOTHING, ManifestEnt
 from raftq.broker.server.replicas.opening import LogOpener, open_guarded
 from raftq.broker.server.replicas.progress import recovery_progress
 from raftq.errors import ClusterMismatch, Corrupted
-from raftq.log.host import GroupObserver, Identity
+from raftq.log.host import Group, GroupObserver, Identity
 from raftq.log.host.identity import group_directory
 from raftq.log.machine import Machine
 from raftq.log.raft import Membership
 from raftq.log.raft.entry import COMMANDS
 from raftq.log.storage import small_file
 from raftq.log.storage.group_log import GroupLog, Sizes
-from raftq.log.storage.read_guard import ReadGuard
+from raftq.log.storage.read_guard import ReadGuard, UnreadableLogError
 
 _log = logger("raftq.server")
 
@@ -73,6 +77,7 @@ class ReplicaStore:
     ) -> None:
         self._context = context
         self._opener = LogOpener(context, is_led=is_led, fail=fail)
+        self._is_led = is_led
         self._observer = observer
         self.lost: set[GroupId] = set()
         """Groups whose replica was created here, and is gone."""
@@ -89,6 +94,8 @@ class ReplicaStore:
         self._is_recovering = False
         self._fresh: set[ReplicaId] = set()
         """Replicas that were created in the background, and have not run yet."""
+        self._heirs: set[ReplicaId] = set()
+        """Replicas that have inherited a log since the node started."""
         self.is_busy = False
         """Whether work is running in the background."""
         self._new_metadata_log: GroupLog | None = None
@@ -125,12 +132,12 @@ class ReplicaStore:
             return replace(sizes, segment_bytes_max=sizes.segment_bytes_first)
         return sizes
 
-    def _open(self, group: GroupId) -> GroupLog:
+    def _open(self, group: GroupId, *, is_inherited: bool = False) -> GroupLog:
         """Open a log, unless any read fails. Raises: OSError."""
         with ReadGuard(self._context.environment.disk, is_tolerant=False) as guard:
-            return self._recover_log(group, guard)
+            return self._recover_log(group, guard, is_inherited=is_inherited)
 
-    def _recover_log(self, group: GroupId, guard: ReadGuard) -> GroupLog:
+    def _recover_log(self, group: GroupId, guard: ReadGuard, *, is_inherited: bool = False) -> GroupLog:
         environment, identity = self._context.environment, self._context.host.identity
         own = self._manifest.get(group, NOTHING).incarnation
         return GroupLog.open(
@@ -143,6 +150,7 @@ class ReplicaStore:
             progress=recovery_progress(environment.clock, group),
             keeps_history=group != METADATA_GROUP,
             check_end=guard.check_end,
+            is_inherited=is_inherited,
         )
 
     def _run(
@@ -169,7 +177,7 @@ class ReplicaStore:
             log=log,
             machine=machine,
             observer=self._observer,
-            may_vote=AMNESIAC not in self._context.environment.disk.names(group_directory(group)),
+            may_vote=not self._has_lost_state(group),
         )
         self._context.log_leases.opened(opened)
 
@@ -177,6 +185,9 @@ class ReplicaStore:
         """Record that the replica lost durable state, which its repaired log would later hide."""
         _log.error("replica lost durable state (amnesiac) and no longer votes", group=group)
         small_file.save(self._context.environment.disk, amnesia_path(group), b"amnesiac")
+
+    def _has_lost_state(self, group: GroupId) -> bool:
+        return AMNESIAC in self._context.environment.disk.names(group_directory(group))
 
     # --- Group 0 ------------------------------------------------------------------------------
 
@@ -254,15 +265,46 @@ class ReplicaStore:
             # Its log may still be preparing a file, which is finished by the next call.
             self._context.host.remove_group(group)
             return None
-        self._write(work, first_commands)
+        if not (self._may_inherit(work) and self._inherit(work)):
+            self._write(work, first_commands)
         self._forget_problems(group)
+        return True
+
+    def _may_inherit(self, work: ReplicaWork) -> bool:
+        """Whether the group's directory is that of a predecessor which lost state, in the same history."""
+        entry = self._manifest.get(work.group, NOTHING)
+        machine = self._context.metadata.machine
+        record = machine.group(work.group) if machine is not None else None
+        # A log from before a recovery or an abandonment contradicts the leader's, and may have the only copies.
+        if record is None or entry.replica < record.since or not work.joins:
+            return False
+        # Otherwise a log that loses state at every opening would be passed on for ever.
+        if entry.replica in self._heirs:
+            return False
+        return entry.is_finished and self.exists(work.group) and self._has_lost_state(work.group)
+
+    def _inherit(self, work: ReplicaWork) -> bool:
+        """Give the predecessor's log to the new replica; False if it is of no use. Raises: OSError."""
+        disk, group = self._context.environment.disk, work.group
+        try:
+            with closing(self._open(group, is_inherited=True)) as log:
+                if log.contradictions:
+                    return False
+        except UnreadableLogError:
+            return False
+        # The new id is stored before the mark goes. After a crash in between, the old one would vote again.
+        self._save_entry(group, self._manifest[group]._replace(replica=work.replica))
+        disk.remove(amnesia_path(group))
+        disk.sync_directory(group_directory(group))
+        self._heirs.add(work.replica)
+        _log.info("replica inherits its predecessor's log", group=group, replica=work.replica)
         return True
 
     def is_plain(self, work: ReplicaWork) -> bool:
         """Whether `create` would only write an empty log, as `create_later` does."""
         is_running = work.group in self._context.host.groups
         # A `generation` marks a lost group that restarts empty.
-        return self.is_new(work) and not work.generation and not is_running
+        return self.is_new(work) and not work.generation and not is_running and not self._may_inherit(work)
 
     def create_later(self, works: Sequence[ReplicaWork], done: Callable[[OSError | None], None]) -> None:
         """Create the first of these plain replicas in the background, and more while that is quick.
@@ -418,8 +460,7 @@ class ReplicaStore:
             return True  # The metadata is stale, and will request the newer replica later.
         running = self._context.host.groups.get(group)
         if running is not None:
-            # Keep a replica that cannot vote until there is a leader: the group may need its log.
-            return running.raft.may_vote or running.raft.leader == NOBODY
+            return not self._gives_up(running)
         if not self.exists(group) or work.replica != entry:
             self._note_lost(group)
             return False
@@ -437,6 +478,17 @@ class ReplicaStore:
                 log.close()
             raise OSError(f"group {group} cannot be started: {error}") from error
         self.lost.discard(group)
+        return True
+
+    def _gives_up(self, running: Group) -> bool:
+        """Whether a running replica is to be replaced. That waits for a leader: the group may need its log."""
+        if not running.log.contradictions:
+            return not running.raft.may_vote and running.raft.leader != NOBODY
+        # It is quarantined, so it hears of no leader itself.
+        if not self._is_led(running.group):
+            return False
+        if not self._has_lost_state(running.group):
+            self.mark_state_lost(running.group)
         return True
 
     def is_fresh(self, work: ReplicaWork) -> bool:

@@ -25,6 +25,7 @@ from raftq.broker.presence.facts import (
     LOAD,
     RATES,
     SLOW,
+    SPACE,
     TEXT_MAX,
     TROUBLE,
     Facts,
@@ -45,6 +46,7 @@ from raftq.broker.server.stats.lease_clients import LeaseActivity
 from raftq.broker.server.stats.near_misses import RecentNearMisses
 from raftq.broker.server.stats.queues_in_use import QueuesInUse
 from raftq.broker.server.stats.rates import RateCounters
+from raftq.broker.server.stats.space import space_wait
 
 _log = logger("raftq.server")
 
@@ -209,8 +211,10 @@ class NodeStats:
         )
         busiest = sorted(rates.items(), key=lambda item: max(item[1]), reverse=True)
         troubles = {each.group: each.maintenance.repair.health for each in context.host.groups.values()}
+        wait = space_wait(context)
         return {
             LOAD: list(load),
+            **({SPACE: wait[:TEXT_MAX]} if wait else {}),
             **self._own_slowness(),
             # A cut link: this node reaches the peer only through `via`.
             **{key(CUT, peer): via for peer, via in context.host.links.tunnelled().items()},
@@ -237,7 +241,7 @@ class NodeStats:
         load = load_of(self._replica.row(node).facts) if self._replica is not None else None
         return load is not None and bool(load.is_full)
 
-    def _peer_facts(self) -> dict[str, Facts]:
+    def peer_facts(self) -> dict[str, Facts]:
         """The fresh rows of the nodes that this one reaches."""
         facts = {}
         for name in self._context.host.links.up() if self._replica is not None else ():
@@ -252,14 +256,19 @@ class NodeStats:
         host = self._context.host
         own, up = host.identity.name, host.links.up()
         cuts = [(own, peer, via) for peer, via in host.links.tunnelled().items()]
-        for name, facts in self._peer_facts().items():
+        for name, facts in self.peer_facts().items():
             cuts += [(name, peer, via) for peer, via in cuts_in(facts) if peer in up]
         pairs = {tuple(sorted(ends)): via for *ends, via in cuts}
         return [{"nodes": list(ends), "via": via} for ends, via in sorted(pairs.items())]
 
+    def space_waits(self) -> list[str]:
+        """What waits for disk space on this node and on the nodes that it reaches."""
+        waits = [space_wait(self._context), *(facts.get(SPACE) for facts in self.peer_facts().values())]
+        return [each for each in waits if each]
+
     def slowness(self) -> list[ops.Slow]:
         """What this node and the nodes that it reaches find slow. A link is named once."""
-        facts = {self._context.host.identity.name: self._own_slowness(), **self._peer_facts()}
+        facts = {self._context.host.identity.name: self._own_slowness(), **self.peer_facts()}
         found: dict[tuple[str, frozenset[str | None]], ops.Slow] = {}
         for name, each in facts.items():
             for kind, peer, text in slow_in(each):
