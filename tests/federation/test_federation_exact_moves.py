@@ -299,7 +299,7 @@ async def test_changes_during_the_copy_arrive(world, client):
     async with world.direct("a") as a, world.direct("a", timeout=1) as impatient:
 
         async def change():
-            await a.update_queue("q", max_messages=None, dead_letter_queue="dead", labels={"a": "b"})
+            await a.update_queue("q", max_messages=None, dead_letter_queue="dead", labels={"a": "b", "old": None})
             await a.subscribe("q", "late")
             with pytest.raises(raftq.Busy, match="being moved"):
                 await impatient.update_queue("q", partitions=2)

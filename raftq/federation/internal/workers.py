@@ -3,8 +3,8 @@
 from typing import Any
 
 from raftq.federation.client import BaseFederatedClient
-from raftq.federation.clusters.registry import ClusterClient, ClusterOptions
-from raftq.federation.member import MemberClient
+from raftq.federation.clusters.registry import ClusterOptions
+from raftq.federation.member import ClusterClient, MemberClient
 from raftq.federation.polled import PolledParts, WorkerClient
 
 __all__ = ["BaseFederatedClient", "ClusterOptions", "MemberClient", "PolledParts", "WorkerClient", "home_of"]
