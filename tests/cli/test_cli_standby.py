@@ -170,7 +170,9 @@ def test_the_runbook(tmp_path, run, objects):
 
 
 def pretend_promotion(monkeypatch, rows, *, missing=(), is_forced=False):
-    promotion = Promotion(rows, list(missing), recreated=[], split=[], is_forced=is_forced, is_secured=False)
+    promotion = Promotion(
+        rows, list(missing), recreated=[], split=[], is_forced=is_forced, is_secured=False, reuses_offsets=False
+    )
     monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: promotion)
 
 

@@ -1,4 +1,4 @@
-"""A promotion and a restore warn of stored positions, and for a log say that earlier versions are void."""
+"""At feature level 9, a promotion and a restore warn of stored positions, and for a log of void versions."""
 
 import json
 
@@ -10,7 +10,7 @@ from raftq.embedded import Node
 
 @pytest.fixture(scope="module")
 def sites(tmp_path_factory):
-    east, west = (Node(data=tmp_path_factory.mktemp(name)) for name in ("east", "west"))
+    east, west = (Node(data=tmp_path_factory.mktemp(name), max_feature_level=9) for name in ("east", "west"))
     with east, west, Client(east.url) as client:
         client.create_queue("orders", retain="log", index_keys=True)
         client.create_queue("jobs")

@@ -4,6 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
+from raftq.base.jumps import FIRST_FLOOR
+from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.copies.standby.run import MirrorRun
 from raftq.errors import Timeout
 from raftq.sim.checks.copies import Record
@@ -35,7 +37,9 @@ async def send(client, queue, *pairs, **options):
 
 
 async def promote_beyond_cut(east, west, *, has_gap=False, **options):
-    """Promotes "orders", which skips the offsets 3 to 6. Returns the records of the primary.
+    """Promotes "orders", which skips the offsets 3 to 6, or at level 10 jumps from 3.
+
+    Returns the records of the primary.
 
     With `has_gap`, the standby never gets the offsets 3 and 4, and the primary's log starts after them.
     """
@@ -49,7 +53,8 @@ async def promote_beyond_cut(east, west, *, has_gap=False, **options):
     await sync_without_commit(east, west)
     [row] = await west.cluster.promote("orders")
     assert row["ends"] == [CUT]
-    assert (await west.describe_queue("orders")).partitions[0].next_offset == 7
+    end = (await west.describe_queue("orders")).partitions[0].next_offset
+    assert end == 7 if (await west.status())["feature_level"] == LOWEST_LIVE_LEVEL else end > FIRST_FLOOR
     return records
 
 

@@ -1,7 +1,9 @@
 """Random client calls whose results must not depend on where a queue is, or how it got there."""
 
+from dataclasses import asdict
 from random import Random
 
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.wire import operations as ops
 from raftq.errors import InvalidArgument
 from support.server_moves import call
@@ -17,6 +19,7 @@ class Twin:
         self.client, self.name, self.sink = client, name, f"{name}-sink"
         self.random = Random(seed)
         self.held, self.leases, self.delayed = [], [], []
+        self.jump_lengths = {}
 
     async def open(self):
         options = {"partitions": PARTITIONS, "visibility_timeout": HOUR}
@@ -25,6 +28,29 @@ class Twin:
         )
         await self.client.create_queue(self.sink, colocate_with=self.name, **options)
         self.producer = await self.client.producer(self.name, name="named").open()
+
+    async def note_jump(self, original):
+        """Call it on a restored or promoted copy, so that its results have the offsets of the `original` twin."""
+        for own, other in (self.name, original.name), (self.sink, original.sink):
+            rows = (await self.client.describe_queue(own)).partitions
+            ends = [each.next_offset for each in (await original.client.describe_queue(other)).partitions]
+            for number, (row, end) in enumerate(zip(rows, ends, strict=True)):
+                assert row.next_offset > FIRST_FLOOR
+                self.jump_lengths[own, number] = row.next_offset - end
+
+    def unjumped(self, value, partition, queue=None):
+        """The value, with the partition's offsets in it as they would be without the jump."""
+        if isinstance(value, dict):
+            return {key: self.unjumped(each, partition, queue) for key, each in value.items()}
+        if isinstance(value, int) and value >= FIRST_FLOOR:
+            return value - self.jump_lengths[queue or self.name, partition]
+        return value
+
+    def place(self, item, queue=None):
+        return item.partition, self.unjumped(item.offset, item.partition, queue)
+
+    def facts(self, message):
+        return *self.place(message), message.body, message.delivery_count
 
     def key(self):
         return b"%d" % self.random.randrange(8)
@@ -37,14 +63,14 @@ class Twin:
     async def send(self):
         keys = [self.key() for _ in range(self.random.randint(1, 6))]
         sender = self.random.choice([self.producer.send_many, self.send_unnamed])
-        return [(each.partition, each.offset) for each in await sender(keys, keys=keys)]
+        return [self.place(each) for each in await sender(keys, keys=keys)]
 
     async def send_unnamed(self, bodies, keys):
         return await self.client.send_many(self.name, bodies, keys=keys)
 
     async def send_once(self):
         receipt = await self.client.send(self.name, b"once", dedup_id=self.key().decode())
-        return receipt.partition, receipt.offset, receipt.duplicate
+        return *self.place(receipt), receipt.duplicate
 
     async def send_later(self):
         self.delayed.append(await self.client.send(self.name, b"later", key=self.key(), delay=HOUR))
@@ -60,8 +86,8 @@ class Twin:
             some = await take(self.name, max_messages=ready, wait=5)
             assert some
             found += some
-        found.sort(key=lambda each: facts(message_of(each)))
-        return found, [facts(message_of(each)) for each in found]
+        found.sort(key=lambda each: self.facts(message_of(each)))
+        return found, [self.facts(message_of(each)) for each in found]
 
     async def receive(self):
         found, result = await self.all_ready(self.client.receive, lambda each: each)
@@ -93,7 +119,7 @@ class Twin:
             await transaction.ack(message)
             await transaction.send(self.sink, b"keyed", key=message.key)
             await transaction.send(self.sink, b"keyless")
-        return [(each.partition, each.offset) for each in transaction.receipts]
+        return [self.place(each, self.sink) for each in transaction.receipts]
 
     async def subscribe(self):
         start = self.random.choice(["earliest", "latest"])
@@ -113,16 +139,17 @@ class Twin:
         return await self.client.redrive(self.name, partition=self.random.choice([None, 0]))
 
     async def dead_letters(self):
-        return [(*facts(each), each.reason) for each in await self.client.dead_letters(self.name)]
+        return [(*self.facts(each), each.reason) for each in await self.client.dead_letters(self.name)]
 
     async def read(self):
         partition = self.random.randrange(PARTITIONS)
         reader = self.client.reader(
             self.name, partition=partition, start="earliest", cursor="c", follow=False, skip_duplicates=False
         )
-        found = [(each.offset, each.body) async for each in reader]
+        found = [(self.place(each), each.body) async for each in reader]
         await reader.commit()
-        return found, await self.client.cursors(self.name)
+        cursors = await self.client.cursors(self.name)
+        return found, {name: {at: self.unjumped(row[at], at) for at in row} for name, row in cursors.items()}
 
     async def update(self):
         await self.client.update_queue(self.name, delivery_limit=self.random.randint(2, 4))
@@ -133,12 +160,11 @@ class Twin:
     async def status(self):
         (stats,) = await self.client.queue_stats(self.name)
         described = await self.client.describe_queue(self.name)
-        rows = [(each.next_offset, each.subscriptions) for each in described.partitions]
+        rows = [
+            self.unjumped({key: asdict(each)[key] for key in ("next_offset", "subscriptions")}, number)
+            for number, each in enumerate(described.partitions)
+        ]
         return rows, stats.depth, stats.published, stats.unavailable_partitions
-
-
-def facts(message):
-    return message.partition, message.offset, message.body, message.delivery_count
 
 
 CALLS = [

@@ -26,9 +26,9 @@ class Site(ServerCluster):
 class Sites:
     """The clusters `east` and `west`. Use as a context manager."""
 
-    def __init__(self, *, nodes=1, seed=1, groups=(2, 3), tuning=SHORT_LOGS):
+    def __init__(self, *, nodes=1, seed=1, groups=(2, 3), tuning=SHORT_LOGS, **config):
         east, west = ([f"{side}{at}" for at in range(1, nodes + 1)] for side in "ew")
-        self.east = ServerCluster(*east, seed=seed, groups=groups[0], tuning=tuning)
+        self.east = ServerCluster(*east, seed=seed, groups=groups[0], tuning=tuning, **config)
         self.west = Site(self.east, west, seed=seed, groups=groups[1], tuning=tuning)
         self.machine = Hardware(self.east.loop, self.east.fabric, "mirror", seed=seed)
 

@@ -19,7 +19,7 @@ def hands_out_versions(config: Mapping[str, object]) -> bool:
 
 
 def reused_offsets(event: Event, *, are_versions_void: bool) -> str:
-    """The warning that a stored position can now be another message's. It holds for every kind of queue."""
+    """The warning that a stored position can now be another message's. It holds only below feature level 10."""
     text = (
         f"new messages reuse the offsets of lost ones, so positions (partition and offset) stored before this "
         f"{event} can name other messages; check the message before you cancel or read one by such a position"

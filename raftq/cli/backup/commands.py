@@ -73,6 +73,9 @@ IfExpiredOption = Annotated[
 AcceptLossOption = Annotated[
     bool, typer.Option("--accept-loss", help="Give up what damaged files have lost, list it, and restore the rest.")
 ]
+AcceptClockOption = Annotated[
+    bool, typer.Option("--accept-clock", help="Go on although the cluster's clock is before the backup's time.")
+]
 StrictOption = Annotated[
     bool, typer.Option("--strict", help="Fail if any queue is incomplete, not only if all of them are.")
 ]
@@ -299,6 +302,7 @@ def restore(
     keep_dead_letter_queue: KeepDeadLetterQueueOption = False,
     if_expired: IfExpiredOption = None,
     accept_loss: AcceptLossOption = False,
+    accept_clock: AcceptClockOption = False,
     passphrase_file: PassphraseOption = None,
     timeout: TimeoutOption = DEFAULT_SERVERS.timeout,
     as_json: JsonOption = False,
@@ -311,7 +315,7 @@ def restore(
     If damage has cost messages that are still needed, it lists them, and changes nothing without --accept-loss.
 
     After an interruption, repeat it with --skip-existing.
-    Versions, offsets and stored positions from before the restore are invalid, because later offsets are used again.
+    New messages get offsets above all that the time after the backup can have used.
 
     ```
     raftq backup restore /backups/raftq --to raftq://new1:7400
@@ -343,6 +347,7 @@ def restore(
                 keeps_dead_letter_queue=keep_dead_letter_queue,
                 if_expired=choice,
                 accept_loss=accept_loss,
+                accept_clock=accept_clock,
                 progress=_shown(bar),
             )
         result.lost_backups = passed_over

@@ -53,7 +53,7 @@ def promote(
     It needs neither the primary nor the mirror, and no mirror can change the queues afterwards.
     It is refused while a mirror is still copying new sends, because the primary is then in use.
     Promote queues that belong together in one command: they are then copies of one cut.
-    Versions, offsets and stored positions from the primary are invalid, because later offsets are used again.
+    New messages get offsets above all that the primary can have used.
     It names the queues that have no copy, and then exits with 1 unless you give --force.
     Scheduled messages keep their times. It ends with the next steps, such as the next backup.
 
@@ -97,7 +97,7 @@ def _print_promoted(promotion: standbys.Promotion, url: str, *, as_json: bool) -
                     "promoted": True,
                     "as_of": time,
                     "next_offsets": row["ends"],
-                    "versions_void": hands_out_versions(row["queue"]["config"]),
+                    "versions_void": promotion.reuses_offsets and hands_out_versions(row["queue"]["config"]),
                     "positions_warning": positions_warning,
                     "creator": row["queue"].get("creator"),
                     "next_steps": step_maps(steps, url),
@@ -105,7 +105,7 @@ def _print_promoted(promotion: standbys.Promotion, url: str, *, as_json: bool) -
             )
         return
     print_table(
-        ("promoted", "as of", "next offsets"),
+        ("promoted", "as of", "copied up to"),
         [
             (row["name"], time or "(empty)", " ".join(map(str, row["ends"])))
             for row, time in zip(rows, times, strict=True)

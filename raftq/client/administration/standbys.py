@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.ids import QueueId
 from raftq.base.partial_effects import after_effect
 from raftq.base.text import going_back
@@ -41,13 +42,17 @@ class Promotion:
     """The promoted queues that are not in the groups of those that share their transactions."""
     is_forced: bool
     is_secured: bool
+    reuses_offsets: bool
+    """Whether the cluster is below feature level 10, so that the queues have not jumped."""
 
     @property
     def promoted(self) -> list[ops.StandbyStatus]:
         return [each for each in self.rows if each["state"] == "promoted"]
 
     @property
-    def positions_warning(self) -> str:
+    def positions_warning(self) -> str | None:
+        if not self.reuses_offsets:
+            return None
         configs = (each["queue"]["config"] for each in self.promoted)
         are_versions_void = any(map(going_back.hands_out_versions, configs))
         return going_back.reused_offsets("promotion", are_versions_void=are_versions_void)
@@ -67,7 +72,9 @@ class Promotion:
             warnings.append(f"{text}; limit one with `raftq queue update NAME --max-bytes SIZE`")
         if self.missing and self.is_forced:
             warnings.append(self._missing_text())
-        return [*warnings, self.positions_warning]
+        if self.positions_warning:
+            warnings.append(self.positions_warning)
+        return warnings
 
     def check(self) -> None:
         """Check that no queue is left a standby or, unless forced, is missing. Raises: InvalidArgument."""
@@ -108,6 +115,8 @@ async def promote(
     user = await router.call(ops.WHOAMI(), seconds)
     if not while_copying:
         await _await_quiet(router, seconds, ",".join(patterns))
+    # Before the promotion, because the level can rise meanwhile.
+    level = (await router.call(ops.STANDBY_QUEUES(after=-1, fresh=True), seconds))["level"]
     request = ops.PROMOTE_QUEUES(patterns=",".join(patterns), force=force)
     reply = await router.call(request, seconds)
     rows = await _opened(router, seconds, set(reply["queues"]))
@@ -119,6 +128,7 @@ async def promote(
         split=[each["name"] for each in rows if each["queue"]["id"] in split],
         is_forced=force,
         is_secured=user["name"] is not None,
+        reuses_offsets=not levels.JUMPS.at(level),
     )
 
 

@@ -2,6 +2,7 @@
 
 A restore reuses the import side of a partition's move between groups. Each queue is created with a label that names the
 backup, filled by an import, given its own configuration, and then switched, which puts it into service.
+From feature level 10, the entry that opens a partition also makes it jump.
 A repeated restore recognizes its unfinished queues by that label or by their import.
 
 Users get their grants only once all queues exist, because their programs can then create queues.
@@ -14,9 +15,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Literal, cast
 
+from raftq.base import levels
 from raftq.base.env.offload import offload
 from raftq.base.labels import OwnLabels
-from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.queue_options import LINK_OPTIONS, exported_options
 from raftq.base.reserved_names import RESTORE_LABEL
 from raftq.base.security.allow_open import check_not_weaker
@@ -40,7 +41,7 @@ from raftq.copies.backup.placement import RestorePlacement
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.backup.source import STREAM_BITS, SavedSource, has_other_loss, keeps_expiries
 from raftq.copies.backup.survey import SurveyedQueues, survey_queues
-from raftq.copies.backup.times import IfExpired, would_expire
+from raftq.copies.backup.times import IfExpired, check_clock, would_expire
 from raftq.copies.backup.unfinished import restore_notes
 from raftq.errors import (
     Corrupted,
@@ -96,9 +97,9 @@ class RestoreResult(RestoreLosses):
     left_out: list[Credential] = field(default_factory=list)
     next_steps: list[NextStep] = field(default_factory=list)
     versions_void: bool = False
-    """Whether a restored queue's writers are likely to keep key versions or offsets."""
+    """Whether a restored queue's writers are likely to keep key versions or offsets that are now used again."""
     positions_warning: str | None = None
-    """Says that stored positions can name other messages now; None if no queue was restored."""
+    """Says that stored positions can name other messages now; None from feature level 10, where they cannot."""
 
     def describe_times(self) -> Iterator[str]:
         """Say what became of the scheduled and the expired messages, if there are any."""
@@ -136,6 +137,7 @@ async def restore(
     keeps_dead_letter_queue: bool = False,
     if_expired: IfExpired | Literal["expire", "shift"] | None = None,
     accept_loss: bool = False,
+    accept_clock: bool = False,
     progress: Progress = no_progress,
 ) -> RestoreResult:
     """Restore the queues in `names` under their new names; by default all, with the settings.
@@ -151,6 +153,9 @@ async def restore(
     If unfinished messages have expired since the backup, `if_expired` must say whether to "expire" them, or to
     "shift" all times of expiry by the backup's age. Without it, the restore raises InvalidArgument with the reason
     "would_expire".
+
+    From feature level 10, new messages get offsets above all that the lost time can have used. That relies on the
+    cluster's clock, so one that is evidently wrong raises InvalidArgument, unless `accept_clock`.
 
     Damage that costs needed messages or the users raises Corrupted. With `accept_loss`, everything else is
     restored, and the result lists the loss.
@@ -175,12 +180,18 @@ async def restore(
     takes_users = is_whole and (is_secured or not manifest.is_secured)
     if with_users and is_whole and not takes_users:
         raise InvalidArgument("an open cluster cannot take users; create its administrator first, or leave out --users")
+    will_jump = levels.JUMPS.at((await cluster.call(ops.STANDBY_QUEUES(after=-1, fresh=True)))["level"])
+    if will_jump and not accept_clock:
+        check_clock(now, cut_at=manifest.cut_at)
     run = _RestoreRun(cluster, repository, manifest, names, progress, if_expired=if_expired, now=now)
     result = run.result
     targets = await run.plan(skip_existing=skip_existing)
     restores_users = takes_users and (run.began_in_empty_cluster(catalog) if with_users is None else with_users)
     saved_users = await run.verify(targets, passphrase, needs_users=restores_users, accept_loss=accept_loss)
-    await run.check_level(client)
+    if not will_jump:
+        run.check_fits_level_9()
+    elif is_whole and catalog["cluster"] != manifest.cluster:
+        await cluster.call(ops.RAISE_FLOOR())  # For the queues that were created after the backup.
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
     counts = Counter(each.creator for each in manifest.queues if each.creator)
     accounts = users.UserRestore(cluster, saved_users, present, counts, may_create=restores_users)
@@ -198,7 +209,8 @@ async def restore(
         result.warnings.append(_USERS_LEFT_OUT.format(abridged(sorted(missing), _NAMES_SHOWN)))
     if is_whole and is_secured:
         result.left_out = await accounts.left_out(now)
-    run.note_reused_offsets()
+    if not will_jump:
+        run.note_reused_offsets()
     result.next_steps = after_restore(
         result.left_out,
         store=str(repository.store),
@@ -234,7 +246,7 @@ def _check_saved(manifest: Manifest, names: Iterable[str]) -> None:
 
 
 class _RestoreRun:
-    """One restore in progress. `restore` calls `plan`, `verify`, `check_level`, `create` and `fill` in turn."""
+    """One restore in progress. `restore` calls `plan`, `verify`, `create` and `fill` in turn."""
 
     def __init__(
         self,
@@ -364,10 +376,16 @@ class _RestoreRun:
         if by_name and not self._is_expiry_decided:
             raise would_expire(by_name)
 
-    async def check_level(self, client: AsyncClient) -> None:
+    def check_fits_level_9(self) -> None:
         """Refuse what the cluster could not import, before a queue is left half made. Raises: UnsupportedVersion."""
+        if jumped := sorted(self._verified.jumped):
+            raise UnsupportedVersion(
+                f"the offsets of {abridged(jumped, _NAMES_SHOWN)} have jumped in an earlier restore, promotion or "
+                "recovery, which needs feature level 10. Nothing was restored; upgrade the target cluster, or "
+                "restore only other queues"
+            )
         newer = sorted(self._verified.needing_level_10)
-        if not newer or (await client.status())["feature_level"] != LOWEST_LIVE_LEVEL:
+        if not newer:
             return
         queue, subscription = newer[0]
         others = f", as do {len(newer) - 1} more" if len(newer) > 1 else ""

@@ -47,6 +47,8 @@ class SurveyedQueues:
     """The damaged partitions, in the order of the queues."""
     needing_level_10: set[tuple[str, str]] = field(default_factory=set)
     """The queues and subscriptions that a cluster at feature level 9 cannot import."""
+    jumped: set[str] = field(default_factory=set)
+    """The queues that have jumps, which it cannot import either."""
 
 
 async def survey_queues(
@@ -177,6 +179,8 @@ class _Survey:
         self._subscriptions[key] = [each.spec for each in partition.subscriptions.values()]
         for name in partition.subscriptions_needing_level_10():
             self.found.needing_level_10.add((queue.name, name))
+        if partition.jumps:
+            self.found.jumped.add(queue.name)
         self.found.delayed[key] = backups.delayed_messages(partition)
         saved_at = queue.partitions[partition.number].log_time
         self.found.expired[key] = backups.expiring_messages(partition, after=saved_at, until=self._now)

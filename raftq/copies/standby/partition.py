@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftq.base.env.offload import offload
 from raftq.base.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
+from raftq.base.jumps import FIRST_FLOOR, Jumps
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy
@@ -203,6 +204,8 @@ class FollowedPartition:
     async def _read(self, offsets: range) -> ops.BackedUpBatches:
         reply = await read_batches(self._source, self.key, offsets, group=self._group, cut=self._cut)
         self._check_level(reply.get("level", 0))
+        if self._end is not None and Jumps.of(reply.get("jumps", ())).has_lost(self._end):
+            raise Diverged(self.key[1])
         return reply
 
     def _check_level(self, needed: int) -> None:
@@ -231,10 +234,11 @@ class FollowedPartition:
     def _check_end(self, end: int, *, is_current: bool) -> None:
         """Raise Diverged if the primary's end has gone back, or has jumped because its group restarted empty.
 
-        A group that the operator has abandoned as lost restarts its partitions far above their former offsets.
+        Below feature level 10, an abandoned group restarts its partitions far above their former offsets.
+        From that level on it records a jump, which `_read` checks.
         """
         if (known := self._end) is not None:
-            has_restarted = end // GENERATION_OFFSETS > known // GENERATION_OFFSETS
+            has_restarted = end < FIRST_FLOOR and end // GENERATION_OFFSETS > known // GENERATION_OFFSETS
             if has_restarted or (is_current and end < known):
                 raise Diverged(self.key[1])
 

@@ -36,7 +36,7 @@ from raftq.client.producing.outgoing import full_at
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.standby.originals import CopiedOriginals, ResentOffsets
-from raftq.copies.standby.runs import SentMessages, begin_run, checkpoint_end
+from raftq.copies.standby.runs import SentMessages, begin_run, checkpoint_end, jumps_of
 from raftq.copies.standby.selection import QueueSelection
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueFull, QueueNotFound, Throttled
 from raftq.federation.copying.partition import LONG_AGO, copied_columns
@@ -243,7 +243,8 @@ async def _resend_queue(job: _QueueResend) -> None:
         state = await partition_state(source.client, source.queue.name, partition)
         missing = range(checkpoint_end(row, partition), state["end"])
         if job.keeps_history and source.queue.config.get("index_keys"):
-            job.result.left_out += len(missing)
+            jumps = await jumps_of(source.client, source.queue, partition)
+            job.result.left_out += sum(stop - start for start, stop in jumps.missing(missing.start, missing.stop))
         elif missing:
             if originals is None:  # No sooner, because reading them fences a concurrent run for an origin.
                 originals = CopiedOriginals()

@@ -10,10 +10,13 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from raftq.base.batch import read_header
+from raftq.base.jumps import Jumps
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.client.partitions import PartitionWriter
 from raftq.client.transport.queue_info import QueueInfo
+from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cut import read_batches
 from raftq.errors import OffsetOutOfRange
 from raftq.federation.member import ClusterClient
 
@@ -39,6 +42,13 @@ def checkpoint_end(promoted: ops.StandbyStatus, partition: int) -> int:
     return ends[partition] if partition < len(ends) else 0
 
 
+async def jumps_of(client: ClusterClient, queue: QueueInfo, partition: int) -> Jumps:
+    """The ranges of offsets that a partition has skipped when its history went back. Raises: RaftqError."""
+    group = queue.groups[partition]
+    reply = await read_batches(ClusterRequests(client), (queue.id, partition), range(0), group=group, cut=0)
+    return Jumps.of(reply.get("jumps", ()))
+
+
 async def begin_run(
     client: ClusterClient, queue: QueueInfo, partition: int, promoted: ops.StandbyStatus
 ) -> tuple[PartitionWriter, SentMessages]:
@@ -50,7 +60,8 @@ async def begin_run(
     if not earlier:
         return writer, SentMessages()
     skipped = await client.skipped(queue, partition)
-    start = skipped.first_from(checkpoint_end(promoted, partition))
+    jumps = await jumps_of(client, queue, partition)
+    start = jumps.skip(skipped.first_from(checkpoint_end(promoted, partition)))
     offsets = range(start, max(each.previous_offset for each in earlier) + 1)
     return writer, await _read_sent(client, queue, partition, offsets, earlier)
 

@@ -101,5 +101,6 @@ class SimBackups:
             manifest,
             names=names,
             skip_existing=True,
+            accept_clock=True,  # The source's clock may have jumped ahead.
             if_expired="shift" if manifest.cut_at % 2 else "expire",  # A repeated restore makes the same choice.
         )

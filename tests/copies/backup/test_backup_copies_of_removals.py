@@ -49,7 +49,7 @@ async def fill(client, **options):
 
 async def check_a_is_removed(site, client):
     _, partition = partition_in(site)
-    assert list(partition.bounds.removed) == [(0, 1), (2, 3)]
+    assert list(partition.bounds.removed.covered(0, len(BODIES))) == [(0, 1), (2, 3)]
     assert partition.is_opted_in
     assert await drain(client, "log") == [b"only b", b"only c"]
 

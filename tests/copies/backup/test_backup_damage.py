@@ -9,6 +9,7 @@ import pytest
 from support.backup_world import drain, new_repository, run
 from support.server_world import ServerCluster
 
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.copies.backup import restore as restoring
 from raftq.copies.backup.create import create
 from raftq.copies.backup.damage import LostOffsets, LostPartition, choose_backup
@@ -331,12 +332,12 @@ def test_a_partition_without_its_state_begins_empty_after_its_offsets(options):
     async def use(client):
         receipt = await client.send("q", body(30), key=b"a")
         assert await drain(client, "other") == [b"elsewhere"]
-        return receipt.offset, await read_all(client), await copy_again(client)
+        return receipt.offset > FIRST_FLOOR, await read_all(client), await copy_again(client)
 
     result, found = restored(repository, use, accept_loss=True)
     assert result.lost_partitions == [LostPartition("q", 0)]
     assert result.lost == [LostOffsets("q", 0, 0, 30)]
-    assert found == (30, [body(30)], bodies([30, 99]))
+    assert found == (True, [body(30)], bodies([30, 99]))
 
 
 def test_a_partition_without_its_state_gets_the_subscriptions_of_the_others():

@@ -265,7 +265,7 @@ def test_an_unknown_choice_is_refused(node):
     run(node, scenario)
 
 
-def test_a_clock_that_is_behind_does_not_let_a_message_expire_before_it_is_due(node):
+def test_a_clock_that_is_behind_is_refused_and_lets_no_message_expire_before_it_is_due(node):
     repository = new_repository()
 
     async def fill(client):
@@ -274,7 +274,10 @@ def test_a_clock_that_is_behind_does_not_let_a_message_expire_before_it_is_due(n
         await create(client, repository)
 
     async def check(client):
-        await restore(client, repository, repository.manifest())
+        with pytest.raises(InvalidArgument, match=r"clock is .* before the backup .* --accept-clock"):
+            await restore(client, repository, repository.manifest())
+        assert await client.list_queues() == []
+        await restore(client, repository, repository.manifest(), accept_clock=True)
         assert await drain(client, "q") == []
         assert await client.receive("q", wait=6)
 

@@ -43,6 +43,7 @@ def test_a_restored_queue_behaves_like_its_twin(node, seed):
         await restore(client, repository, manifest, names={"a": "b", "a-sink": "b-sink"})
         await client.nack(twin.held, delay=0, count=False)
         twin.held, twin.leases = [], []
+        await copy.note_jump(twin)
         copy.delayed = [(each.partition, each.offset) for each in twin.delayed]
         results = []
         for each in twin, copy:

@@ -250,13 +250,13 @@ def test_an_abandoned_group_is_reported_and_destroys_no_copy(loser):
         world.lose(node)
         world.run(2)
         world.call(world.client.cluster.abandon(group, lost=[node]))
-        with pytest.raises(QueueExists, match="has lost"):
-            world.call(sync(primary, standby, "p"))
         if loser == "standby":
             with pytest.raises(InvalidArgument, match="no complete copy"):
                 world.call(standby.cluster.promote("p"))
-            world.call(standby.delete_queue("p", force=True))
-            world.call(sync(primary, standby, "p"))
+            world.call(sync(primary, standby, "p"))  # It copies the lost partitions again.
+        else:
+            with pytest.raises(QueueExists, match="has lost"):
+                world.call(sync(primary, standby, "p"))
         world.call(standby.cluster.promote("p"))
         assert sorted(world.call(drain(standby, "p"))) == numbered(9)
 

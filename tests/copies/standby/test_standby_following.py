@@ -12,6 +12,7 @@ from support.standby_world import HOUR, Site, Sites, following, numbered, states
 
 from raftq import AsyncClient
 from raftq.base import batch
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.commands import layout
@@ -68,7 +69,7 @@ def test_consumers_go_on_where_they_were(sites):
             assert [each["ends"] for each in await west.cluster.promote("q")] == [[10]]
         assert await states(west) == {"q": "promoted", "q-later": "standby"}
         await west.cluster.promote("*")
-        assert (await west.send("q", b"10")).offset == 10
+        assert (await west.send("q", b"10")).offset > FIRST_FLOOR
         assert await drain(west, "q") == numbered(7, 4)
         assert await drain(west, "q-later") == [b"later"]
         return (await west.describe_queue("q-later")).config
@@ -136,6 +137,7 @@ def test_a_promoted_queue_behaves_like_its_twin(sites, seed):
             await west.cluster.promote("*")
         await east.nack(twin.held, delay=0, count=False)
         twin.held, twin.leases = [], []
+        await copy.note_jump(twin)
         copy.delayed = [(each.partition, each.offset) for each in twin.delayed]
         results = []
         for each in twin, copy:
@@ -161,7 +163,7 @@ def test_a_promoted_queue_behaves_like_its_twin(sites, seed):
     ],
     ids="-".join,
 )
-def test_messages_beyond_the_last_generation_keep_their_offsets(sites, monkeypatch, options):
+def test_messages_beyond_the_last_generation_are_not_delivered(sites, monkeypatch, options):
     async def scenario(east, west):
         await east.create_queue("q", **options)
         await east.send_many("q", numbered(3), keys=numbered(3))
@@ -172,8 +174,8 @@ def test_messages_beyond_the_last_generation_keep_their_offsets(sites, monkeypat
         with pytest.raises(Timeout):
             await sync(east, west)
         await west.cluster.promote("q")
-        assert (await west.send("q", b"new", key=b"0")).offset == 7
-        assert (await west.describe_queue("q")).counts.discarded == 4
+        assert (await west.send("q", b"new", key=b"0")).offset > FIRST_FLOOR
+        assert (await west.describe_queue("q")).counts.discarded == 0
 
     async def consume(west):
         assert sorted(await drain(west, "q")) == [*numbered(3), b"new"]

@@ -1,4 +1,7 @@
-"""A promoted log has one history, although its standby had copied batches beyond the last generation."""
+"""A promoted log has one history, although its standby had copied batches beyond the last generation.
+
+At feature level 9 the promotion skips those. `test_standby_jumps.py` has level 10.
+"""
 
 import asyncio
 from contextlib import contextmanager, nullcontext, suppress
@@ -39,7 +42,7 @@ BEFORE_CUT = [b"placed", b"placed", b"paid"]
 
 @pytest.fixture
 def sites():
-    with Sites(groups=(1, 3), tuning=TUNING) as sites:
+    with Sites(groups=(1, 3), tuning=TUNING, max_feature_level=9) as sites:
         yield sites
 
 

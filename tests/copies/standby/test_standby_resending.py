@@ -82,9 +82,10 @@ def test_messages_keep_their_times(run):
             for delay in (100, 200, 7 * 24 * HOUR):
                 await producer.submit(b"scheduled", delay=delay)
         await asyncio.sleep(30)
+        first = (await west.describe_queue("q")).partitions[0].next_offset
         await resend(east, west, "q")
-        pairs = [(0, offset) for offset in range(6)]
-        old, new = await east.message_status("q", pairs), await west.message_status("q", pairs)
+        old = await east.message_status("q", [(0, number) for number in range(6)])
+        new = await west.message_status("q", [(0, first + number) for number in range(6)])
         assert [each.state for each in new] == ["delayed", "ready", "ready", *["delayed"] * 3]
         times = [each.until or 0 for each in old]
         assert [each.until or 0 for each in new] == pytest.approx(times, abs=0.1)

@@ -129,6 +129,10 @@ RestoreUser = TypedDict("RestoreUser", {"user": str, "data": bytes})
 RESTORE_USER = Operation("restore_user", RestoreUser, Empty, "admin", "metadata leader", linearizable=True)
 """Creates a user from its JSON in `backup_users`. If the user exists, nothing changes."""
 
+RAISE_FLOOR = Operation("raise_floor", Empty, Empty, "admin", "metadata leader", linearizable=True)
+"""Makes the partitions of later queues begin at the present floor, because this cluster replaces a lost one that may
+have had such queues. It needs feature level 10."""
+
 
 class HoldGroup(TypedDict):
     group: GroupNumber
@@ -195,6 +199,7 @@ class BackedUpBatches(TypedDict):
     term: int
     run: int
     lost: NotRequired[list[Annotated[tuple[int, int], "start, stop"]]]
+    jumps: NotRequired[list[Annotated[tuple[int, int], "start, stop"]]]
     audit_from: int
     level: NotRequired[int]
 
@@ -205,7 +210,8 @@ BACKUP_BATCHES = Operation(
 """As `export_batches`, up to the offset `stop`. With a `cut` of 0 it reads the current partition.
 Settled messages below `audit_from` are beyond their audit retention. `released` is the truncation point.
 `run` is the random id of the leader's process, because a cold restore reuses terms. `lost` has the last 100 ranges that
-a recovery gave up. `level` is as in `backup_capture`. The reply has the `level` that the state needs."""
+a recovery gave up, and `jumps` those that history has skipped by going back. `level` is as in `backup_capture`. The
+reply has the `level` that the state needs."""
 
 
 class BackupState(OfCutPartition):

@@ -1,6 +1,7 @@
 """Promotes a standby partition in a failover: puts it into service, as it was at one checkpoint of the primary.
 
 The metadata chooses the checkpoint, which is called a generation, so that all partitions open at the same one.
+From feature level 10, the partition then jumps from the checkpoint's end over all that the primary can have used.
 """
 
 from itertools import repeat
@@ -8,6 +9,7 @@ from itertools import repeat
 from raftq.base import levels
 from raftq.base.endings import FAILOVER
 from raftq.base.ids import QueueId
+from raftq.base.jumps import stop_after
 from raftq.broker.queue.administration.operations import configure
 from raftq.broker.queue.commands.core import Configure
 from raftq.broker.queue.commands.move import Move
@@ -32,7 +34,10 @@ def activate(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveSt
     effects: tuple[Effect, ...] = ()
     if transit is not None and transit.standby is not None:
         generation = command.origin - 1  # An `origin` of 0 is an ordinary ACTIVATE.
-        effects = _promote(state, meta, transit, transit.standby, generation)
+        floor = 0
+        if command.floor and state.has(levels.JUMPS):
+            floor = max(command.floor, transit.floor)
+        effects = _promote(state, meta, transit, transit.standby, generation, floor=floor)
     partition = state.partitions.get(command.key)
     if partition is None:
         return target.activate(state, meta, command)
@@ -41,28 +46,37 @@ def activate(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveSt
 
 
 def _promote(
-    state: QueueGroupState, meta: Meta, transit: TransitRecord, standby: StandbyState, generation: int
+    state: QueueGroupState, meta: Meta, transit: TransitRecord, standby: StandbyState, generation: int, *, floor: int
 ) -> tuple[Effect, ...]:
-    """Open the partition with the state of that generation, or empty if it has none."""
+    """Open the partition with the state of that generation, or empty if it has none. It jumps unless `floor` is 0."""
     assert transit.replaced is not None, "a standby has replaced an empty partition"
     key = (transit.queue, transit.number)
     update = Configure(*key, *transit.replaced)
     state.remove_transit(transit)
     chosen = standby.at(max(generation, standby.committed))
+    if floor:
+        saved_end = chosen.partition.next_offset if chosen else 0
+        floor = stop_after(max(saved_end, transit.copied), floor)
     if chosen is None:
         subscriptions = tuple(standby.subscriptions) or update.subscriptions
-        configure(state, meta, update._replace(subscriptions=subscriptions))
+        configure(state, meta, update._replace(subscriptions=subscriptions, floor=floor))
         # Storage indexes batches by `arrival`, the count of the partition's imports.
-        state.partitions[key].arrival = transit.arrival + 1  # Its offsets start at 0 again.
+        state.partitions[key].arrival = transit.arrival + 1  # It has none of the copied batches.
         return (Opened(*key),)
-    effects = _install(state, meta, transit, standby.source_queue, chosen)
+    effects = _install(state, meta, transit, standby.source_queue, chosen, floor=floor)
     # The queue's configuration can be ahead of the state, and is applied as any update is.
     configure(state, meta, update)
     return (*effects, *state.partitions[key].available)
 
 
 def _install(
-    state: QueueGroupState, meta: Meta, standby: TransitRecord, source_queue: int, chosen: StandbyGeneration
+    state: QueueGroupState,
+    meta: Meta,
+    standby: TransitRecord,
+    source_queue: int,
+    chosen: StandbyGeneration,
+    *,
+    floor: int,
 ) -> tuple[Effect, ...]:
     """Import a saved state as a restore does: deliveries are requeued, forwarding is resolved, and holds end."""
     transit = TransitRecord(standby.queue, standby.number, move=0, phase=VERIFIED, arrival=standby.arrival)
@@ -74,7 +88,9 @@ def _install(
     transit.loaded = _adapted(transit, source_queue, chosen, ends_old_holds=state.has(levels.ENDED_HOLDS))
     partition = transit.loaded.partition
     cut_end = partition.next_offset
-    _skip_to(partition, standby.copied)
+    transit.floor = floor  # The jump also covers the batches that were copied after the checkpoint.
+    if not floor:
+        _skip_to(partition, standby.copied)
     truncated_index, _ = state.shared.released
     if truncated_index and partition.bounds.truncatable:
         partition.truncate_below(partition.bounds.needed_from)  # This log may be truncated further.
@@ -99,7 +115,7 @@ def _adapted(
 
 
 def _skip_to(partition: Partition, stop: int) -> None:
-    """Skip the offsets of the batches that were copied after the checkpoint, which end at `stop`.
+    """Below feature level 10, skip the batches that were copied after the checkpoint, which end at `stop`.
 
     Delivering them would keep the outputs of transactions without their acks. But the log has indexed them,
     so new messages must not take their offsets.

@@ -12,6 +12,7 @@ from typing import Final
 from raftq.base import levels
 from raftq.base.batch import MAX_ARRIVAL, Buffer, read_stamp
 from raftq.base.ids import Index
+from raftq.base.jumps import stop_after
 from raftq.base.limits import MAX_PRODUCERS, MAX_SESSIONS
 from raftq.broker.queue.administration.operations import configure
 from raftq.broker.queue.commands.core import Configure
@@ -230,6 +231,11 @@ def activate(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveSt
     """Put the verified copy into service. A retry may find that it has since left or been deleted."""
     transit = _arriving(state, command)
     if transit is not None and transit.phase == VERIFIED:
+        if command.floor and state.has(levels.JUMPS):
+            export = loading.result(transit)
+            assert isinstance(export, DetachedPartition), "it is verified"
+            state.touch(transit)
+            transit.floor = max(transit.floor, stop_after(export.partition.next_offset, command.floor))
         return Applied(MoveStep(OPEN), losses.install(state, meta, transit))
     if command.key in state.partitions:
         return Applied(MoveStep(OPEN))

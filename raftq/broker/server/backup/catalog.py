@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from raftq.base import last_release, levels
+from raftq.base.jumps import floor_at
 from raftq.base.limits import KIB
 from raftq.base.reserved_names import RESTORE_LABEL
 from raftq.base.security import scram
@@ -131,6 +132,11 @@ class BackupCatalog:
         }
         document = {"users": users, "queue_quotas": quotas}
         return await self._page(lambda: [msgspec.json.encode(document)], fields)
+
+    @serves(ops.RAISE_FLOOR)
+    async def _raise_floor(self, call: ServerCall, _: ops.Empty) -> ops.Empty:
+        await call.change(commands.RaiseFloor(floor_at(self._context.environment.clock.wall())))
+        return {}
 
     @serves(ops.RESTORE_USER)
     async def _restore_user(self, call: ServerCall, fields: ops.RestoreUser) -> ops.Empty:

@@ -242,6 +242,8 @@ class BackupCuts:
         }
         if partition.bounds.lost:
             reply["lost"] = list(partition.bounds.lost)[-_LOST_RANGES_MAX:]
+        if partition.jumps:
+            reply["jumps"] = [(start, stop) for start, stop in partition.jumps]
         return reply
 
     @serves(ops.BACKUP_STATE)

@@ -11,13 +11,15 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from raftq.base import levels
 from raftq.base.backoff import Backoff
 from raftq.base.ids import GENERATION_EPOCHS, MAX_GENERATION, GroupId, Micros, Partition, QueueId
+from raftq.base.jumps import LAST_FLOOR, floor_at
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import MetadataMachine
-from raftq.broker.metadata.commands import EndMove, MoveFollowed
+from raftq.broker.metadata.commands import EndMove, MoveFollowed, RaiseFloor
 from raftq.broker.metadata.records import MovedPart, PartitionMove
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions, is_refusal
 from raftq.broker.queue.commands import move
@@ -30,7 +32,7 @@ from raftq.broker.queue.state.transit import FENCED, GONE
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.router import Router
-from raftq.errors import RaftqError
+from raftq.errors import Busy, RaftqError
 from raftq.log.host import Group
 
 _log = logger("raftq.server")
@@ -113,6 +115,7 @@ class PartitionMover:
     async def _follow(self, group: Group, row: PartitionMove) -> None:
         """Apply the move's switch or cancellation in the group's log, and report that."""
         is_switched = row.phase == "switched"
+        floor = self._floor_for(group, row)
         commands = []
         for queue, partition, source, target in row.parts:
             step = partial(move.Move, queue=queue, partition=partition, move=row.move)
@@ -121,7 +124,7 @@ class PartitionMover:
             if group.group == target:
                 action = move.ACTIVATE if is_switched else move.ABORT
                 origin = promoted_by(self._router.metadata(), queue, row.move)
-                commands.append(step(action, is_external=row.is_external, origin=origin))
+                commands.append(step(action, is_external=row.is_external, origin=origin, position=floor))
             elif group.group == source and is_switched:
                 destination = (row.note or "another cluster") if row.is_external else ""
                 if row.is_external and _live(group, queue, partition):
@@ -135,8 +138,28 @@ class PartitionMover:
                     (reply,) = await self._apply(group, [step(move.LOAD)])
                 commands.append(step(move.UNFENCE))
         await self._apply(group, commands)
+        if is_switched and row.is_external:
+            await self._record_floor(group, row)
         await self._calls.propose(MoveFollowed(row.move, group.group, _generation(group, row)))
         _log.info("partition move followed", move=row.move, group=group.group, decision=row.phase)
+
+    def _floor_for(self, group: Group, row: PartitionMove) -> int:
+        """The floor to which the move's partitions jump, if it has restored or promoted them. Raises: Busy."""
+        metadata = self._router.metadata()
+        goes_back = ops.restored_backup(row.note) or promoted_by(metadata, row.parts[0].queue, row.move)
+        if row.phase != "switched" or not goes_back or not levels.JUMPS.at(metadata.level):
+            return 0
+        if not levels.JUMPS.at(machine_of(group).level):
+            raise Busy(f"group {group.group} has yet to reach the cluster's feature level")  # It would not jump.
+        return floor_at(self._context.environment.clock.wall())
+
+    async def _record_floor(self, group: Group, row: PartitionMove) -> None:
+        """If an imported queue has jumps, make its later partitions jump too. The lost time may have had them."""
+        queue = row.parts[0].queue
+        stops = [each.jumps[-1].stop for each in machine_of(group).partitions_of(queue) if each.jumps]
+        floor = min(max(stops, default=0), LAST_FLOOR)
+        if floor > self._router.metadata().floor_of(queue):
+            await self._calls.propose(RaiseFloor(floor, queue))
 
     async def _apply(self, group: Group, commands: list[move.Move]) -> list[MoveStep]:
         """Propose the commands together. Raises: RaftqError."""

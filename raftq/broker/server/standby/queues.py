@@ -7,7 +7,9 @@ primary was in the state of the last one.
 
 from msgspec import UNSET, UnsetType, ValidationError, convert
 
+from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, QueueId
+from raftq.base.jumps import floor_at
 from raftq.base.queue_options import needed_level
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
@@ -199,6 +201,11 @@ async def _promote(call: ServerCall, fields: ops.PromoteQueues) -> ops.Promoted:
     chosen = _chosen(metadata, fields["patterns"])
     ready = tuple(each for each in chosen if force or metadata.standbys[each].generation)
     now = max(call.context.environment.clock.wall(), 1)
+    is_first_attempt = any(not metadata.standbys[each].move for each in ready)
+    has_wildcard = any(not ops.plain_names(each) for each in fields["patterns"].split(",") if each.strip())
+    if is_first_attempt and has_wildcard and levels.JUMPS.at(metadata.level):
+        # The primary may have created more such queues, whose positions programs still hold.
+        await call.change(commands.RaiseFloor(floor_at(now)))
     await call.change(commands.PromoteStandbys(ready, now, force))
     return _promoted(call, chosen, fields["patterns"])
 
