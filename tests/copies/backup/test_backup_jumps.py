@@ -136,7 +136,7 @@ def test_a_queue_with_jumps_is_backed_up_verified_pruned_and_restored(node, kind
             [queue] = [each for each in (await create(client, repository)).queues if each.name == "r"]
             pieces.append({each.digest for partition in queue.partitions for each in partition.pieces})
         assert pieces[0] < pieces[1]  # The second backup is incremental.
-        await prune(repository, client._outside, keep=1)
+        assert prune(repository, 1, client._outside).kept == repository.backups()[-1:]
 
     async def restore_again(client):
         await restore(client, repository, repository.manifest(), names={"r": "s"})
