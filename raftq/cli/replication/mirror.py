@@ -22,7 +22,7 @@ from raftq.base.text.plurals import counted
 from raftq.cli.framework import spark_jobs
 from raftq.cli.framework.connect import cluster_logins
 from raftq.cli.framework.metrics_port import MetricsOption, serving_metrics
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions
+from raftq.cli.framework.options import DEFAULT_SERVERS, AllowOpenOption, JsonOption, QueueArgument, ServerOptions
 from raftq.cli.framework.output import print_json, print_note, print_result, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
@@ -107,6 +107,7 @@ def mirror(
     resend: _Resend = False,
     accept_relocation: _AcceptRelocation = False,
     accept_duplicates: _AcceptDuplicates = False,
+    allow_open: AllowOpenOption = False,
 ) -> None:
     """Copy a queue to another cluster continuously, exactly once and in order.
 
@@ -134,7 +135,9 @@ def mirror(
     if once + audit + remove + show > 1:
         raise typer.BadParameter("give at most one of --once, --audit, --remove and --list")
     if resend and (standby or once or audit or remove or show or allow_gaps or metrics):
-        raise typer.BadParameter("--resend takes only --from, --to, --target-queue and the --accept options")
+        raise typer.BadParameter(
+            "--resend takes only --from, --to, --target-queue, --allow-open and the --accept options"
+        )
     if (accept_relocation or accept_duplicates) and not resend:
         raise typer.BadParameter("--accept-relocation and --accept-duplicates need --resend")
     if standby and (audit or remove or show or allow_gaps):
@@ -159,11 +162,11 @@ def mirror(
         _audit(sides, queue, target_queue, master, as_json=as_json)
     elif resend:
         run = partial(_resend, accept_relocation=accept_relocation, accept_duplicates=accept_duplicates)
-        loop.run(run(sides, queue, target_queue, as_json=as_json))
+        loop.run(run(sides, queue, target_queue, allow_open=allow_open, as_json=as_json))
     elif standby:
-        loop.run(_follow(sides, queue, target_queue, metrics, once=once, as_json=as_json))
+        loop.run(_follow(sides, queue, target_queue, metrics, allow_open=allow_open, once=once, as_json=as_json))
     else:
-        copy = partial(_copy, allow_gaps=allow_gaps, once=once, as_json=as_json)
+        copy = partial(_copy, allow_gaps=allow_gaps, allow_open=allow_open, once=once, as_json=as_json)
         loop.run(copy(sides, queue, target_queue, metrics))
 
 
@@ -192,24 +195,32 @@ async def _copy(
     metrics: str | None,
     *,
     allow_gaps: bool,
+    allow_open: bool,
     once: bool,
     as_json: bool,
 ) -> None:
     async with sides[0].client() as reader, sides[1].client() as writer:
-        job = Mirror(reader, writer, queue, target_queue, allow_gaps=allow_gaps)
+        job = Mirror(reader, writer, queue, target_queue, allow_gaps=allow_gaps, allow_open=allow_open)
         async with serving_metrics(metrics, _collector(queue, job.stats)) if metrics else nullcontext():
             await _run(job, queue, once=once, as_json=as_json)
         await writer.close(flush=False)  # The next run resumes after what was stored.
 
 
 async def _follow(
-    sides: list[_MirrorSide], patterns: str, target_queue: str | None, metrics: str | None, *, once: bool, as_json: bool
+    sides: list[_MirrorSide],
+    patterns: str,
+    target_queue: str | None,
+    metrics: str | None,
+    *,
+    allow_open: bool,
+    once: bool,
+    as_json: bool,
 ) -> None:
     from raftq.copies.standby.metrics import StandbyCollector  # noqa: PLC0415
     from raftq.copies.standby.mirror import StandbyMirror  # noqa: PLC0415
 
     async with sides[0].client() as reader, sides[1].client() as writer:
-        job = StandbyMirror(reader, writer, patterns, target_queue)
+        job = StandbyMirror(reader, writer, patterns, target_queue, allow_open=allow_open)
         async with serving_metrics(metrics, StandbyCollector(job.progress)) if metrics else nullcontext():
             await follow(job, patterns, once=once, as_json=as_json)
 

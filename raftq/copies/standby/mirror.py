@@ -30,6 +30,7 @@ from raftq.errors import (
     SessionExpired,
 )
 from raftq.federation.live_level import require_live_level
+from raftq.federation.weaker_place import TargetCheck
 
 _BACKOFF_SECONDS: Final = Backoff(first=0.05, limit=1.0)
 _ATTEMPTS_MIN: Final = 3
@@ -41,12 +42,19 @@ _TRANSIENT: Final = (SessionExpired, QueueNotFound, ProducerFenced, Corrupted)
 class StandbyMirror:
     """Keeps standby copies of the queues that match `patterns`, which are separated by commas.
 
-    Both clients need the admin permission.
+    Both clients need the admin permission. `allow_open` lets a secured cluster have an open standby.
     """
 
     def __init__(
-        self, source: AsyncClient, target: AsyncClient, patterns: str, target_queue: str | None = None
+        self,
+        source: AsyncClient,
+        target: AsyncClient,
+        patterns: str,
+        target_queue: str | None = None,
+        *,
+        allow_open: bool | None = None,
     ) -> None:
+        self._target_check = TargetCheck(source, target, allow_open=allow_open)
         primary, selection = ClusterRequests(source), QueueSelection(patterns, target_queue)
         self.progress = StandbyProgress(primary.outside.clock.monotonic)
         standby = ClusterRequests(target)
@@ -63,11 +71,13 @@ class StandbyMirror:
             QueueExists: No queue can be followed; with `once`, some queue cannot.
             QueueNotFound: With `once`, a pattern matches no queue, or an incomplete one.
             ProducerFenced: Another mirror has taken over.
+            InvalidArgument: The primary is secured, and the standby's cluster is open.
             RaftqError: Access is denied; with `once`, also a cluster that stays unavailable or full.
         """
         primary, standby = self._shared.source, self._shared.target
         for cluster in (primary, standby):
             await require_live_level(cluster.client)
+        await self._target_check.run()
         notice = OldStandbyNotice(primary, standby)
         await notice.send()
         repeating = [asyncio.create_task(notice.repeat())]
@@ -91,6 +101,7 @@ class StandbyMirror:
         while True:
             hold = shared.hold.needed_micros  # How long a capture needs to freeze the primary.
             try:
+                await self._target_check.run()
                 wait = await self._run.step(always_cuts=once)
             except RaftqError as error:
                 failures += 1

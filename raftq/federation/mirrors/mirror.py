@@ -45,6 +45,7 @@ from raftq.federation.mirrors.holds import (
 )
 from raftq.federation.mirrors.lineage import MirrorLineage
 from raftq.federation.mirrors.target_config import create, follow, grow
+from raftq.federation.weaker_place import TargetCheck
 
 _POLL_SECONDS: Final = 0.1
 _CHECK_SECONDS: Final = 2.0
@@ -113,7 +114,10 @@ def _check_order(source: QueueInfo, target: QueueInfo) -> None:
 
 
 class Mirror:
-    """Copies `queue` to `target_queue`. With `allow_gaps` it skips what retention has removed."""
+    """Copies `queue` to `target_queue`. With `allow_gaps` it skips what retention has removed.
+
+    With `allow_open` it copies from a secured cluster to an open one.
+    """
 
     def __init__(
         self,
@@ -123,7 +127,9 @@ class Mirror:
         target_queue: str | None = None,
         *,
         allow_gaps: bool = False,
+        allow_open: bool | None = None,
     ) -> None:
+        self._target_check = TargetCheck(source, target, allow_open=allow_open)
         self.stats = MirrorStats()
         self._source = source
         self._target = target
@@ -151,7 +157,8 @@ class Mirror:
             QueueNotEmpty: The target holds messages from elsewhere.
             OffsetOutOfRange: Retention removed messages that were not copied yet, or the source has lost some
                 that were. A new mirror raises it if a subscription keeps messages beyond the retention.
-            InvalidArgument: The mirror would close a loop, or put an ordered key into two partitions.
+            InvalidArgument: The mirror would close a loop, put an ordered key into two partitions, or copy from
+                a secured cluster to an open one.
         """
         while True:
             try:
@@ -253,6 +260,7 @@ class Mirror:
             await self._confirm_source(session)
             if checks := loop.time() >= check_at:
                 check_at = loop.time() + _CHECK_SECONDS
+                await self._target_check.run()
                 await self._secure(session)
                 session.target_queue = await self._target.current_queue(self._target_queue)
                 behind = session.copies
@@ -418,6 +426,7 @@ class Mirror:
         source, target = self._source, self._target
         if not self._opened:
             await together(map(require_live_level, (source, target)))
+        await self._target_check.run()
         queue = await source.current_queue(self._queue)
         name = hold_name(await target.cluster_id(), self._target_queue)
         hold = RetentionHold(source, queue.name, name, self._note)
