@@ -28,7 +28,7 @@ def user_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def check_user_labels(labels: object) -> None:
-    """Apply rule 1. The cluster checks the types and lengths. Raises: InvalidArgument."""
+    """Refuse reserved names (rule 1). The cluster checks the types and lengths. Raises: InvalidArgument."""
     if isinstance(labels, OwnLabels) or not isinstance(labels, Mapping):
         return
     for name in labels:
@@ -40,7 +40,7 @@ def check_user_labels(labels: object) -> None:
 
 
 def check_application_is_kept(present: Mapping[str, str], changes: Mapping[str, str | None]) -> None:
-    """Apply rule 3. Raises: InvalidArgument."""
+    """Refuse to change or remove the label of an application (rule 3). Raises: InvalidArgument."""
     prefix = present.get(APPLICATION_LABEL)
     if prefix is not None and changes.get(APPLICATION_LABEL, prefix) != prefix:
         raise InvalidArgument(
