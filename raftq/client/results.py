@@ -6,6 +6,7 @@ from typing import Any, Final, Literal, TypeVar
 
 from raftq.base.batch import HeaderValue
 from raftq.base.filters import FilterValue
+from raftq.base.jumps import Jumps
 from raftq.base.message_outcomes import MessageOutcome
 from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import counted
@@ -168,6 +169,7 @@ class PartitionDescription:
         leader: The node that leads the group, if known.
         first_offset: Where a new subscription from "earliest" begins.
         next_offset: The offset that the next message will get.
+        jumps: The start and stop of each range of offsets that a restore, a promotion or a recovery has skipped.
         subscriptions: Message counts by subscription.
         released: The truncation point. Bodies below this offset may have been removed from disk.
         not_forwarded: By subscription, why dead letters have not reached the `dead_letter_queue`.
@@ -191,12 +193,18 @@ class PartitionDescription:
     released: int = 0
     not_forwarded: Mapping[str, str] = field(default_factory=dict)
     history_since: float | None = field(default=None, kw_only=True, compare=False)
+    jumps: tuple[tuple[int, int], ...] = field(default=(), kw_only=True)
     keys: int | None = field(default=None, kw_only=True)
     removed: int | None = field(default=None, kw_only=True)
     erase_within: float | None = field(default=None, kw_only=True)
     erased_before: float | None = field(default=None, kw_only=True, compare=False)
     erasure_blocker: str | None = field(default=None, kw_only=True, compare=False)
     deleted_data: tuple[DeletedData, ...] | None = field(default=None, kw_only=True, compare=False)
+
+    @property
+    def retained(self) -> int:
+        """The number of messages from `first_offset` on, without removed ones."""
+        return Jumps.of(self.jumps).messages_between(self.first_offset, self.next_offset) - (self.removed or 0)
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from support.promotion_world import INDEXED, send
 from support.recovery_world import Disaster
 from support.standby_world import Sites, sync
 
-from raftq.base.ids import GENERATION_OFFSETS
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.limits import SECOND
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
@@ -28,7 +28,7 @@ def test_an_abandoned_log_starts_afresh_and_no_old_version_matches():
         with pytest.raises(Conflict):
             await client.append("log", [b"stale"], keys=key, expected_versions={key: old.offset})
         [new] = await client.append("log", [b"new"], keys=key, expected_versions={key: None})
-        assert new.offset == GENERATION_OFFSETS
+        assert new.offset > FIRST_FLOOR
         history = [Record(0, new.offset, key, b"new")]
         repository = new_repository()
         await restore(client, repository, await create(client, repository), names={"log": "copy"})

@@ -72,7 +72,7 @@ def _show(result: ops.Abandoned) -> None:
     ]
     if rows:
         print_text("The messages, dead letters, cursors and key versions of these partitions are lost:")
-        print_table(("group", "queue", "partition", "next offset"), rows)
+        print_table(("group", "queue", "partition", "next offset at least"), rows)
     for group in result["groups"]:
         if not group["partitions"]:
             print_text(f"group {group['group']} is lost, and has no partitions")

@@ -226,6 +226,9 @@ def describe(
         ("partition", "group", "leader", "truncated below", "first offset", "next offset"),
         [(p.partition, p.group, p.leader, p.released, p.first_offset, p.next_offset) for p in found.partitions],
     )
+    for partition in found.partitions:
+        for start, stop in partition.jumps:
+            print_text(f"partition {partition.partition} jumps from offset {start} to {stop}")
 
 
 def _show_counts(found: QueueDescription) -> None:
@@ -508,6 +511,7 @@ def description_map(found: QueueDescription) -> dict[str, Any]:
                 "first_offset": partition.first_offset,
                 "next_offset": partition.next_offset,
                 "released": partition.released,  # The log is truncated below this offset.
+                **({"jumps": [list(each) for each in partition.jumps]} if partition.jumps else {}),
                 **_keys_map(partition),
                 "history_since": partition.history_since,
                 "erase_within": partition.erase_within,

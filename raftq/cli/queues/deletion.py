@@ -42,8 +42,7 @@ async def losses(client: "AsyncClient | AsyncFederatedClient", name: str) -> str
         if config.get("retain") != "log" or config.get("protected"):
             return None
         log = await client.describe_queue(name)
-        count = sum(each.next_offset - each.first_offset for each in log.partitions)
-        count -= sum(each.removed or 0 for each in log.partitions)
+        count = sum(each.retained for each in log.partitions)
         if not count:
             return None
         lines = [f"{name} is a log. Retained messages that would be deleted, read or not: {count}"]

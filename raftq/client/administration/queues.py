@@ -15,6 +15,7 @@ from raftq.base.batch import Batch
 from raftq.base.filters import Filter, decode_filter
 from raftq.base.filters.text import mistaken_patterns
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.jumps import Jumps
 from raftq.base.labels import OwnLabels, check_application_is_kept, check_user_labels
 from raftq.base.levels import CONSUMER_LISTS
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, labels_of
@@ -359,7 +360,8 @@ class Administration(ChosenMessages):
                 {each: _counts(counts) for each, counts in row["subscriptions"].items()},
                 row["released"], row["not_forwarded"],
                 history_since=row.get("history_since", 0) / 1e6 or None,
-                keys=row.get("keys"), removed=row.get("removed"),
+                jumps=tuple((start, stop) for start, stop in row.get("jumps", ())),
+                keys=row.get("keys"), removed=_removed_messages(row),
                 deleted_data=tuple(map(_deleted_data, row.get("deleted_data", ()))) or None,
                 **_erasure_fields(row.get("erasure")),
             )
@@ -935,6 +937,12 @@ def _summary(queue: ops.QueueDefinition) -> QueueSummary:
     return QueueSummary(
         name, queue["id"], queue["config"], count, queue["state"], creator=creator, standby_lag=standby_lag_of(queue)
     )
+
+
+def _removed_messages(row: ops.PartitionStatus) -> int | None:
+    if "keys" not in row:
+        return None
+    return row["removed"] - Jumps.of(row.get("jumps", ())).skipped_between(row["first_offset"], row["next_offset"])
 
 
 def _erasure_fields(erasure: ops.ErasureStatus | None) -> dict[str, Any]:

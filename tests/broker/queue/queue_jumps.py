@@ -280,7 +280,8 @@ class InterruptedRun(JumpingTwins):
 
 def _is_sweeping(site):
     subscriptions = [each for queue in range(2) for each in site.partition(queue).subscriptions.values()]
-    return any(progress.stage == RUNNING for each in subscriptions for progress in each.sweeps)
+    running = [progress.action for each in subscriptions for progress in each.sweeps if progress.stage == RUNNING]
+    return any(action != sweep.REDRIVE for action in running)  # A redrive may wait for its caller.
 
 
 def _match_stored(site):

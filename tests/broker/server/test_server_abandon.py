@@ -8,7 +8,7 @@ from support.server_moves import held_at_fence, move, start_move
 from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
-from raftq.base.ids import GENERATION_OFFSETS
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.broker.metadata import work
 from raftq.broker.server.controller import reconcile
 from raftq.broker.server.controller.partition_moves import PartitionMover
@@ -37,9 +37,11 @@ def test_abandon_lists_the_losses_and_the_queue_works_again(world):
     world.replace(world.node)
     plan = abandon(world, dry_run=True)
     assert world.metadata.group(world.lost_group).generation == 0
-    assert abandon(world) == plan
+    done = abandon(world)
     (group,) = plan["groups"]
-    assert (group["group"], group["first_offset"]) == (world.lost_group, GENERATION_OFFSETS)
+    assert FIRST_FLOOR < group["first_offset"] <= done["groups"][0]["first_offset"]
+    assert done == plan | {"groups": [group | {"first_offset": done["groups"][0]["first_offset"]}]}
+    assert group["group"] == world.lost_group
     assert group["partitions"] == [{"queue": "q", "partition": 0}]
     assert (plan["queues"], plan["kept"]) == (["q"], [])
     world.check_works(without=[b"0"])
@@ -131,7 +133,7 @@ def test_running_clients_go_on_and_nothing_old_names_something_new(world):
     sending = world.client_process.spawn(producer.send(b"after", key=world.key(0)))
     abandon(world, lost=[world.node])
     world.until(sending.done, 30)
-    assert sending.result().offset == GENERATION_OFFSETS
+    assert sending.result().offset == world.metadata.group(world.lost_group).floor
     world.new_client()
     (new,) = world.call(world.client.receive("q", wait=5))
     with pytest.raises(StaleReceipt):
@@ -154,13 +156,15 @@ def test_a_deletion_that_waited_for_the_group_finishes(world):
 
 
 def test_each_generation_starts_higher_and_survives_a_restart(world):
-    for generation in (1, 2):
+    highest = FIRST_FLOOR
+    for _ in range(2):
         (node,) = world.hosts(world.lost_group)
         world.lose(node)
         world.replace(node)
-        abandon(world, world.lost_group)
+        (group,) = abandon(world, world.lost_group)["groups"]
         receipt = world.call(world.client.send("q", b"x", key=world.key(0)))
-        assert receipt.offset == generation * GENERATION_OFFSETS
+        assert receipt.offset >= group["first_offset"] > highest
+        highest = receipt.offset
     world.kill(*world.names)
     world.start()
     assert world.drain() == [b"1", b"2", b"x"]
@@ -180,7 +184,7 @@ def test_the_log_of_an_abandoned_group_is_truncated_like_any_other():
         world.until(lambda: world.group("n1", 1).log.first_index > 1, 30)
         world.kill("n1")
         world.start("n1")
-        assert world.call(world.client.send("q", b"x")).offset == GENERATION_OFFSETS + 300
+        assert world.call(world.client.send("q", b"x")).offset == world.metadata.group(1).floor + 300
         assert world.drain() == [b"x"]
 
 

@@ -7,7 +7,7 @@ import pytest
 from moving_world import STEPS, Moving
 from support.server_moves import call
 
-from raftq.base.ids import GENERATION_OFFSETS
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
 from raftq.errors import InvalidArgument, MoveFailed, NoQuorum, QueueNotFound
@@ -27,7 +27,10 @@ def abandon(world, group):
     (node,) = world.hosts(group)
     world.lose(node)
     world.run(2)
-    return world.call(world.admin.abandon(group, lost=[node]))["groups"][0]
+    (planned,) = world.call(world.admin.abandon(group, lost=[node]))["groups"]
+    floor = world.metadata.group(group).floor
+    assert floor >= planned["first_offset"] > FIRST_FLOOR
+    return planned | {"first_offset": floor}
 
 
 def next_offset(world, body=b"next"):
@@ -67,13 +70,14 @@ def test_a_target_that_dies_after_the_switch_is_reported(single):
 @pytest.mark.parametrize("step", STEPS)
 def test_abandoning_the_target_loses_the_partition_only_once_it_serves(single, step):
     single.move_until(step)
-    lost = abandon(single, single.target)["partitions"]
+    group = abandon(single, single.target)
+    lost = group["partitions"]
     single.release()
     is_lost = step == "activated"
     assert sorted(each["partition"] for each in lost) == ([0, 1] if is_lost else [1])
     (past,) = single.metadata.queue_history[single.metadata.queue_by_name("q").queue].moves
     assert past.is_switched == is_lost
-    assert next_offset(single) == (GENERATION_OFFSETS if is_lost else 2)
+    assert next_offset(single) == (group["first_offset"] if is_lost else 2)
     single.check_one_copy()
     single.run(6)  # Until its next look at the routes, the client skips a group that was dead.
     single.check_works(without=[b"2", *(FIRST if is_lost else [])])
@@ -82,24 +86,25 @@ def test_abandoning_the_target_loses_the_partition_only_once_it_serves(single, s
 @pytest.mark.parametrize("step", STEPS)
 def test_abandoning_the_source_loses_the_partition_only_before_the_switch(single, step):
     single.move_until(step)
-    abandon(single, single.source)
+    group = abandon(single, single.source)
     is_lost = step in {"copying", "fenced"}
     assert single.release() == ("cancelled" if is_lost else "switched")
-    assert next_offset(single) == (GENERATION_OFFSETS if is_lost else 2)
+    assert next_offset(single) == (group["first_offset"] if is_lost else 2)
     single.check_one_copy()
     single.check_works(without=FIRST if is_lost else [])
 
 
 def test_offsets_restart_above_those_from_an_earlier_group(single):
     (node,) = single.hosts(single.source)
-    abandon(single, single.source)
+    first = abandon(single, single.source)["first_offset"]
     single.replace(node)
-    assert next_offset(single) == GENERATION_OFFSETS
+    assert next_offset(single) == first
     single.call(single.admin.rebalance())
     single.call(single.admin.wait())
     single.move_until(None)
-    assert abandon(single, single.target)["generation"] == 2
-    assert next_offset(single) == 2 * GENERATION_OFFSETS
+    group = abandon(single, single.target)
+    assert group["generation"] == 2
+    assert next_offset(single) == group["first_offset"] > first
 
 
 def transfer(world, name, begin):
@@ -115,8 +120,8 @@ def test_offsets_restart_above_those_of_an_imported_queue(single):
     for name, group in (("old", single.source), ("new", single.target)):
         single.call(client.create_queue(name))
         single.call(single.admin.move_partition(name, 0, group))
-    abandon(single, single.source)
-    assert single.call(client.send("old", b"x")).offset == GENERATION_OFFSETS
+    first = abandon(single, single.source)["first_offset"]
+    assert single.call(client.send("old", b"x")).offset == first
     sides = transfer(single, "old", ops.BEGIN_EXPORT), transfer(single, "new", ops.BEGIN_IMPORT)
     single.call(copy_partitions([PartitionCopy(*((partial(call, client), s) for s in sides))]))
     single.call(call(client, ops.END_MOVE(move=sides[1]["move"], switch=True)))
@@ -180,7 +185,7 @@ def recover_from_stale_replicas(stale, last, *, without=None):
         world.until(lambda: world.metadata.repair is None, 30)
         world.check_one_copy()
         offset = next_offset(world)
-        assert offset in {2, GENERATION_OFFSETS}
+        assert offset == 2 or offset > FIRST_FLOOR
         world.admin, world.target = world.client.cluster, world.host_of(0) % 3 + 1
         world.move_until(None)
         assert world.last_move.phase == "switched"

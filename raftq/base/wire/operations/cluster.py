@@ -456,7 +456,7 @@ KeptGroup = TypedDict("KeptGroup", {"group": GroupId, "reason": str})
 
 
 class AbandonedGroup(TypedDict):
-    """A group that restarts empty on `nodes`; its partitions continue at `first_offset`."""
+    """A group that restarts empty on `nodes`; its partitions continue at `first_offset` or above."""
 
     group: GroupId
     generation: int

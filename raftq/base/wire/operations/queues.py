@@ -395,8 +395,10 @@ class PartitionStatus(PartitionRoute):
     """One partition. `not_forwarded` says, by subscription, why dead letters are not forwarded.
 
     `released` is the truncation point: bodies below this offset may have been removed from disk.
-    With `index_keys`, it has a version for `keys` key hashes, and has `removed` that many messages from `first_offset`
-    on. `unmatched` counts the messages that matched the filter of no subscription.
+    `jumps` has the start and stop of each range of offsets that was skipped when history went back.
+    With `index_keys`, it has a version for `keys` key hashes. With either, `removed` counts the offsets from
+    `first_offset` on that are removed or in a jump.
+    `unmatched` counts the messages that matched the filter of no subscription.
     With the `overflow` "drop_oldest", `free_messages` and `free_bytes` say what is left of each limit that is set.
     `moving` is present while a move has taken the partition out of service.
     `history_since` is the earliest log time from which its leader can replay the group's log.
@@ -411,6 +413,7 @@ class PartitionStatus(PartitionRoute):
     moving: NotRequired[bool]
     log: NotRequired[LogStatus]
     keys: NotRequired[int]
+    jumps: NotRequired[list[list[int]]]
     removed: NotRequired[int]
     unmatched: NotRequired[int]
     free_messages: NotRequired[int]

@@ -301,6 +301,7 @@ def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[
     elif start == LATEST:
         start = next_offset
     assert isinstance(start, int), "a start is earliest, latest or an offset"
+    start = partition.jumps.skip(start) if start < first else start  # Retention may have passed only a jump.
     if not first <= start <= next_offset:
         return Applied(
             OffsetOutOfRange(

@@ -31,7 +31,7 @@ RELEASED: Final = "released"
 class SubscriptionStats(NamedTuple):
     """One subscription's message counts by state.
 
-    Invariant: next_offset - start = ready + in_flight + delayed + settled + dead + discarded.
+    Invariant: the messages from `start` on = ready + in_flight + delayed + settled + dead + discarded.
     """
 
     name: str

@@ -164,7 +164,11 @@ class GroupDescription:
                 _add_free_capacity(row, partition)
             if partition.versions is not None:  # The key index of `index_keys`.
                 row["keys"] = len(partition.versions)
-                row["removed"] = partition.bounds.removed_messages
+            if partition.jumps:
+                row["jumps"] = partition.jumps.rows()
+            if partition.versions is not None or partition.jumps:
+                bounds = partition.bounds
+                row["removed"] = bounds.removed_messages + bounds.jumps.skipped_between(bounds.earliest, bounds.end)
             if erasure is not None:
                 row["erasure"]["due_since"] = self.erasure.due_since(call.group, partition)
             add_deleted_data(row, call.group, partition)

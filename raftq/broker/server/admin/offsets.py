@@ -10,6 +10,7 @@ from typing import Any
 
 from raftq.base import levels
 from raftq.base.ids import Partition
+from raftq.base.jumps import Jumps
 from raftq.base.placement.federation import subscription_note_prefix
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.reserved_names import node_only_prefix
@@ -222,7 +223,8 @@ def _check_start(queue: Queue, subscription: str, start: int, partitions: list[o
     """Refuse with OffsetOutOfRange unless `start` fits each partition that lacks the subscription."""
     for row in partitions:
         first, end = row["first_offset"], row["next_offset"]
-        if subscription not in row["subscriptions"] and not first <= start <= end:
+        position = Jumps.of(row.get("jumps", ())).skip(start)
+        if subscription not in row["subscriptions"] and not first <= position <= end:
             raise OffsetOutOfRange(
                 f"partition {row['partition']} of queue {queue.name!r} has offsets {first} to "
                 f"{end}: a subscription cannot start at {start} in every partition; use a "

@@ -142,7 +142,8 @@ def _progress(group: Group, row: PartitionMove, offsets: list[int]) -> tuple[int
             # `released` is the truncation point.
             size, first = stored_bytes(partition), partition.bounds.released
             total += size
-            copied += size * max(offset - first, 0) // max(partition.next_offset - first, 1)
+            passed = partition.jumps.messages_between(first, max(offset, first))
+            copied += size * passed // max(partition.messages_from(first), 1)
     return min(copied, total), total, is_fenced
 
 

@@ -167,7 +167,7 @@ def _usage(context: NodeContext) -> Iterator[PartitionUse]:
                 consumed = sum(2 * each.settled + each.in_flight_messages for each in partition.subscriptions.values())
                 # A byte counts when it is published, and again when it is consumed.
                 moved_bytes = 2 * partition.sizes.end_position - partition.backlog.message_bytes
-                if operations := partition.next_offset + consumed:
+                if operations := partition.published + consumed:
                     yield PartitionUse(queue, moved_bytes, operations, is_led)
 
 

@@ -92,7 +92,7 @@ class KeyRemoval:
     def _before_turn(self) -> None:
         self._check()
         end = self._partition.next_offset
-        self._allowance.earn((end - self._credited_to) * _CREDIT_MICROS_PER_WRITE)
+        self._allowance.earn(self._partition.messages_from(self._credited_to) * _CREDIT_MICROS_PER_WRITE)
         self._credited_to = end
 
     async def run(self, search: Search[Result]) -> Result:
@@ -204,7 +204,7 @@ class KeyRemoval:
             entry_micros = min(max(took_micros, _ENTRY_MICROS_MIN), _ENTRY_MICROS_MAX)
             self._before_turn()
             await reserve_turn(self._allowance, entry_micros)  # Rule 5.
-            written = partition.next_offset - end_before
+            written = partition.messages_from(end_before)
         await self._propose([encode(window.stop, ranges)])  # Rule 3.
 
     async def forget(self, versions: Sequence[tuple[int, int]]) -> None:

@@ -59,7 +59,7 @@ def unexamined(partition: Partition) -> int:
     """Return the number of offsets to which `keep_last` has yet to be applied."""
     if not partition.config.keep_last:
         return 0
-    return partition.next_offset - max(partition.examined_to, partition.bounds.earliest)
+    return partition.messages_from(max(partition.examined_to, partition.bounds.earliest))
 
 
 def needing(partition: Partition, queue: str, before: int, expected: Iterable[str]) -> list[str]:
@@ -79,5 +79,5 @@ def needing(partition: Partition, queue: str, before: int, expected: Iterable[st
     return [
         f"{kind} {name!r} is at offset {offset}"
         for kind, name, offset in positions
-        if offset < before and (kind == "subscription" or partition.bounds.readable_from < before)
+        if partition.jumps.skip(offset) < before and (kind == "subscription" or partition.bounds.readable_from < before)
     ]

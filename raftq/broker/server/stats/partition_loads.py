@@ -7,7 +7,7 @@ another leader. So a move does not change what the next plan sees.
 from collections import Counter
 from typing import Final, NamedTuple
 
-from raftq.base.ids import GENERATION_OFFSETS, Micros, Partition, QueueId
+from raftq.base.ids import Micros, Partition, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.placement.partitions import Part
 from raftq.base.wire import operations as ops
@@ -40,8 +40,7 @@ class MeasuredLoads(NamedTuple):
 def stored_bytes(partition: PartitionState) -> int:
     """About what a move copies. Settled messages that are still retained count at the average size."""
     sizes, end = partition.sizes, partition.next_offset
-    # A partition that restarts empty after a loss begins at a multiple of `GENERATION_OFFSETS`.
-    count = end % GENERATION_OFFSETS or 1
+    count = partition.published or 1
     settled = min(partition.bounds.truncatable, count)
     needed = sizes.between(partition.bounds.needed_from, end) if partition.bounds.needed_from < end else 0
     # `end_position` is the size of all messages so far.

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftq.base.ids import GENERATION_OFFSETS, QueueId
+from raftq.base.ids import QueueId
 from raftq.base.limits import KIB, SECOND
 from raftq.broker.presence import StatusTableRow
 from raftq.broker.presence.facts import CONSUMERS, Facts
@@ -167,8 +167,7 @@ def sample_queue(
     for partition in partitions:
         total.partitions += 1
         total.backlog_bytes += partition.backlog.message_bytes
-        # A partition that restarts empty after a loss begins at a multiple of `GENERATION_OFFSETS`.
-        total.published += partition.next_offset % GENERATION_OFFSETS
+        total.published += partition.published
         if unmatched := partition.filters.unmatched:
             total.unmatched += unmatched
             if group.raft.log_time() - partition.filters.unmatched_at >= UNMATCHED_QUIET_MICROS:
@@ -177,8 +176,7 @@ def sample_queue(
         log = log_status(partition, queue_name, machine.level) if partition.config.is_log else None
         if log is not None:
             total.log_partitions += 1
-            total.retained_messages += partition.next_offset - partition.bounds.earliest
-            total.retained_messages -= partition.bounds.removed_messages
+            total.retained_messages += partition.bounds.retained_messages
             total.retained_bytes += log["retained_bytes"]
             total.cursor_lag += log["cursor_lag"] or 0
         add_lags(total.cursors, cursor_lags(group, partition, queue_name))

@@ -46,7 +46,7 @@ def _has_figures(partitions: Iterable[Partition]) -> bool:
             return True
         if partition.filters is not None and partition.filters.unmatched:
             return True
-        if partition.config.is_log and partition.bounds.earliest < partition.next_offset:
+        if partition.config.is_log and partition.messages_from(partition.bounds.earliest):
             return True
         for each in partition.subscriptions.values():
             if each.unfinished or each.dead.messages or each.discarded:

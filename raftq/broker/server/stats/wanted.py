@@ -15,9 +15,10 @@ def wanted_rate(counters: RateCounters, partition: Partition, name: str) -> floa
     if subscription is None:
         return 0.0
     published = counters.rates(partition.queue, partition.number, name).published
-    stop = partition.next_offset
+    stop = partition.jumps.skip_back(partition.next_offset)
     recorded_from = partition.bounds.skip_truncated(max(subscription.start, subscription.filtered_from))
-    start = max(stop - round(published * WINDOW_SECONDS), recorded_from)
+    after_jumps = max((jump.stop for jump in partition.jumps if jump.stop < stop), default=0)
+    start = max(stop - round(published * WINDOW_SECONDS), recorded_from, after_jumps)
     if start >= stop:  # It has finished all of them, so they leave as fast as they arrive.
         return min(published, counters.rates(partition.queue, partition.number, name).settled)
     ranges = subscription.discarded_ranges.get(FILTERED)

@@ -74,7 +74,7 @@ def _changing(name: str) -> Busy:
 def _check_range(partition: Partition, name: str, to: int) -> None:
     """Refuse an offset that is neither retained nor in the subscription's backlog."""
     first = min(partition.bounds.earliest, partition.subscriptions[name].lowest_needed())
-    if not first <= to <= partition.next_offset:
+    if not first <= partition.jumps.skip(to) <= partition.next_offset:
         raise OffsetOutOfRange(
             f"partition {partition.number} has offsets {first} to {partition.next_offset}, so subscription {name!r} "
             f"cannot seek to {to}; use one of those, a time, 'earliest' or 'latest'"
