@@ -1,14 +1,15 @@
 """A cluster is copied whole between the live feature levels, in both directions."""
 
 import asyncio
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import pytest
 from support.backup_world import back_up, drain, new_repository, run
 from support.server_world import ServerCluster
-from support.standby_world import SHORT_LOGS, Site, Sites, following
+from support.standby_world import SHORT_LOGS, Site, Sites, following, states, sync
 
 from raftq.copies.backup.restore import restore
+from raftq.errors import QueueExists
 
 BOTH_DIRECTIONS = pytest.mark.parametrize(("source", "target"), [(9, 10), (10, 9)])
 
@@ -65,6 +66,30 @@ def test_a_standby_is_promoted(source, target):
 
     with sites_at(source, target) as sites:
         assert sites.run(scenario) == [b"redriven"]
+
+
+@pytest.mark.parametrize(("source", "target"), [(9, 10), (10, 9), (9, 9)])
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_standby_without_a_mark_follows_a_deletion_only_while_the_primary_has_run(source, target, has_restarted):
+    async def before(east, west):
+        for name in "q", "deleted":
+            await east.create_queue(name)
+        await sync(east, west)
+        assert not any("mark" in row for row in await west.cluster.standbys())
+
+    async def after(east, west):
+        await east.delete_queue("deleted")
+        with pytest.raises(QueueExists, match="cannot prove") if has_restarted else nullcontext():
+            await sync(east, west)
+        assert ("deleted" in await states(west)) == has_restarted
+
+    with sites_at(source, target) as sites:
+        sites.east.run(2)
+        sites.run(before)
+        if has_restarted:
+            sites.east.kill("u1")
+            sites.east.start()
+        sites.run(after)
 
 
 OLD_HOLD = "raftq-mirror-0123456789abcdef-0"
