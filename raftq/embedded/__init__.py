@@ -14,7 +14,8 @@ Embedding changes nothing global in the process: no logging setup, signal handle
     questions                      what an application asks its node, wherever that runs
     admin                          the admin port: health checks, `metrics` and the other `*_metrics`
     launcher                       runs nodes as `raftq node` processes, for commands and benchmarks
-    recovery, relocation, ledger   offline tools for data directories and ledger files
+    recovery, relocation, restored offline tools for data directories
+    ledger                         an offline tool for ledger files
 """
 
 from importlib import import_module

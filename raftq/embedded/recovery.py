@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Self
 
+from raftq.base import levels
 from raftq.base.env.disk import RealDisk
 from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.base.limits import READ_RETRY_MICROS, SECOND
@@ -150,6 +151,11 @@ class QuorumRecovery:
             recover.check_space(self._disk, needed_bytes)
         except OSError as error:
             raise InvalidArgument(f"{self.data}: {error.strerror}") from error
+
+    def has_jumps(self) -> bool:
+        """Whether the directory's feature level lets recovered groups skip the offsets of lost messages."""
+        assert self._identity is not None, "call inspect first"
+        return levels.JUMPS.at(self._identity.level)
 
     def is_rejoining(self) -> bool:
         """Whether the directory was prepared to rejoin, and still waits to be replaced."""

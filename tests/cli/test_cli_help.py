@@ -35,7 +35,7 @@ def test_the_commands_that_scripts_rely_on_are_there():
         cluster check, cluster raise-level,
         cluster rebalance, cluster drain, cluster remove, cluster transfer, cluster what-if,
         cluster wait-to-stop, cluster log-leases, cluster end-log-lease, cluster abandon, cluster relocate,
-        cluster configure,
+        cluster configure, cluster restored,
         job show, job list, job run, job retry, job cancel, job abort, job schedules,
         audit, analyze, export, replay, demo, queue create, queue list, queue describe, queue update, queue delete,
         queue purge, queue why, queue update-subscription, queue subscribe, queue unsubscribe, queue cancel,

@@ -10,6 +10,7 @@ import shutil
 import pytest
 from support.replication import replicated
 
+from raftq import Client
 from raftq.cli.cluster import recover as command
 from raftq.embedded import Cluster, Node
 from raftq.embedded.recovery import QuorumRecovery
@@ -122,14 +123,47 @@ def test_an_interrupted_recovery_is_finished_first(survivor, run, objects):
     done = run("cluster", "recover", "--data", survivor)
     assert "finished an interrupted recovery" in done.stdout
     assert "raftq backup create" in done.stdout
-    assert "handed out before this recovery are void" in done.stderr
     assert not (survivor / "recover").exists()
     (found,) = objects("cluster", "recover", "--data", survivor)
     assert all(len(each["voters"]) == 1 for each in found["groups"])
 
 
-def test_it_says_that_earlier_versions_are_void(survivor, run):
+def test_groups_that_jump_need_no_warning(survivor, run):
     command = ("cluster", "recover", "--data", survivor, "--all")
+    assert "void" not in run(*command, "--dry-run").stdout
+    done = run(*command, "--yes", "--json")
+    report = json.loads(done.stdout)
+    assert (report["versions_void"], report["positions_warning"], done.stderr) == (False, None, "")
+
+
+@pytest.fixture
+def at_level_9(tmp_path):
+    with Node(data=tmp_path / "old", max_feature_level=9) as node, Client(node.url) as client:
+        client.create_queue("orders")
+    return tmp_path / "old"
+
+
+def test_a_restored_directory_is_marked_only_while_its_node_is_stopped(tmp_path, run, objects):
+    with Node(data=tmp_path) as node, Client(node.url) as client:
+        client.create_queue("orders")
+        assert "in use" in run("cluster", "restored", tmp_path).stderr
+    assert "Start the node" in run("cluster", "restored", tmp_path).stdout
+    (marked,) = objects("cluster", "restored", tmp_path)
+    with Node(data=tmp_path) as node, Client(node.url) as client:
+        assert client.send("orders", b"new").offset == marked["floor"]
+
+
+def test_restored_refuses_what_it_cannot_help(at_level_9, tmp_path, run):
+    before = contents(at_level_9)
+    for directory, words in (at_level_9, "offsets cannot jump"), (tmp_path, "not a node's data directory"):
+        done = run("cluster", "restored", directory)
+        assert done.exit_code != 0
+        assert words in " ".join(done.stderr.split())
+    assert contents(at_level_9) == before
+
+
+def test_below_level_10_it_says_that_earlier_versions_are_void(at_level_9, run):
+    command = ("cluster", "recover", "--data", at_level_9, "--all")
     assert "versions handed out before the recovery are void" in run(*command, "--dry-run").stdout
     assert json.loads(run(*command, "--dry-run", "--json").stdout)["versions_void"] is False
     done = run(*command, "--yes", "--json")

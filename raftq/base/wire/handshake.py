@@ -4,7 +4,7 @@ Client port   HELLO         {magic, versions, features, client, user?, act_as?, 
                              program?, name?, serial?}
               CHALLENGE     {magic, scram?}: a secured node wants another HELLO with the next SCRAM message
               WELCOME       {version, features, cluster, node, limits, scram?}
-Peer port     PEER_HELLO    {magic, versions, features, cluster, node, incarnation, boot}
+Peer port     PEER_HELLO    {magic, versions, features, cluster, node, incarnation, boot, floor?}
               PEER_WELCOME  the same, with `version` instead of `versions`
 
 Between members, both peer frames add the fields of `DirectoryLineage`: {run, history, expects?, seen?,
@@ -13,6 +13,8 @@ process id and a counter; `history` holds them as pairs of little-endian u64.
 
 `padding` is a byte string of zeros in both peer frames (`raftq.log.host.transport.padding`). It is empty in a
 frame that need not test the path, and absent if the sender never pads.
+
+`floor` is the highest floor of a restore that the sender knows (`raftq.base.jumps`), from feature level 10.
 
 `magic` is the bytes "raftq", or "raftq-peer" between peers, so each port refuses the other's users.
 `versions` lists the caller's protocol versions; the reply names the highest that both support.
@@ -28,6 +30,7 @@ from struct import Struct
 from typing import Any, Final, NamedTuple
 
 from raftq.base.ids import ClusterId, NodeIncarnation
+from raftq.base.jumps import LAST_FLOOR
 from raftq.base.limits import MAX_FRAME_BYTES, MAX_FRAME_BYTES_BEFORE_AUTH, MAX_NODE_NAME, MAX_STREAMS
 from raftq.base.wire import cbor
 from raftq.base.wire.client_names import printable_host, printable_name, printable_program
@@ -178,6 +181,7 @@ class PeerHello(NamedTuple):
     boot: int
     lineage: DirectoryLineage | None = None
     padding_bytes: int | None = None
+    floor: int = 0
 
 
 class PeerWelcome(NamedTuple):
@@ -191,6 +195,7 @@ class PeerWelcome(NamedTuple):
     boot: int
     lineage: DirectoryLineage | None = None
     padding_bytes: int | None = None
+    floor: int = 0
 
 
 def choose_version(theirs: Sequence[int]) -> int:
@@ -298,6 +303,7 @@ def decode_peer_hello(body: memoryview | bytes) -> PeerHello:
         fields.number("boot"),
         _lineage(fields),
         fields.padding_bytes(),
+        fields.floor(),
     )
 
 
@@ -316,6 +322,7 @@ def decode_peer_welcome(body: memoryview | bytes) -> PeerWelcome:
         fields.number("boot"),
         _lineage(fields),
         fields.padding_bytes(),
+        fields.floor(),
     )
 
 
@@ -329,6 +336,7 @@ def _peer(side: PeerHello | PeerWelcome) -> dict[str, Any]:
         "boot": side.boot,
         **(_lineage_fields(side.lineage) if side.lineage else {}),
         **({} if side.padding_bytes is None else {"padding": bytes(side.padding_bytes)}),
+        **({"floor": side.floor} if side.floor else {}),
     }
 
 
@@ -411,6 +419,12 @@ class _HandshakeFields:
         if type(padding) is not bytes:
             raise ProtocolError("the padding of a handshake must be a byte string")
         return len(padding)
+
+    def floor(self) -> int:
+        floor = self.number("floor") if "floor" in self.values else 0
+        if floor > LAST_FLOOR:
+            raise ProtocolError(f"the floor of a handshake is at most {LAST_FLOOR}")
+        return floor
 
     def version(self) -> int:
         version = self.number("version")

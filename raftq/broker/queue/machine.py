@@ -351,6 +351,11 @@ class QueueMachine:
         return self._state.level
 
     @property
+    def floor(self) -> int:
+        """The floor of the group's last jump; 0 for none."""
+        return self._state.shared.floor
+
+    @property
     def has_overdue_timers(self) -> bool:
         """Whether the last tick has left timers for the next one."""
         return self._state.shared.unfinished_tick > 0

@@ -109,7 +109,7 @@ from raftq.broker.server.registry.fence import ShardFence
 from raftq.broker.server.registry.links import Dial, ShardLinks
 from raftq.broker.server.registry.records import RegistryOperations
 from raftq.broker.server.registry.shards import ShardOperations
-from raftq.broker.server.replicas import recover
+from raftq.broker.server.replicas import floors, recover
 from raftq.broker.server.replicas.small_files import correct_small_files
 from raftq.broker.server.replicas.store import ReplicaStore
 from raftq.broker.server.routing.announcements import LeaderAnnouncements
@@ -474,7 +474,8 @@ class Node:
     # --- Group events (host.GroupObserver) -----------------------------------------------------------
 
     def activation(self, group: Group) -> bytes | None:
-        return activation(group, self.host.identity.level)
+        floor = max(self.host.links.floor, self.replicas.floor_of(group.group))
+        return activation(group, self.host.identity.level) or floors.jump_command(group, floor)
 
     def led(self, group: Group) -> None:
         self.events.led.emit(group)

@@ -16,6 +16,7 @@ from raftq.cli.cluster.feature_level import feature_level_line, raise_level
 from raftq.cli.cluster.log_leases import end_log_lease, log_leases
 from raftq.cli.cluster.recover import recover
 from raftq.cli.cluster.relocate import relocate
+from raftq.cli.cluster.restored import restored
 from raftq.cli.cluster.stopping import wait_to_stop
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
@@ -31,6 +32,7 @@ app.command()(check)
 app.command()(recover)
 app.command()(abandon)
 app.command()(relocate)
+app.command()(restored)
 for _command in scaling.COMMANDS:
     app.command()(_command)
 app.command()(wait_to_stop)

@@ -39,8 +39,8 @@ from raftq.embedded.recovery import (
 )
 from raftq.errors import InvalidArgument
 
-_LOST: Final = (
-    "Writes that the lost majority acknowledged and that are not on this disk are lost permanently. "
+_LOST: Final = "Writes that the lost majority acknowledged and that are not on this disk are lost permanently."
+_REUSED: Final = (
     "Their offsets are used again, so versions handed out before the recovery are void, and stored "
     "positions can name other messages."
 )
@@ -198,7 +198,7 @@ def recover(
         planned = list(zip(nodes, plans, strict=True))
         if not as_json:
             for node, plan in planned:
-                _show(node.name, node.replicas, node.recovery.moved_aside(), plan)
+                _show(node.name, node.replicas, node.recovery.moved_aside(), plan, has_jumps=node.recovery.has_jumps())
         changing = [(node, plan) for node, plan in planned if plan.is_change or everything]
         _check_plans(changing, accepts_loss=accept_loss)
         if changing and not (dry_run or yes):
@@ -434,7 +434,7 @@ def _undo_rejoin(recovery: QuorumRecovery, name: str, *, dry_run: bool, as_json:
         )
 
 
-def _show(name: str, replicas: list[ReplicaReport], aside: list[str], plan: _RecoveryPlan) -> None:
+def _show(name: str, replicas: list[ReplicaReport], aside: list[str], plan: _RecoveryPlan, *, has_jumps: bool) -> None:
     print_text(f"{name} holds:")
     print_table(
         (
@@ -502,7 +502,8 @@ def _show(name: str, replicas: list[ReplicaReport], aside: list[str], plan: _Rec
         has_peers = any(len(held.membership.members()) > 1 for held in replicas)
         choice = [_CHOICE] if has_peers and not plan.sources else []
         scopes = [scope] if has_peers or scope != _SINGLE else []
-        for warning in (_LOST, _UNMARKED, *choice, *scopes):
+        lost = _LOST if has_jumps else f"{_LOST} {_REUSED}"
+        for warning in (lost, _UNMARKED, *choice, *scopes):
             print_text(f"- {warning}")
 
 

@@ -39,7 +39,7 @@ def relocate(
 
     Run it on the directory of every node, then start the nodes with the new `--cluster`. The
     result is a cluster of its own, so a restored backup can run beside the original. A directory
-    cannot return to its old cluster.
+    cannot return to its old cluster. As after `raftq cluster restored`, new offsets jump ahead.
 
     ```
     raftq cluster relocate --data drill/n1 --cluster n1=10.1.0.1:7500,n2=10.1.0.2:7500,n3=10.1.0.3:7500 --yes

@@ -67,7 +67,7 @@ class GroupObserver(Protocol[Effect_contra]):
     """Receives a group's events, such as leadership changes and applied entries. The server implements it."""
 
     def activation(self, group: "Group") -> bytes | None:
-        """Return the command that takes the log to the nodes' feature level; None if it is there."""
+        """Return the next command that must precede all requests, such as a rise of the feature level, or None."""
         ...
 
     def led(self, group: "Group") -> None:
@@ -766,9 +766,9 @@ class Group:
                 self._observer.follows(self)
 
     def _reach_level(self) -> bool:
-        """Return whether the log is at the nodes' feature level, and otherwise propose that.
+        """Return whether the log is at the nodes' feature level and floor, and otherwise propose that.
 
-        The replica serves nothing as the leader until then, so no request meets the rules of an old log.
+        The replica serves nothing as the leader until then, so no request meets the rules or offsets of an old log.
         """
         activation = self._observer.activation(self)
         if activation is None:

@@ -5,7 +5,7 @@ It says which cluster the node belongs to and who its peers are, and is read bef
     {version, incarnation, name, cluster, state, members: [[name, host, port, incarnation], ...],
      founders: [[name, incarnation], ...], replicas: [[replica, name], ...], replica,
      former: [cluster, ...], level, roster_version, removed: [incarnation, ...],
-     relocation: [origin, source, cluster]}
+     relocation: [origin, source, cluster], floor}
 
 `state` goes from "empty" to "prepared" to "active" and never back. The incarnation is a random id that is
 generated with the file, so a wiped directory is a different node and owns none of the old replicas. Group 0 is
@@ -20,6 +20,8 @@ new nodes refuse each other. `former` lists the earlier ids.
 
 A relocated cluster (`raftq cluster relocate`) also has a new id, but its source is not among the
 `former` ones: the source may still run, and its data is not obsolete.
+
+`floor` is set by `raftq cluster restored`: every group must jump to it (`raftq.base.jumps`).
 
 `level` is the feature level that the directory requires, if above 1. `version` is then a sentence:
 versions without feature levels refuse any `version` but 1, and quote it in their error.
@@ -96,6 +98,8 @@ class Identity:
     removed: tuple[NodeIncarnation, ...] = ()
     """The data directories that were removed from the cluster."""
     relocation: Relocation | None = None
+    floor: int = 0
+    """The floor of the last restore of this directory that an operator has declared; 0 for none."""
 
     @property
     def first_cluster(self) -> ClusterId:
@@ -210,6 +214,8 @@ def save(disk: Disk, identity: Identity) -> None:
         payload["former"] = [cluster.to_bytes(16, "little") for cluster in identity.former]
     if identity.relocation:
         payload["relocation"] = identity.relocation.encode()
+    if identity.floor:
+        payload["floor"] = identity.floor
     small_file.save(disk, PATH, cbor2.dumps(payload))
 
 
@@ -272,6 +278,7 @@ def decode(payload: bytes, *, name: str | None = None, boot: int = 0) -> Identit
         roster_version=fields.get("roster_version", 0),
         removed=tuple(fields.get("removed", ())),
         relocation=decode_relocation(fields.get("relocation")),
+        floor=fields.get("floor", 0),
         members=tuple(Member(*row) for row in fields["members"]),
         founders=tuple((name, incarnation) for name, incarnation in fields.get("founders", ())),
         replicas=tuple((replica, node) for replica, node in fields.get("replicas", ())),

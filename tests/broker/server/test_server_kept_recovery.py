@@ -100,6 +100,7 @@ def test_a_loss_that_every_replica_has_is_accepted():
         world.kill("n1")
         accept_loss(world, "n1")
         world.until(lambda: len(world.group("n1", 1).raft.membership.voters) == 3, 60)
+        world.until(lambda: not world.group("n1", 1).raft.membership.outgoing, 60)  # It needs n1 until then.
         world.kill("n1")
         world.carry_out(check)
         back_up(world, repository := new_repository())

@@ -444,7 +444,7 @@ def test_a_learner_that_never_voted_is_recovered_only_by_name(monkeypatch, capsy
         offline = Offline(world, "n4")
         plan = recover_command._plan_all_groups(offline.holdings(), [], rejoins=False)
         assert plan.groups == [0]
-        recover_command._show("n4", offline.holdings(), [], plan)
+        recover_command._show("n4", offline.holdings(), [], plan, has_jumps=True)
         assert "afterwards with --group 1" in " ".join(capsys.readouterr().out.split())
         offline.decide([0])
         world.start("n4")

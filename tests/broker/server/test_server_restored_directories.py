@@ -2,14 +2,19 @@
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 import pytest
 from support.server_world import SHORT_LOGS
 
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
+from raftq.broker.server.replicas import floors, recover, relocation
 from raftq.client.client import AsyncClient
-from raftq.errors import QueueNotFound, SessionExpired, StaleReceipt, TransactionAborted
+from raftq.errors import QueueNotFound, SessionExpired, StaleReceipt, TransactionAborted, UnsupportedVersion
+from raftq.log.host import identity as identities
 from raftq.sim.environment.loop import SimLoop
+from raftq.sim.operators.recovering import offline, recover_groups
 from raftq.sim.operators.site import SimSite
 
 ONE = ("n1",)
@@ -42,6 +47,11 @@ class Story:
     async def start(self):
         self.site.start(*self.site.nodes)
         await self.site.until("the cluster", self.site.is_settled)
+
+    async def mark(self, *names):
+        """Run `raftq cluster restored` on these stopped nodes."""
+        for name in names:
+            await offline(self.site.machine(name), lambda environment: floors.mark_restored([environment]))
 
     async def restore(self):
         self.put_back()
@@ -255,3 +265,132 @@ def test_a_reconnect_costs_one_lookup_for_each_queue_in_use(monkeypatch):
         assert [name for name in looked_up if name] == ["busy"]
 
     play(scenario)
+
+
+# --- Jumps -------------------------------------------------------------------------------------
+
+
+async def lose_a_reminder(story):
+    """Send a message to each queue, and stop the nodes with directories from before that."""
+    receipts = {name: await story.shop.send(name, b"Bob", delay=3_600) for name in ("kept", "cards")}
+    story.put_back()
+    return receipts
+
+
+async def check_jumped(client, lost):
+    """The surviving queue and the one that is created again both go on above the lost time."""
+    await client.create_queue("cards", retain="log", exist_ok=True)
+    for name, bob in lost.items():
+        carol = await client.send(name, b"Carol", delay=3_600)
+        assert carol.offset > max(bob.offset, FIRST_FLOOR)
+        assert await client.cancel(name, [(bob.partition, bob.offset)]) == 0
+
+
+@pytest.mark.parametrize(
+    ("nodes", "marked"),
+    [(ONE, ONE), (ONE, ONE + ONE), (THREE, THREE), (THREE, ("n1", "n2")), (THREE, ("n2", "n3"))],
+    ids=["alone", "twice", "all", "without n3", "without n1"],
+)
+def test_no_send_precedes_the_jump(nodes, marked):
+    async def scenario(story):
+        lost = await lose_a_reminder(story)
+        await story.mark(*marked)
+        story.site.start(*nodes)
+        await check_jumped(story.shop, lost)
+
+    play(scenario, nodes)
+
+
+def test_groups_jump_when_the_only_marked_node_connects():
+    async def scenario(story):
+        site = story.site
+        lost = await lose_a_reminder(story)
+        await story.mark("n3")
+        site.start("n1", "n2")
+        assert (await story.other.send("kept", b"early")).offset == 0
+        site.start("n3")
+        await site.until("n3", lambda: "n3" in site.servers)
+        floor, groups = site.servers["n3"].host.identity.floor, site.servers["n1"].host.groups
+        await site.until("the jumps", lambda: not any(floors.jump_command(each, floor) for each in groups.values()))
+        await check_jumped(story.shop, lost)
+        assert await story.stored("kept") == [b"early", b"Carol"]
+
+    play(scenario, THREE)
+
+
+def test_one_copy_is_restored_twice():
+    async def scenario(story):
+        lost = await lose_a_reminder(story)
+        for _ in range(2):
+            await story.mark(*ONE)
+            await story.start()
+            await check_jumped(story.shop, lost)
+            lost = await lose_a_reminder(story)
+
+    play(scenario)
+
+
+def test_a_restart_does_not_jump_again():
+    async def scenario(story):
+        story.put_back()
+        await story.mark(*THREE)
+        await story.start()
+        first = await story.shop.send("kept", b"first")
+        await story.copy()
+        assert (await story.shop.send("kept", b"second")).offset == first.offset + 1
+
+    play(scenario, THREE)
+
+
+def test_below_level_10_the_command_says_why_it_cannot_help():
+    async def scenario(story):
+        story.put_back()
+        with pytest.raises(UnsupportedVersion, match="feature level 9, where offsets cannot jump"):
+            await story.mark(*ONE)
+        await story.start()
+
+    play(scenario, level=LOWEST_LIVE_LEVEL)
+
+
+def test_a_relocated_copy_jumps():
+    async def scenario(story):
+        lost = await lose_a_reminder(story)
+
+        def relocate(environment):
+            members = identities.stored(environment.disk, boot=environment.boot).members
+            return relocation.relocate(environment, members, lambda _before, _after: True)
+
+        await offline(story.site.machine("n1"), relocate)
+        before, after = await offline(story.site.machine("n1"), relocate)
+        assert before == after
+        story.site.start("n1")
+        await story.site.call("the jumps", partial(check_jumped, lost=lost))
+
+    play(scenario)
+
+
+def test_a_recovered_cluster_jumps():
+    async def scenario(story):
+        lost = await lose_a_reminder(story)
+        await offline(story.site.machine("n1"), partial(recover_groups, groups=[0, 1], rejoins=False))
+        story.site.start("n1")
+        await story.site.call("the jumps", partial(check_jumped, lost=lost))
+
+    play(scenario)
+
+
+@pytest.mark.parametrize("level", [LOWEST_LIVE_LEVEL, FEATURE_LEVEL])
+def test_a_recovery_of_one_group_jumps_or_warns(level):
+    def decide(environment):
+        return recover.decide(environment, *recover.examine(environment), [1])
+
+    async def scenario(story):
+        story.put_back()
+        decision = await offline(story.site.machine("n1"), decide)
+        story.site.start("n1")  # The start finishes it.
+        receipt = await story.shop.send("kept", b"new")
+        is_reused = level == LOWEST_LIVE_LEVEL
+        assert (receipt.offset == 0, decision.voids_versions, bool(decision.positions_warning)) == (is_reused,) * 3
+        assert (await story.shop.create_queue("next")).id == 2  # The metadata has not gone back.
+
+    play(scenario, level=level)

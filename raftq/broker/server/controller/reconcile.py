@@ -55,6 +55,7 @@ from raftq.broker.server.controller.peer_address import next_peer_address
 from raftq.broker.server.controller.placement_repair import may_have_arrived
 from raftq.broker.server.controller.restart import GroupRestarts
 from raftq.broker.server.controller.work_backlog import WorkBacklog
+from raftq.broker.server.replicas import floors
 from raftq.broker.server.replicas.store import ReplicaStore
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.router import Router
@@ -149,8 +150,9 @@ class Reconciler:
         self.wake()
 
     def _activate_level(self, group: Group) -> None:
-        """Raise a group to the agreed feature level, which may have risen during this leader's term."""
-        header = activation(group, self._context.host.identity.level)
+        """Raise a group to the agreed feature level and to the peers' floor. Both can rise during a leader's term."""
+        host = self._context.host
+        header = activation(group, host.identity.level) or floors.jump_command(group, host.links.floor)
         if header is not None:
             self._propose(group, ("level", group.group), header, lambda _: None)
 

@@ -17,7 +17,7 @@ class LostMessages(NamedTuple):
     ranges: tuple[LostRange, ...] = ()
     """The messages that the recovered state needs, and whose bodies are gone. They are discarded."""
     dropped: tuple[LostRange, ...] = ()
-    """The messages that were sent in `dropped_entries`, as far as is known. Their offsets are used again."""
+    """The messages that were sent in `dropped_entries`, as far as is known."""
     dropped_entries: range = range(0)
     """The entries from the first gap after the snapshot on."""
 

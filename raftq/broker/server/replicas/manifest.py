@@ -1,6 +1,6 @@
 """The replica manifest: the file `replicas`, which lists the replicas created on this node.
 
-    rows of [group, replica, is_finished, incarnation, former, is_dropped if true]
+    rows of [group, replica, is_finished, incarnation, former, is_dropped if true or followed, floor if any]
 
 It is written before a group's directory is created, and again once that is durable. So a directory
 never runs under another replica's id, and a request for a lower id than the listed one is stale.
@@ -40,6 +40,8 @@ class ManifestEntry(NamedTuple):
     """The former members of a recovered group; otherwise empty."""
     is_dropped: bool = False
     """The replica has moved to another node; its directory is deleted and never recreated."""
+    floor: int = 0
+    """The floor of the recovery that made this replica (`floors.py`)."""
 
 
 NOTHING: Final = ManifestEntry(NOBODY, is_finished=False, incarnation=0)
@@ -50,15 +52,22 @@ def load(disk: Disk, path: str = _PATH) -> dict[GroupId, ManifestEntry]:
     stored = small_file.load(disk, path, corrects=True)
     rows = cbor2.loads(stored) if stored is not None else []
     return {
-        group: ManifestEntry(ReplicaId(replica), is_finished, incarnation, tuple(*rest[:1]), any(rest[1:]))
+        group: ManifestEntry(ReplicaId(replica), is_finished, incarnation, tuple(*rest[:1]), any(rest[1:2]), *rest[2:])
         for group, replica, is_finished, incarnation, *rest in rows
     }
 
 
 def save(disk: Disk, entries: dict[GroupId, ManifestEntry], path: str = _PATH) -> None:
     """Write the manifest, durably on return. Raises: OSError."""
-    rows = [[group, *(each if each.is_dropped else each[:-1])] for group, each in sorted(entries.items())]
+    rows = [[group, *_stored_fields(each)] for group, each in sorted(entries.items())]
     small_file.save(disk, path, cbor2.dumps(rows))
+
+
+def _stored_fields(entry: ManifestEntry) -> tuple[object, ...]:
+    """The entry without the empty fields at its end that earlier releases do not know."""
+    if entry.floor:
+        return entry
+    return entry[:-1] if entry.is_dropped else entry[:-2]
 
 
 def amnesia_path(group: GroupId) -> str:

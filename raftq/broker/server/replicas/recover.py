@@ -18,7 +18,8 @@ A recovery keeps the newest verified snapshot, the unbroken log after it, and ev
    command records the decision, its time and the former members for `raftq log inspect` and audits.
    Then append the commands that truncate the log past a gap, and that discard lost messages. In a group with
    kept files these entries are marked as committed, because a replica that needs a missing message cannot lead.
-3. List the new id in the manifest (`manifest.py`).
+3. List the new id in the manifest (`manifest.py`). From feature level 10 its row has a floor, to which the group
+   jumps before it serves (`floors.py`).
 4. For a whole cluster, store the new cluster id and the new replica of group 0, the metadata group, in the
    file `node`. A survivor that rejoins becomes a replacement instead (`rejoin.py`).
 5. Remove `recover`.
@@ -64,7 +65,7 @@ from raftq.base.limits import FORMAT_VERSION, LOWEST_LIVE_LEVEL, MIB
 from raftq.base.text.going_back import reused_offsets
 from raftq.broker.metadata import MetadataMachine
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.server.replicas import copying, manifest, rejoin
+from raftq.broker.server.replicas import copying, floors, manifest, rejoin
 from raftq.broker.server.replicas.appending import append_entry, in_entries
 from raftq.broker.server.replicas.bodies import replayed, salvage_log
 from raftq.broker.server.replicas.inspection import Inspection, ReplicaReport, SalvagedReplica, inspect_all, loses_users
@@ -123,16 +124,18 @@ class RecoveryDecision(NamedTuple):
     """The groups whose losses the operator has accepted."""
     listed: tuple[ListedOutcome, ...] = ()
     """The recovery stops if it would keep less. Earlier releases do not store these."""
+    floor: int = 0
+    """The floor to which the groups jump; 0 below feature level 10."""
 
     @property
     def voids_versions(self) -> bool:
-        """Whether it includes a queue group, whose offsets and key versions may then be used again."""
-        return any(row.group != METADATA_GROUP for row in self.rows)
+        """Whether it includes a queue group whose offsets and key versions may then be used again."""
+        return not self.floor and any(row.group != METADATA_GROUP for row in self.rows)
 
     @property
     def positions_warning(self) -> str | None:
-        """What programs must know about the positions that they have stored; None if no group is recovered."""
-        if not self.rows:
+        """What programs must know about the positions that they have stored; None if those stay safe."""
+        if self.floor or not self.rows:
             return None
         return reused_offsets("recovery", are_versions_void=self.voids_versions)
 
@@ -276,7 +279,9 @@ def decide(
     cluster = ClusterId(entropy.bits(128) if whole else 0)
     assert not (whole and rejoins), "the cluster continues from group 0"
     successor = NodeIncarnation(entropy.bits(64) if rejoins else 0)
-    decision = RecoveryDecision(cluster, environment.clock.wall(), rows, successor)
+    now = environment.clock.wall()
+    floor = floors.next_floor(identity, now, [each.floor for each in entries.values()])
+    decision = RecoveryDecision(cluster, now, rows, successor, floor=floor)
     return _save(environment.disk, decision, chosen)
 
 
@@ -335,6 +340,7 @@ def _encode(decision: RecoveryDecision) -> bytes:
             "listed": [list(each) for each in decision.listed],
         }
         | ({"incomplete": decision.incomplete} if decision.incomplete else {})
+        | ({"floor": decision.floor} if decision.floor else {})
     )
 
 
@@ -356,6 +362,7 @@ def decided(environment: Environment) -> RecoveryDecision | None:
         fields.get("successor", identities.UNKNOWN),
         tuple(fields.get("incomplete", ())),
         tuple(map(ListedOutcome._make, fields.get("listed", ()))),
+        fields.get("floor", 0),
     )
 
 
@@ -382,6 +389,7 @@ def finish(environment: Environment) -> RecoveryDecision | None:
             is_finished=True,
             incarnation=0 if incarnation == identity.incarnation else incarnation,
             former=row.former,
+            floor=decision.floor,
         )
         manifest.save(disk, entries)
     identity = _identity(environment)  # Its feature level may have risen.

@@ -4,6 +4,8 @@ The command is run on each node's data directory, and all derive the same id fro
 The id is derived from the one before any relocation, so running the command again, or correcting a mistyped
 list, ends the same on every directory. The metadata group learns the addresses after the start
 (`RelocateCluster`).
+
+The directories may be a backup, so a relocation also counts as a restore (`floors.py`).
 """
 
 from collections.abc import Callable, Iterable
@@ -14,7 +16,7 @@ from xxhash import xxh3_128_intdigest
 from raftq.base.env import Environment
 from raftq.base.ids import ClusterId
 from raftq.base.limits import LOWEST_LIVE_LEVEL
-from raftq.broker.server.replicas import recover
+from raftq.broker.server.replicas import floors, recover
 from raftq.errors import InvalidArgument
 from raftq.log.host import identity as identities
 from raftq.log.host.identity import Identity, Member, Relocation
@@ -35,6 +37,8 @@ def relocate(
     if before is None:
         raise InvalidArgument("this is not a node's data directory: it has no file 'node'")
     after = relocated(before, members)
+    if after != before:
+        after = replace(after, floor=floors.next_floor(before, environment.clock.wall()))
     if approve(before, after) and after != before:
         identities.save(environment.disk, after)
     return before, after

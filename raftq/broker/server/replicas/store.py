@@ -569,6 +569,10 @@ class ReplicaStore:
             self._manifest = manifest.load(self._context.environment.disk)
             self._is_recovering = False
 
+    def floor_of(self, group: GroupId) -> int:
+        """The floor to which the group must jump because its replica here was recovered; 0 for none."""
+        return self._manifest.get(group, NOTHING).floor
+
     def accept(self, group: GroupId) -> None:
         """Treat a recovered replica like any other, now that group 0 lists it. Raises: OSError."""
         self._save_entry(group, self._manifest[group]._replace(former=()))

@@ -118,6 +118,8 @@ class Peers:
         self.supported_level = supported_level
         self.peer_levels: dict[str, int] = {}
         """The highest feature level that each peer supported at its last handshake."""
+        self.floor = identity.floor
+        """The highest floor of a restore that this node or a peer has. It is known before that peer's first vote."""
         self.of_last_release: set[str] = set()
         """The peers whose last handshake was that of the last release."""
         self.events = events
@@ -146,6 +148,7 @@ class Peers:
             "incarnation": identity.incarnation,
             "boot": identity.boot,
             "lineage": self.events.lineage(node, is_probe=is_probe),
+            "floor": self.floor,
         }
 
     def hello(self, node: str, size: GreetingSize, *, is_probe: bool = False) -> bytes:
@@ -280,6 +283,7 @@ class Peers:
 
     def established(self, hello: Handshake) -> None:
         self.peer_levels[hello.node] = level_of(hello.features)
+        self.floor = max(self.floor, hello.floor)
         if last_release.is_in(hello.features):
             self.of_last_release.add(hello.node)
         else:
