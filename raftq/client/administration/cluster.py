@@ -190,8 +190,8 @@ class ClusterAdmin:
     ) -> list[StandbyStatus]:
         """Put standby queues and their dead-letter queues into service. It is safe to repeat.
 
-        New messages reuse the offsets of lost ones, so a stored position can name another message. That and
-        other warnings go to the logger `raftq.client`.
+        New messages get offsets above all that the primary can have used, from feature level 10.
+        Warnings go to the logger `raftq.client`.
 
         Args:
             queues: Names, or patterns such as "orders.*".

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.retry_defaults import with_defaults
@@ -158,8 +159,9 @@ async def resume(visit: Visit, params: Params) -> str:
 
 async def promote(visit: Visit, params: Params) -> str:
     queue = await visit.client.get_queue(params["name"])  # A pattern would promote many.
+    level = (await visit.client.status())["feature_level"]
     await visit.client.cluster.promote(queue.name)
-    return _overview(params, "promoted")
+    return _overview(params, "promoted" if levels.JUMPS.at(level or 0) else "promoted_without_jump")
 
 
 def _overview(params: Params, done: str) -> str:

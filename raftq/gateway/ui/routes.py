@@ -74,7 +74,8 @@ _DONE: Final = {
     "unchanged": "Nothing was edited.",
     "paused": "The queue was paused.",
     "resumed": "The queue was resumed.",
-    "promoted": (
+    "promoted": "The queue was promoted.",
+    "promoted_without_jump": (
         "The queue was promoted. Versions and offsets that the primary handed out are void, "
         "and so are stored positions."
     ),
