@@ -179,6 +179,30 @@ def test_a_replica_whose_small_files_are_all_damaged_heals(tuning, damage):
         assert_serves_all(world, "n3", queue)
 
 
+@pytest.mark.parametrize("queues", [1, 60])
+def test_the_metadata_replica_is_repaired_when_all_but_its_newest_segment_is_damaged(queues):
+    with ServerCluster(groups=1, tuning=TRUNCATING) as world:
+        wire = world.connect()
+        for number in range(queues):
+            wire.create(f"q{number}", partitions=1)
+        world.run(3)
+        world.kill("n3")
+        world.start("n3")  # It begins a new segment.
+        wire.create("last", partitions=1)
+        world.run(3)
+        world.kill("n3")
+        disk = world.machines["n3"].disk
+        paths = [path for path in disk.paths() if path.startswith("group-0/")]
+        newest = max(path for path in paths if is_segment(path.partition("/")[2]))
+        for path in paths:
+            if path != newest:
+                disk.truncate(path, min(len(disk.contents(path)) // 2, 20))
+        world.start("n3")
+        until_healed(world, "n3")
+        world.until(lambda: not world.group("n3", 0).maintenance.repair.health and world.digests_agree(0), 30)
+        assert world.group("n3", 0).raft.may_campaign
+
+
 def test_a_log_that_loses_state_again_at_once_is_moved_aside():
     with ServerCluster(groups=1, tuning=SMALL) as world:
         begun(world, partitions=1)

@@ -48,6 +48,7 @@ from raftq.broker.server.replicas.inspection import Inspection
 from raftq.broker.server.replicas.manifest import AMNESIAC, NOTHING, ManifestEntry, amnesia_path
 from raftq.broker.server.replicas.opening import LogOpener, open_guarded
 from raftq.broker.server.replicas.progress import recovery_progress
+from raftq.broker.server.replicas.small_files import restore_first_members
 from raftq.errors import ClusterMismatch, Corrupted
 from raftq.log.host import Group, GroupObserver, Identity
 from raftq.log.host.identity import group_directory
@@ -220,6 +221,7 @@ class ReplicaStore:
                 "recover --data DIR --rejoin`, start the node, and run: "
                 f"{raftq_command('cluster replace', identity.name)}"
             )
+        restore_first_members(self._context.environment.disk, identity)
         machine = MetadataMachine(identity.first_cluster, identity.first_members())
         self._context.metadata.attach(machine)
         replica = identity.metadata_replica()
