@@ -8,6 +8,7 @@ import pytest
 from compat_processes import spawn, wait_for
 
 from raftq.embedded import Node
+from raftq.errors import InvalidArgument
 
 pytestmark = pytest.mark.cluster
 
@@ -33,6 +34,8 @@ def test_either_version_uses_the_node_that_the_other_started(release, tmp_path):
 
     with released() as first:
         old = pid_seen_by(first)
+        with pytest.raises(InvalidArgument, match=r"other settings.*`admin_password`"):
+            Node(data=tmp_path, shared=True, admin_password="a long password").open()
         with Node(data=tmp_path, shared=True) as node, node.client(timeout=60) as client:
             assert node.pid == old
             client.create_queue("q")
