@@ -66,7 +66,7 @@ def test_a_mirror_either_stops_a_trim_or_warns_once_that_it_cannot(permissions, 
             await a.create_queue("q", retain="log")
             await a.send("q", b"copied")
             async with world.direct("a", **copier) as source:
-                mirror = Mirror(source, b, "q")
+                mirror = Mirror(source, b, "q", allow_open=True)
                 for _ in range(2):
                     await mirror.run(once=True)
             assert mirror.stats.copied == 1

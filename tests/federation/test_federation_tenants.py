@@ -58,7 +58,7 @@ async def test_a_move_that_would_lift_a_quota_is_refused(world, client):
         await a.set_quota("shop", stored_bytes=None)
         await a.set_quota(queue="q", connections=5)
         with pytest.raises(raftq.InvalidArgument, match="would lose its quota"):
-            await admin.move_queue("q", "c")
+            await admin.move_queue("q", "c", allow_open=True)
         assert (await admin.get_queue("q")).state == "active"
         await admin.move_queue("q", "b")
         assert (await b.get_queue("q")).creator == "admin"

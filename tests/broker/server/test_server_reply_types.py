@@ -292,7 +292,7 @@ async def use_backups(client):
     repository = new_repository()
     manifest = await create(client, repository)
     await client.delete_user("carol")
-    await restore(client, repository, manifest, skip_existing=True)
+    await restore(client, repository, manifest, skip_existing=True, with_users=True)
 
 
 def use_standbys(world):
