@@ -166,8 +166,7 @@ class Node(Lifecycle[BlockingNode]):
         clock: Clock | None = None,
     ) -> None:
         self._admin_password = default_admin_password() if admin_password is None else admin_password
-        self.name = name
-        self.data = parse_path(data)
+        self.name, self.data = name, parse_path(data)
         self._run_in = _read_run_in(run_in, shared=shared)
         self._shared = shared
         self._options = NodeOptions(

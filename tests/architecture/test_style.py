@@ -39,6 +39,7 @@ EXCEPTIONS: dict[str, dict[str, str]] = {
         "os": "nothing depends on the priority of a log line",
         "threading": "it starts no thread, and only prints their uncaught exceptions",
     },
+    "raftq/base/security/allow_open.py": {"os": "RAFTQ_ALLOW_OPEN is read where the program does not decide"},
     "raftq/client/transport/url.py": {"os": "RAFTQ_URL names the cluster where the program does not"},
 }
 """File -> dotted name that it may use all the same -> why."""

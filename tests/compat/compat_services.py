@@ -158,7 +158,7 @@ def check_federation(site, name, clusters):
     assert set(clusters) == {"east", "west"}
     assert [each.cluster for each in federation.send_many(name, bodies, keys=bodies)] == clusters
     assert sorted(drain(federation, name, 16)) == sorted(2 * bodies)
-    federation.move_queue(f"{name}-moved", "east")
+    federation.move_queue(f"{name}-moved", "east", allow_open=True)
     assert drain(site.east, f"{name}-moved", 8) == bodies
 
 
