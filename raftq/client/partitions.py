@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from raftq.base.addresses import Address
 from raftq.base.batch import EncodedHeaders, encode, read_header
 from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.jumps import Jumps
 from raftq.base.limits import OFFSET_MAX, PRODUCER_WINDOW
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.task_groups import cancel_all, together
@@ -31,7 +32,7 @@ from raftq.client.ports import SECOND_US
 from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.send_queue import SendQueue
-from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet
+from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, may_remove
 from raftq.client.reading.catch_up import CatchUp
 from raftq.client.reading.requests import QueueReads, Stretch
 from raftq.client.transport.queue_info import QueueInfo
@@ -118,6 +119,10 @@ class PartitionClient(AsyncClient):
         """Return the absent offsets among `offsets`. The result may have others too."""
         return await self.reads(queue).absent(Partition(partition), offsets)
 
+    async def jumps(self, queue: QueueInfo, partition: int) -> Jumps:
+        """Return the partition's jumps. Stretches pass over them, so a stored position needs `has_lost` first."""
+        return await self.reads(queue).jumps(Partition(partition))
+
     async def skipped(self, queue: QueueInfo, partition: int) -> OffsetSet:
         """Return the offsets that promotions have skipped. Reads have no batch for them, which is no gap."""
         return await self.reads(queue).skipped(Partition(partition))
@@ -171,7 +176,7 @@ class PartitionClient(AsyncClient):
         async with aclosing(self.stretches(queue, partition, offsets, narrow=narrow)) as stretches:
             async for stretch in stretches:
                 # Removed offsets are no longer listed once they have expired.
-                is_compacted = stretch.removed or queue.config.get("keep_last")
+                is_compacted = (stretch.removed and may_remove(queue.config)) or queue.config.get("keep_last")
                 if is_compacted and stretch.log_end > offsets.stop:
                     may_lack_keys = True
                 yield stretch

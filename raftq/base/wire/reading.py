@@ -3,12 +3,13 @@
 All integers little-endian, times in microseconds.
 
     READ       queue u32 | partition u32 | offset u64 | max_bytes u32 | wait i64 | flags u8?
-    BATCHES    first_offset u64 | end_offset u64 | batches u32 | removed? | rows | the batches
+    BATCHES    first_offset u64 | end_offset u64 | batches u32 | removed? | jumps? | rows | the batches
     removed    ranges u32 | ranges x { start u64 | stop u64 }
+    jumps      the same
     rows       batches x { partition u32 | base_offset u64 | log_time i64 | length u32 }
 
 `removed` lists the offsets whose messages were superseded or deleted by key. It is present if the highest bit
-of `batches` is set. The decoding rules of `requests.py` apply.
+of `batches` is set, and `jumps` (`base/jumps.py`) if the next bit is. The decoding rules of `requests.py` apply.
 """
 
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,7 @@ from struct import Struct
 from typing import Any, Final, NamedTuple, cast
 
 from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.errors import ProtocolError
 
 Buffer = bytes | bytearray | memoryview
@@ -31,6 +33,7 @@ _OMITS_REMOVED: Final = b"\x01"
 _BATCHES: Final = Struct("<QQI")
 _BATCH: Final = Struct("<IQqI")
 _HAS_REMOVED: Final = 1 << 31
+_HAS_JUMPS: Final = 1 << 30
 _RANGE_COUNT: Final = Struct("<I")
 _RANGE: Final = Struct("<QQ")
 RANGE_BYTES: Final = _RANGE.size
@@ -86,6 +89,7 @@ class ReadRequest(NamedTuple):
 
     At the end of the log it waits up to `wait_us` for new messages. An offset past the end, such as
     LATEST, does not wait and gets no batch. One below the first retained offset starts there.
+    One inside a jump starts after it, and the reply then has no lower `first_offset`.
     At or past the end, a request that does not wait is a linearizable read.
     """
 
@@ -99,7 +103,7 @@ class ReadRequest(NamedTuple):
 
 
 class BatchesReply(NamedTuple):
-    """Batches in offset order. Offsets missing between them are removed, or else no longer retained."""
+    """Batches in offset order. Offsets missing between them are removed, in a jump, or no longer retained."""
 
     first_offset: Offset
     end_offset: Offset
@@ -110,6 +114,8 @@ class BatchesReply(NamedTuple):
     They are ascending (start, stop) pairs, and may reach further. The field is None if the whole
     partition has no removed offset.
     """
+    jumps: Jumps = NO_JUMPS
+    """All jumps of the partition. No batch is in one, but `removed` may list their offsets too."""
 
 
 def encode_read(request: ReadRequest) -> list[Buffer]:
@@ -129,46 +135,79 @@ def decode_read(body: memoryview) -> ReadRequest:
 
 
 def encode_batches(
-    reply: tuple[Offset, Offset, Sequence[BatchFields], Sequence[tuple[int, int]] | None],
+    reply: tuple[Offset, Offset, Sequence[BatchFields], Sequence[tuple[int, int]] | None, Jumps],
 ) -> list[Buffer]:
     """Encode a BATCHES. `reply` has the fields of `BatchesReply`."""
-    first_offset, end_offset, batches, removed = reply
-    if removed is None:
-        return with_batches([_BATCHES.pack(first_offset, end_offset, len(batches))], batches)
-    header = _BATCHES.pack(first_offset, end_offset, len(batches) | _HAS_REMOVED)
-    return with_batches([header, _RANGE_COUNT.pack(len(removed)), encode_ranges(removed)], batches)
+    first_offset, end_offset, batches, removed, jumps = reply
+    count = len(batches)
+    lists: list[bytes] = []
+    if removed is not None:
+        count |= _HAS_REMOVED
+        lists += _RANGE_COUNT.pack(len(removed)), encode_ranges(removed)
+    if jumps:
+        count |= _HAS_JUMPS
+        lists += _RANGE_COUNT.pack(len(jumps)), encode_ranges(jumps)
+    return with_batches([_BATCHES.pack(first_offset, end_offset, count), *lists], batches)
 
 
 def decode_batches(body: memoryview) -> BatchesReply:
     if len(body) < _BATCHES.size:
         raise ProtocolError("a BATCHES is cut short")
     first_offset, end_offset, count = _BATCHES.unpack_from(body)
-    if not count & _HAS_REMOVED:
-        return BatchesReply(first_offset, end_offset, decode_rows(body, _BATCHES.size, count))
-    ranges = _slice_of_ranges(body)
-    batches = decode_rows(body, ranges.stop, count - _HAS_REMOVED)
-    return BatchesReply(first_offset, end_offset, batches, decode_ranges(body[ranges]))
+    position = _BATCHES.size
+    removed = None
+    jumps = NO_JUMPS
+    if count & _HAS_REMOVED:
+        ranges = _slice_of_ranges(body, position)
+        removed = decode_ranges(body[ranges])
+        position = ranges.stop
+    if count & _HAS_JUMPS:
+        ranges = _slice_of_ranges(body, position)
+        jumps = _decode_jumps(body[ranges])
+        position = ranges.stop
+    batches = decode_rows(body, position, count & ~(_HAS_REMOVED | _HAS_JUMPS))
+    return BatchesReply(first_offset, end_offset, batches, removed, jumps)
 
 
 def without_removed(parts: tuple[Buffer, ...]) -> tuple[Buffer, ...]:
     """Return the parts of a BATCHES in the layout of clients that lack the feature `removed`."""
+    return _without_list(parts, _HAS_REMOVED)
+
+
+def without_jumps(parts: tuple[Buffer, ...]) -> tuple[Buffer, ...]:
+    """Return the parts of a BATCHES in the layout of clients that do not know of jumps."""
+    return _without_list(parts, _HAS_JUMPS)
+
+
+def _without_list(parts: tuple[Buffer, ...], flag: int) -> tuple[Buffer, ...]:
     first_offset, end_offset, count = _BATCHES.unpack_from(parts[0])
-    if not count & _HAS_REMOVED:
+    if not count & flag:
         return parts
     head = memoryview(parts[0])
-    header = _BATCHES.pack(first_offset, end_offset, count - _HAS_REMOVED)
-    return (header, head[_slice_of_ranges(head).stop :], *parts[1:])
+    start = _BATCHES.size
+    if flag == _HAS_JUMPS and count & _HAS_REMOVED:
+        start = _slice_of_ranges(head, start).stop
+    header = _BATCHES.pack(first_offset, end_offset, count - flag)
+    return (b"".join((header, head[_BATCHES.size : start], head[_slice_of_ranges(head, start).stop :])), *parts[1:])
 
 
-def _slice_of_ranges(body: memoryview) -> slice:
-    start = _BATCHES.size + _RANGE_COUNT.size
+def _slice_of_ranges(body: memoryview, position: int) -> slice:
+    """Where the ranges are of the list that begins at `position`."""
+    start = position + _RANGE_COUNT.size
     if start > len(body):
         raise ProtocolError("a BATCHES is cut short")
-    (count,) = _RANGE_COUNT.unpack_from(body, _BATCHES.size)
+    (count,) = _RANGE_COUNT.unpack_from(body, position)
     stop = start + count * RANGE_BYTES
     if stop > len(body):
-        raise ProtocolError(f"a reply claims {count} removed ranges in {len(body)} bytes")
+        raise ProtocolError(f"a reply claims {count} ranges in {len(body)} bytes")
     return slice(start, stop)
+
+
+def _decode_jumps(data: Buffer) -> Jumps:
+    jumps = Jumps.of(_RANGE.iter_unpack(data))
+    if any(lower > higher for lower, higher in pairwise(chain.from_iterable(jumps))):
+        raise ProtocolError("the jumps of a reply do not ascend")
+    return jumps
 
 
 def encode_ranges(ranges: Sequence[tuple[int, int]]) -> bytes:

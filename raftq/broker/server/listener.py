@@ -29,7 +29,7 @@ from raftq.base.wire.client_names import ClientIdentity
 from raftq.base.wire.connection import CANCELLABLE, OPEN, PING, PONG, ServerConnection
 from raftq.base.wire.frames import FORWARDED_REPLY, NOTHING_SKIPPED, Frame, FrameKind, encode_frame
 from raftq.base.wire.progress import ProgressReport, progress_frame
-from raftq.base.wire.reading import without_removed
+from raftq.base.wire.reading import without_jumps, without_removed
 from raftq.base.wire.requests import Receive
 from raftq.broker.server.access.guard import AccessServices, ConnectionGuard, NeedsConfirmation
 from raftq.broker.server.access.login_throttle import LoginDelayed
@@ -573,6 +573,8 @@ class ClientConnection(BufferedProtocol):
                     flags |= NOTHING_SKIPPED
                 if kind == FrameKind.BATCHES and not self._client.takes_removed:
                     parts = without_removed(parts)
+                if kind == FrameKind.BATCHES and not self._client.takes_jumps:
+                    parts = without_jumps(parts)
                 vectors = self._wire.reply(kind, stream, *parts, flags=flags)
                 self._writer.send(vectors, is_bulk=request.may_return_bulk)
                 if kind == FrameKind.DELIVERED and len(parts) > 1:  # It has messages.

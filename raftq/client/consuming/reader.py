@@ -5,7 +5,8 @@ Rules:
 1. Opening fixes the queue and the position in each partition. One that is added later is read whole.
 2. A gap is never skipped silently. Reading offsets that are no longer retained raises
    OffsetOutOfRange, which names them, and the next read continues after the gap. Offsets that
-   retention by key (`keep_last`) or `delete_key` has removed are no gap.
+   retention by key (`keep_last`) or `delete_key` has removed are no gap. A position in history that a restore,
+   a promotion or a recovery has lost is raised in the same way.
 3. With `follow=False`, each loop is a *pass*. It fetches the end offsets first, and then reads the
    partitions up to them in ascending order, which is the direction in which added partitions move keys.
    A partition's end moves on whenever the pass meets removed offsets there (`reading/catch_up.py`).

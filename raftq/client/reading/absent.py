@@ -16,6 +16,7 @@ than consumers do. It reports no gap.
 
 Readers treat the offsets that retention by key (`keep_last`) and `delete_key` have removed in the same way, with
 two differences. More can be removed at any time, and a batch can have both removed and retained messages.
+The offsets of a jump (`base/jumps.py`) count as removed. From feature level 10, a promotion jumps and skips nothing.
 """
 
 from bisect import bisect_left, bisect_right
@@ -130,9 +131,11 @@ class AbsentOffsets:
     @staticmethod
     def of_reply(reply: BatchesReply, skipped: OffsetSet) -> "AbsentOffsets":
         """Return what is absent from the offsets that a READ spans. Its reply does not list the `skipped` ones."""
-        if not reply.removed and not skipped:
+        if not (reply.removed or reply.jumps or skipped):
             return NOTHING_ABSENT
-        return AbsentOffsets(skipped, OffsetSet(reply.removed or ()), reply.end_offset)
+        # A node forgets that a jump's offsets are removed once its log is truncated past them.
+        removed = OffsetSet(reply.removed or ()) | united(reply.jumps)
+        return AbsentOffsets(skipped, removed, reply.end_offset)
 
     def __bool__(self) -> bool:
         return bool(self.skipped or self.removed)

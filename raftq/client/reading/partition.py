@@ -22,6 +22,8 @@ Rules:
 5. When the reader passes removed offsets, its `end` moves to where the log ended when they were listed.
    Otherwise it would miss a key that was overwritten while it read, because the new value is beyond `end`.
    A catch-up (`catch_up.py`) fetches that added part, or a slow reader would never reach its `end`.
+6. A jump (`base/jumps.py`) is passed silently from its start, and raised like a gap from inside. A reader there has
+   taken messages that the queue has lost, and what it has built from them is wrong.
 """
 
 from collections import deque
@@ -33,11 +35,12 @@ from typing import Final, Generic, NamedTuple
 
 from raftq.base.batch import DEDUP, FLAGS_AT, Batch, SinglesRun, read_header, read_singles
 from raftq.base.ids import Offset, Partition, SessionId
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, fields_of
 from raftq.client.encryption import Open, open_message
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, BatchSource, Settler, SinglesSource, Target, messages_of
-from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet
+from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet, may_remove
 from raftq.client.reading.ahead import ReadAhead
 from raftq.client.reading.catch_up import CatchUp
 from raftq.client.reading.duplicates import ReaderDuplicates
@@ -76,6 +79,7 @@ class _StretchRecords(NamedTuple):
     retained_from: int
     duplicates: ReaderDuplicates
     skipped: OffsetSet
+    jumps: Jumps
 
 
 class _ReadSource(BatchSource):
@@ -88,6 +92,17 @@ def reader_target(info: QueueInfo, partition: Partition) -> Target:
     """Return the target of a reader's messages. Unlike a consumer's, it has no subscription or session."""
     return Target(
         queue=info.name, queue_id=info.id, subscription="", group=info.groups[partition], session=SessionId(0)
+    )
+
+
+def lost_history(partition_name: str, position: int, jumps: Jumps) -> OffsetOutOfRange:
+    """Return the error for a position that is inside one of the jumps."""
+    (jump,) = (each for each in jumps if each.has_lost(position))
+    return OffsetOutOfRange(
+        f"position {position} of {partition_name} is in lost history: a restore, a promotion or a recovery has "
+        f"taken the partition back to offset {jump.start}, and whatever was read from there on is gone; "
+        f"resume from {jumps.skip(position)}",
+        reason="lost_history",
     )
 
 
@@ -112,6 +127,7 @@ class PartitionReader(Generic[AnyMessage]):
         self._duplicates = ReaderDuplicates(reads, number)
         self._absent = NOTHING_ABSENT
         """The absent offsets up to the end of `_batches`."""
+        self._jumps = NO_JUMPS
         self._decrypt: Open | None = None
         self._next = 0 if beginning.offset is None else beginning.offset
         """The first offset that has not been unpacked."""
@@ -153,9 +169,11 @@ class PartitionReader(Generic[AnyMessage]):
         self.end = reply.end_offset
         self._planned = range(reply.first_offset, reply.end_offset)
         self.drop_spool()
-        if reply.removed is not None:
-            # What an earlier pass has fetched may have been removed since.
-            if self.position >= reply.first_offset:
+        has_jumped = reply.jumps != self._jumps
+        self._jumps = reply.jumps
+        if reply.removed is not None or has_jumped:
+            # What an earlier pass has fetched may have been removed or lost since.
+            if self.position >= reply.first_offset or reply.jumps.covers(self.position):
                 self._next = self.position
                 self.ready.clear()
             self._batches.clear()
@@ -188,7 +206,8 @@ class PartitionReader(Generic[AnyMessage]):
         stretch, records = await self._examine(start, reply, self._duplicates)
         # A reader that begins at "earliest" jumps over its first offsets, so `unpack` cannot apply rule 5 to them.
         # With `keep_last` they may have been superseded and then have expired, which no reply lists.
-        is_compacted = stretch.removed or self._reads.info.config.get("keep_last")
+        config = self._reads.info.config
+        is_compacted = (stretch.removed and may_remove(config)) or config.get("keep_last")
         if is_compacted and self._seeks_earliest and records.retained_from > self._planned.start:
             self.end = max(self.end, stretch.log_end)
         self._keep(stretch, records)
@@ -254,12 +273,13 @@ class PartitionReader(Generic[AnyMessage]):
             removed=absent.removed,
             log_end=max(reply.end_offset, absent.log_end),
         )
-        return stretch, _StretchRecords(retained_from, duplicates, skipped)
+        return stretch, _StretchRecords(retained_from, duplicates, skipped, reply.jumps)
 
     def _keep(self, stretch: Stretch, records: _StretchRecords) -> None:
         """Hand a stretch to `unpack`. It has no await, so no batch is unpacked without its records."""
         self._note_retained(records.retained_from)
         self._duplicates = records.duplicates
+        self._jumps = records.jumps
         self._absent = AbsentOffsets(records.skipped, stretch.removed, stretch.log_end)
         self._batches.extend(fields_of(stretch.batches))
 
@@ -281,7 +301,7 @@ class PartitionReader(Generic[AnyMessage]):
         """Return whether a message is `ready`. If none is, the reader is at `end` or needs a `fetch`.
 
         Raises:
-            OffsetOutOfRange: The reader has reached a gap. The next call continues after it.
+            OffsetOutOfRange: The reader has reached a gap, or stands in lost history. The next call continues after it.
         """
         if not self._is_complete:
             self._is_complete = True
@@ -292,7 +312,10 @@ class PartitionReader(Generic[AnyMessage]):
         batches = self._batches
         skipped = self._absent.skipped
         removed = self._absent.removed
+        jumps = self._jumps
         while not self.ready:
+            if jumps:
+                self._pass_jump()
             if skipped:
                 self._next = skipped.first_from(self._next)
             if self._next >= self.end:
@@ -323,6 +346,13 @@ class PartitionReader(Generic[AnyMessage]):
                     self._take_scattered_singles(batches)
         return True
 
+    def _pass_jump(self) -> None:
+        """Move past the jump that the reader is at, if any (rule 6)."""
+        position = self._next
+        self._next = self._jumps.skip(position)
+        if self._jumps.has_lost(position):
+            raise lost_history(self._name, position, self._jumps)
+
     def _gap_error(self, gap: range) -> OffsetOutOfRange:
         text = f"offsets {gap.start} to {gap[-1]} of {self._name} are no longer retained; resume from {gap.stop}"
         if gap.start == 0 and not self._reads.info.is_log:
@@ -341,7 +371,7 @@ class PartitionReader(Generic[AnyMessage]):
             partition, offset, _, _ = batches[0]
             follows_removed = self._next < offset == self._absent.removed.first_from(self._next)
             is_readable = offset >= self._retained_from and offset not in self._duplicates.folded
-            if not (follows_removed and is_readable and partition == self.number):
+            if not (follows_removed and is_readable and partition == self.number) or self._jumps.covers(self._next):
                 return
             decoded = read_singles(batches, 0, self._target.queue_id)
             if decoded is None or offset >= self.end:

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.base.ids import GroupId, Offset, Partition
+from raftq.base.jumps import Jumps
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.wire import frames, reading
 from raftq.base.wire import operations as ops
@@ -162,6 +163,10 @@ class QueueReads:
         reply = await self.raw_read(partition, LATEST)  # Past the end, so it gets no batch.
         return range(reply.first_offset, reply.end_offset)
 
+    async def jumps(self, partition: Partition) -> Jumps:
+        """Return the offsets that were left out whenever history went back. A recovery may add more at any time."""
+        return (await self.raw_read(partition, LATEST)).jumps
+
     async def opener(self) -> Open | None:
         """Return the function that decrypts bodies, or None if there is nothing to decrypt."""
         keyring = self._router.keyring
@@ -190,12 +195,13 @@ class QueueReads:
 
     async def absent(self, partition: Partition, offsets: range) -> AbsentOffsets:
         """Return the skipped and the removed offsets among `offsets`. The result may have others too."""
-        return AbsentOffsets(await self.skipped(partition)) | await self.removed(partition, offsets)
+        jumps = united(await self.jumps(partition))
+        return AbsentOffsets(await self.skipped(partition), jumps) | await self.removed(partition, offsets)
 
     async def removed(self, partition: Partition, offsets: range) -> AbsentOffsets:
         """Return the whole removed ranges that have any of `offsets`. A READ lists those that it spans.
 
-        They include every removal that was done before this call.
+        They include every removal that was done before this call, and may include jumps.
         """
         if not offsets or not may_remove(self.info.config):
             return NOTHING_ABSENT

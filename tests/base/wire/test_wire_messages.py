@@ -21,6 +21,7 @@ from wire_samples import (
 )
 
 from raftq.base.batch import encode_stamp
+from raftq.base.jumps import Jumps
 from raftq.base.limits import MAX_ACK_RANGES, MAX_ENTRY_BYTES, MAX_TRANSACTION_BATCHES, MAX_TRANSACTION_BYTES
 from raftq.base.wire import cbor, forwarding, handshake, presence_messages, reading, requests, transactions
 from raftq.base.wire import errors as wire_errors
@@ -359,6 +360,22 @@ def test_the_largest_transaction_fits_an_entry():
     # Building it checks that it fits.
     facts = {"index": 1, "term": 1, "kind": entry.COMMANDS, "log_time": 1}
     assert entry.build(previous_chain=bytes(16), commands=commands, **facts).size <= MAX_ENTRY_BYTES
+
+
+@pytest.mark.parametrize("removed", [None, [(3, 9)]])
+def test_jumps_are_checked_and_can_be_left_out(removed):
+    plain = reading.BatchesReply(0, 9, (reading.StoredBatch(0, 2, 77, b"a batch"),), removed)
+    jumped = plain._replace(jumps=Jumps.of([(3, 5), (5, 9)]))
+    body = b"".join(reading.encode_batches(jumped))
+    assert reading.decode_batches(memoryview(body)) == jumped
+    assert b"".join(reading.without_jumps((body,))) == b"".join(reading.encode_batches(plain))
+    bare = reading.without_jumps(reading.without_removed((body,)))
+    assert b"".join(bare) == b"".join(reading.encode_batches(plain._replace(removed=None)))
+    malformed = [body[:length] for length in range(len(body))]
+    malformed.append(b"".join(reading.encode_batches(plain._replace(jumps=Jumps.of([(5, 9), (3, 5)])))))
+    for data in malformed:
+        with pytest.raises(ProtocolError):
+            reading.decode_batches(memoryview(data))
 
 
 def test_removed_ranges_are_checked_and_can_be_left_out():

@@ -17,6 +17,7 @@ class ClientProfile:
         self.takes_forwarded_flag = handshake.FORWARDED_REPLIES in features
         self.takes_skipped_flag = handshake.SKIPPED in features
         self.takes_removed = handshake.REMOVED in features
+        self.takes_jumps = handshake.RELEASE in features
         self.takes_alerts = handshake.ALERTS in features
         self.takes_checksums = handshake.ROUTES in features
         self.takes_reports = handshake.PROGRESS in features

@@ -151,6 +151,10 @@ class ReadHandler:
             raise QueueNotFound(f"partition {read.partition} is not open in its group yet")
         end = Offset(partition.next_offset)
         first = first_readable(group, partition)
+        jumps = partition.jumps
+        if jumps and jumps.has_lost(read.offset):
+            # A client that does not know of jumps then reports a gap, and so skips nothing silently.
+            first = Offset(max(first, jumps.skip(read.offset)))
         removed = partition.bounds.removed  # By `keep_last` or `delete_key`.
         found: Sequence[StoredBatch] = ()
         ranges: list[tuple[int, int]] | None = [] if removed else None
@@ -173,7 +177,7 @@ class ReadHandler:
                 found, ranges = with_removed(found, removed, range(start, end), limit)
         rows = [(read.partition, each.base_offset, each.log_time, each.data) for each in found]
         request.has_nothing_skipped = self._has_nothing_skipped(group, read.queue, read.partition)
-        request.answer(FrameKind.BATCHES, *reading.encode_batches((first, end, rows, ranges)))
+        request.answer(FrameKind.BATCHES, *reading.encode_batches((first, end, rows, ranges, jumps)))
 
 
 def first_readable(group: Group, partition: PartitionState) -> Offset:
@@ -186,7 +190,13 @@ def first_readable(group: Group, partition: PartitionState) -> Offset:
     # Withheld messages may be stored, but are kept from readers because they may have a deleted key.
     first = end if stored_from is None else min(skip_withheld(partition, stored_from), end)
     first = before_removed(partition.bounds.removed, first)
-    return Offset(max(first, machine_of(group).readable_from(partition.queue, partition.number)))
+    return _surviving(partition, max(first, machine_of(group).readable_from(partition.queue, partition.number)))
+
+
+def _surviving(partition: PartitionState, position: int) -> Offset:
+    """Move a position that is inside a jump after it. A reader that began there would report lost history."""
+    jumps = partition.jumps
+    return Offset(jumps.skip(position) if jumps and jumps.has_lost(position) else position)
 
 
 def offset_at(group: Group, queue: QueueId, partition: Partition, time: Micros) -> tuple[Offset, bool]:
@@ -212,13 +222,13 @@ def offset_at(group: Group, queue: QueueId, partition: Partition, time: Micros) 
     if found is None:
         unwritten = group.log.unwritten_batches(queue, partition)
         found = next((each.base_offset for each in unwritten if each.log_time >= time), None)
-    offset = Offset(min(max(first, end if found is None else found), end))
+    offset = _surviving(state, min(max(first, end if found is None else found), end))
     if not offset or since.entry > group.log.last_index:
         return offset, True
-    if found is not None and found < first:
+    if found is not None and found < first and state.jumps.skip(found) < first:
         return offset, False
     # Removed messages may be newer than the time, but no reader misses them.
-    preceding_end = Offset(before_removed(state.bounds.removed, offset))
+    preceding_end = Offset(state.jumps.skip_back(before_removed(state.bounds.removed, offset)))
     if not preceding_end:
         return offset, True
     return offset, _follows_older(group, queue, partition, preceding_end, since.entry)

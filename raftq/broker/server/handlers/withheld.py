@@ -16,7 +16,17 @@ from raftq.log.storage.reading import StoredBatch
 
 
 def readable_batches(log: GroupLog, partition: Partition, start: int, stop: int, max_bytes: int) -> list[StoredBatch]:
-    """Read like `GroupLog.batches`, without the withheld messages. Raises: RaftqError, OSError."""
+    """Read like `GroupLog.batches`, without the withheld messages. Raises: RaftqError, OSError.
+
+    It stops at a jump, and passes over one. A promotion leaves batches there, which are no part of the queue.
+    """
+    if not partition.jumps:
+        return _readable_within(log, partition, start, stop, max_bytes)
+    parts = (_readable_within(log, partition, *part, max_bytes) for part in partition.jumps.missing(start, stop))
+    return next(filter(None, parts), [])
+
+
+def _readable_within(log: GroupLog, partition: Partition, start: int, stop: int, max_bytes: int) -> list[StoredBatch]:
     start = skip_withheld(partition, start)
     stored = log.batches(partition.queue, partition.number, Offset(start), Offset(stop), max_bytes)
     if start >= withheld_below(partition):
