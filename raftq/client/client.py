@@ -620,6 +620,7 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
 
         Raises:
             InvalidArgument: An argument is invalid, or the queue does not index its keys.
+            OffsetOutOfRange: `after` is in history that a restore, a promotion or a recovery has lost.
             QueueNotFound: The queue does not exist.
         """
         unpacking = UnpackSettings(self._kind, self._wrap_settler(self), self._times, True)

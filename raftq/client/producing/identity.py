@@ -46,6 +46,7 @@ class ProducerIdentity:
         self._router = router
         self.queue = info
         self._partition = partition
+        self._has_name = name is not None
         self._description = "this producer" if name is None else f"producer {name!r}"
         self._request: ops.OfProducer = {
             "queue": info.id,
@@ -116,6 +117,9 @@ class ProducerIdentity:
         Raises: ProducerFenced, other RaftqError, NotLeader, Moved.
         """
         reply = await self._open(self.epoch, seconds)
+        if not reply["opened"] and not self._has_name:
+            # Nobody else has its random id. The partition has gone back to before this epoch began.
+            reply = await self._open(reply["epoch"], seconds)
         if not reply["opened"]:
             raise self._fenced_error()
 

@@ -20,6 +20,7 @@ from typing import Final, Generic, TypeVar
 
 from raftq.base.batch import Batch, key_hash
 from raftq.base.ids import Micros, Offset, Partition
+from raftq.base.jumps import Jumps
 from raftq.base.limits import MAX_KEY_BYTES, OFFSET_MAX
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.parsing import shown
@@ -30,7 +31,7 @@ from raftq.client.encryption import open_message
 from raftq.client.message import AnyMessage, BatchSource, messages_of
 from raftq.client.reading.budget import HistoryBudget
 from raftq.client.reading.key_pages import KeyPages
-from raftq.client.reading.partition import UnpackSettings, reader_target
+from raftq.client.reading.partition import UnpackSettings, lost_history, reader_target
 from raftq.client.reading.requests import QueueReads
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
@@ -128,6 +129,8 @@ class KeyRead(Generic[AnyMessage]):
                 reverse=bool(self.reverse),
             )
             page = await self.pages.read(reads, request)  # Concurrent reads share requests.
+            if "jumps" in page and self.after is not None and start == self.after + 1:
+                raise lost_history(f"{info.name!r}/{partition}", start, Jumps.of(page["jumps"]))
             if read is None:
                 read = _KeyReadPass([], page["version"], retained_from=page["first"], is_outdated=False)
                 if read.version is not None:  # See rule 1.

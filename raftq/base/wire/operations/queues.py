@@ -755,6 +755,7 @@ class KeyPage(TypedDict):
     first: int
     batches: list[KeyBatch]
     last: int | None
+    jumps: NotRequired[list[Annotated[tuple[int, int], "start, stop"]]]
 
 
 READ_KEY = Operation("read_key", ReadKey, KeyPage, "receive", "partition leader", page_bytes=MIB)
@@ -762,7 +763,8 @@ READ_KEY = Operation("read_key", ReadKey, KeyPage, "receive", "partition leader"
 duplicates. Take the `offsets` of each batch, and compare their keys, because hashes can collide.
 `version` is the hash's last offset, and `first` the partition's first retained one. Unless `last` is
 null, more may follow beyond that offset. Keep `stop` at most the first page's `version` + 1.
-In a partition with removals, `first` is the hash's own first retained offset, unless `limit` is 0."""
+In a partition with removals, `first` is the hash's own first retained offset, unless `limit` is 0.
+If `start` is in lost history, the page has the partition's `jumps`, as a BATCHES does."""
 
 
 KEY_READS_MAX = 256

@@ -147,6 +147,14 @@ class ReadKeyOperation:
     async def _read(
         self, call: ServerCall, partition: Partition, fields: ops.ReadKey, reader: _BatchReader
     ) -> ops.KeyPage:
+        page = await self._read_page(call, partition, fields, reader)
+        if partition.jumps.has_lost(fields["start"]):
+            page["jumps"] = list(partition.jumps)
+        return page
+
+    async def _read_page(
+        self, call: ServerCall, partition: Partition, fields: ops.ReadKey, reader: _BatchReader
+    ) -> ops.KeyPage:
         limit = min(fields["limit"], PAGE_MESSAGES)
         if not limit:  # The version alone needs no index.
             version = _version(partition, fields)
