@@ -89,11 +89,12 @@ def test_new_queues_and_added_partitions_begin_at_the_floor(world):
 def test_counts_and_lags_leave_a_jump_out(world):
     client = world.client
     world.call(client.create_queue("log", ordering="key", **LOG))
+    world.call(client.subscribe("log", "billing"))
     send(world, "log", 3)
     commit_cursor(world, 1)
     floor = jump(world, "log")
     send(world, "log", 2)
-    found = described(world, "log")
+    found = world.call(client.describe_queue("log", subscription="billing"))
     assert (found.ready, found.discarded, found.settled, found.lag.messages) == (5, 0, 0, 5)
     assert [(each.jumps, each.retained, each.removed) for each in found.partitions] == [(((3, floor),), 5, 0)]
     node = world.nodes[found.partitions[0].leader]

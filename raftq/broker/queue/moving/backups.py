@@ -13,6 +13,7 @@ from raftq.base.endings import UNSUBSCRIBED
 from raftq.base.filters.revisions import newest_of_each
 from raftq.base.ids import Index, Micros, QueueId, SessionId, Term
 from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.reserved_names import HOLD_PREFIX
 from raftq.broker.queue.administration.operations import end_subscription, forward, has_other_subscription
@@ -177,8 +178,12 @@ def empty(
     It gets the newest version of each of the `subscriptions`, or else the default one.
     """
     queue = QueueId(key[0])
-    partition = Partition(queue, PartitionNumber(key[1]), 1, config, first_offset=end)
-    run(partition.traits.restore([each and (end, b"") for each in partition.traits.encoded()]))
+    has_jumped = end >= FIRST_FLOOR  # Without a jump, all those offsets would count as messages.
+    first = 0 if has_jumped else end
+    partition = Partition(queue, PartitionNumber(key[1]), 1, config, first_offset=first)
+    run(partition.traits.restore([each and (first, b"") for each in partition.traits.encoded()]))
+    if has_jumped:
+        partition.jump_to(end)
     state = QueueGroupState()
     state.open_partition(partition)
     for spec in newest_of_each(subscriptions or [SubscriptionSpec(DEFAULT_SUBSCRIPTION)]):

@@ -13,6 +13,7 @@ from typing import Final
 from raftq.base import batch
 from raftq.base.env import Disk
 from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.jumps import NO_JUMPS
 from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.losses import DiscardLost, LostRange, encode_discard_lost
@@ -168,11 +169,13 @@ class SalvagedBodies:
         return tuple(ranges)
 
     def retained(self) -> Iterator[LostRange]:
-        """The offsets from each partition's first needed message to its end."""
+        """The offsets from each partition's first needed message to its end, without its jumps."""
         for key, needs in sorted(self._partitions.items()):
             first = self._machine.first_needed(key.queue, key.partition, needs.released, needs.end)
-            if first is not None:
-                yield LostRange(key.queue, key.partition, first, needs.end)
+            partition = self._machine.partition_state(key.queue, key.partition)
+            jumps = NO_JUMPS if partition is None else partition.jumps
+            for offsets in () if first is None else jumps.missing(first, needs.end):
+                yield LostRange(key.queue, key.partition, *offsets)
 
     def _find_bodies(self) -> None:
         log = self._log
