@@ -98,7 +98,7 @@ class GeneratedLog:
         last = self._following(self._first_entries[-1], Command(commands.encode_open_session()), 1)
         yield last
         self.truth = Counter()
-        session = session_id(last.index, 0)
+        session = SessionId(session_id(last.index, 0) + last.log_time)
         draw = random.Random(2)
         for command in job_commands(self._queue, session, self._attempts, self._width, self.truth):
             pause = draw.expovariate(1 / (MICROS_PER_MESSAGE * self._width))

@@ -1,4 +1,4 @@
-"""What an application remembers of a log, after a forced recovery has given its offsets to other events."""
+"""What an application remembers of a log, after a forced recovery at level 9 has given its offsets to other events."""
 
 import pytest
 from eventsourcing.persistence import IntegrityError, StoredEvent
@@ -49,9 +49,10 @@ def lose_two_events(world, recorder, before_loss=lambda: None):
     rival.insert_events(events("order", 2, 3))
 
 
-def test_a_version_is_not_saved_twice_however_short_the_outage(monkeypatch):
+@pytest.mark.parametrize("level", [9, 10])
+def test_a_version_is_not_saved_twice_however_short_the_outage(monkeypatch, level):
     monkeypatch.setattr(heads, "monotonic_seconds", lambda: 0.0)
-    with Disaster(3) as world:
+    with Disaster(3, max_feature_level=level) as world:
         recorder = RaftqAggregateRecorder(SimulatedClient(world), LOG)
         lose_two_events(world, recorder)
         with pytest.raises(IntegrityError):
@@ -62,7 +63,7 @@ def test_a_version_is_not_saved_twice_however_short_the_outage(monkeypatch):
 
 def test_a_page_has_no_lost_event_however_short_the_outage(monkeypatch):
     monkeypatch.setattr(log_pages, "BOOKMARK_US", 3_600_000_000)
-    with Disaster(3) as world:
+    with Disaster(3, max_feature_level=9) as world:
         client = SimulatedClient(world)
         inner = client._inner
         log = log_pages.LogPager(LOG, UnpackSettings(Message, inner, inner._times, skips_duplicates=False))

@@ -36,7 +36,7 @@ Rules:
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -301,7 +301,6 @@ class GroupSession:
         `write` describes the messages of a transaction, which may have to wait for admission.
         `waiting` is where it waits for a number, if not among the writes (rule 11).
         `is_commit` applies rules 9 and 12. Other commands can be refused after a part was applied.
-        `queues` are those whose ids the command carries.
 
         Raises: SessionExpired (the session is replaced), Moved or Displaced (only a receive), RaftqError.
         """
@@ -314,20 +313,16 @@ class GroupSession:
             while True:
                 header = None
                 try:
-                    connection = await self._connection_for(number, deadline, write)
+                    connection = await self._connection_for(number, deadline, write, queues)
                     if not number:
                         number = await self._reserve(deadline, waiting)
                         session = self.id
                         if credit is not None:
                             credit.number = number
                         continue  # The connection may have broken while waiting for a number.
-                    if (unchecked := self._router.first_unchecked(connection, queues)) is not None:
-                        await self._router.check_attempt(connection, unchecked, deadline)
-                        continue
                     if session != self.id:
                         raise SessionExpired("the session was replaced meanwhile")
-                    wanted = next(iter(self._outstanding))
-                    header = CommandHeader(session, self._attachment, number, wanted)
+                    header = CommandHeader(session, self._attachment, number, wanted=next(iter(self._outstanding)))
                     kind, parts = make(header)
                     frame = await self._exchange(connection, kind, parts, number, deadline, late, credit)
                     uncertain = False
@@ -367,13 +362,21 @@ class GroupSession:
                 self._abandon(number, late)
             self._end_command(number)
 
-    def _connection_for(
-        self, number: int, deadline: RetryDeadline, write: PendingWrite | None
-    ) -> Awaitable[Connection]:
-        """Return the wait for a command's next attempt. Its `number` is 0 until it has one."""
+    async def _connection_for(
+        self, number: int, deadline: RetryDeadline, write: PendingWrite | None, queues: Sequence[QueueInfo]
+    ) -> Connection:
+        """Return the connection for a command's next attempt, on which the ids of its `queues` are checked.
+
+        Its `number` is 0 until it has one.
+        """
         if not number and self._is_stuck():
             self._connection = None  # Attaching frees the abandoned numbers.
-        return self._ready(deadline, write) if write and number else self._attached(deadline)
+        while True:
+            connection = await (self._ready(deadline, write) if write and number else self._attached(deadline))
+            unchecked = self._router.first_unchecked(connection, queues)
+            if unchecked is None:
+                return connection
+            await self._router.check_attempt(connection, unchecked, deadline)
 
     def _end_command(self, number: int) -> None:
         if not number:

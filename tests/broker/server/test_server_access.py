@@ -11,6 +11,7 @@ from support.server_world import NAMES, SECOND, bodies_of
 from support.stopped_cluster import stored_entries
 
 from raftq import AccessDenied, AuthenticationFailed, Busy, Quota, RaftqError, Throttled
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.wire import handshake, reading
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import MetadataMachine
@@ -352,7 +353,7 @@ def test_a_cluster_recovered_from_one_node_stays_secured(world):
     world.settings = {}
     world.start("n1")
     assert isinstance(anonymous_hello(world, "n1"), AuthenticationFailed | Busy)
-    assert world.call(lambda shop: shop.send("orders", b"x"), "shop").offset == 0
+    assert world.call(lambda shop: shop.send("orders", b"x"), "shop").offset > FIRST_FLOOR
 
 
 def test_a_recovery_that_loses_all_users_admits_nobody_until_there_is_a_password(world):

@@ -89,8 +89,8 @@ def test_a_rollback_is_noticed_after_the_primary_has_compacted(sites, waiting):
 
 @pytest.mark.parametrize("waiting", [(), (2, 3)])
 def test_a_frozen_mirror_notices_a_recovery_after_the_primary_has_compacted(waiting):
-    """The data directories go on, so only the recorded recovery shows the step back."""
-    with Sites(nodes=3, groups=(1, 1), tuning=COMPACTING) as sites:
+    """The data directories go on, so only the recorded recovery shows the step back. Level 9 reuses offsets."""
+    with Sites(nodes=3, groups=(1, 1), tuning=COMPACTING, max_feature_level=9) as sites:
         east = sites.east
         sites.run(create_queues)
         east.run(2)
