@@ -6,9 +6,9 @@ also makes the jobs that this process enqueues carry its trace.
 """
 
 import atexit
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftq.base.reserved_names import SENTRY_BAGGAGE_HEADER, SENTRY_TRACE_HEADER
 from raftq.client.internal.messages import BaseMessage
@@ -132,7 +132,8 @@ def _own_scope(message: BaseMessage, tags: dict[str, str]) -> Iterator[None]:
 
 def _without_variables(event: "Event", _hint: "Hint") -> "Event":
     """Remove the local variables from an event's stack traces. They include the job's arguments."""
-    traced = *event.get("exception", {}).get("values", ()), *event.get("threads", {}).get("values", ()), event
+    fields: Mapping[str, Any] = event
+    traced = *fields.get("exception", {}).get("values", ()), *fields.get("threads", {}).get("values", ()), fields
     for each in traced:
         for frame in (each.get("stacktrace") or {}).get("frames", ()):
             frame.pop("vars", None)

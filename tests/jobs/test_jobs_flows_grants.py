@@ -325,7 +325,7 @@ def test_a_members_error_is_read_with_the_readers_grants(site, grant):
     if grant is not None:
         site.grant("reader", *grant.split())
     _, output = run_as(site, "reader", "job", "show", job.id)
-    assert output.count("division by zero") == (0 if grant is None else 2), output
+    assert output.count("division by zero") == (2 if grant and grant.startswith("receive") else 0), output
     assert site.refusals() == []
 
 

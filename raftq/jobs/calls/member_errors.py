@@ -1,7 +1,7 @@
 """Reads the errors of a flow's failed jobs, with the reader's own grants.
 
 Whoever may start a flow can read the stored error of every flow. So that error only names the failed members,
-and a reader who may see their queues or the log of results gets their errors from there.
+and a reader who may receive from their queues or the log of results gets their errors from there.
 """
 
 import re
@@ -36,14 +36,9 @@ _NAMED_MEMBER: Final = re.compile(r" \(([^\s()]{1,200})\): [a-z ]{0,40}(?=; |\Z)
 
 
 class MemberErrors:
-    """Reads the errors of one application's jobs. An error that cannot be read is left out.
+    """Reads the errors of one application's jobs. An error that cannot be read is left out."""
 
-    With `is_passed_on`, the errors go to the application. The reader's grant on a queue then shows nothing about
-    the application's, so a job that cannot be compared counts only in a declared or labeled queue.
-    """
-
-    def __init__(self, client: BaseClient[Any], application: ApplicationInfo, *, is_passed_on: bool = False) -> None:
-        self._is_passed_on = is_passed_on
+    def __init__(self, client: BaseClient[Any], application: ApplicationInfo) -> None:
         self._client = client
         self._application = application
         self._queues = OwnQueues(client, application)
@@ -72,8 +67,8 @@ class MemberErrors:
             return ""
         status = MessageStatus("unknown")
         with suppress(RaftqError):
-            if user.sees(job.queue) and await self._queues.has(job.queue):
-                status = await self._status_of(job, user)
+            if user.may("receive", job.queue) and await self._queues.has(job.queue):
+                status = await self._status_of(job)
         error = without_given_up(status.error)
         log = self._application.prefix + RESULTS_LOG
         if user.may("receive", log):
@@ -81,18 +76,13 @@ class MemberErrors:
                 error = await self._recorded_error(log, job, status) or error
         return error[:_ERROR_LENGTH_MAX]
 
-    async def _status_of(self, job: JobId, user: User) -> MessageStatus:
+    async def _status_of(self, job: JobId) -> MessageStatus:
         """Return the status at the job's position, unless that is seen to be another job's."""
-        if user.may("receive", job.queue):
-            messages = await MessageWalker.open(self._client, job.queue)
-            if job.partition >= messages.partitions or not await self._may_be_stored(job, messages):
-                return MessageStatus("unknown")
-            detail = await messages.detail_at(job.partition, job.offset)
-            return MessageStatus("unknown", detail.reason, detail.error, detail.delivery_count)
-        if user.may("send", job.queue) and (self._queues.surely_has(job.queue) or not self._is_passed_on):
-            [status] = await self._client.message_status(job.queue, [(job.partition, job.offset)])
-            return status
-        return MessageStatus("unknown")
+        messages = await MessageWalker.open(self._client, job.queue)
+        if job.partition >= messages.partitions or not await self._may_be_stored(job, messages):
+            return MessageStatus("unknown")
+        detail = await messages.detail_at(job.partition, job.offset)
+        return MessageStatus("unknown", detail.reason, detail.error, detail.delivery_count)
 
     async def _may_be_stored(self, job: JobId, messages: MessageWalker) -> bool:
         queue, partition, offset, token = job

@@ -322,7 +322,7 @@ class FlowCalls:
         outgoing = outgoing_of(planned, call, dedup_id=call_id, headers=self._headers)
         # The errors of encrypted jobs must not be stored in the clear.
         if queues[planned.queue].config.get("encrypted") or not await self._has_encrypted_failure():
-            errors = MemberErrors(self._journal.client, self._journal.application, is_passed_on=True)
+            errors = MemberErrors(self._journal.client, self._journal.application)
             cause = await errors.added_to(cause)
         failure = Failure(job_id=str(self._journal.flow), task=FLOW_TASK, error=cause)
         outgoing = with_failure(outgoing, failure, call_bytes_max(queues[planned.queue].config))

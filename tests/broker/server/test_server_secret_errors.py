@@ -11,6 +11,7 @@ from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.reserved_names import DEAD_ERROR_HEADER
 from raftq.client.encryption import ScopedKeys
 from raftq.client.internal.message_walk import MessageWalker
+from raftq.client.internal.state import keyring_of
 
 KEY, OTHER = b"k" * 32, b"o" * 32
 CARD = "Card4111"
@@ -137,6 +138,17 @@ def test_a_forwarded_error_stays_encrypted_also_when_it_is_passed_on(world):
     for name in "letters", "copies":
         for letter in world.call(lambda keyless, name=name: keyless.dead_letters(name)):
             assert letter.headers[DEAD_ERROR_HEADER].startswith("ValueError: [encrypted:")
+
+
+def test_the_error_of_a_single_encrypted_body_in_a_plain_queue_is_encrypted(world):
+    async def work(client):
+        await client.create_queue("mixed", delivery_limit=1)
+        await client.send("mixed", keyring_of(client).seal_marked("mixed", b"body"))
+        await nacking(CARD)(client, "mixed")
+
+    world.call(work, encryption_keys={"*": KEY})
+    assert shown_errors(world, "mixed", encryption_keys={"*": KEY}) == {CARD}
+    assert shown_errors(world, "mixed") == {"[encrypted]"}
 
 
 def test_a_diagnosis_counts_encrypted_errors_by_their_class(world):
