@@ -9,6 +9,8 @@ from support.server_world import CLIENT_PORT
 from support.sparse_world import LOG, SparseWorld
 from support.standby_world import Sites, roll_back
 
+from raftq.base.jumps import FIRST_FLOOR
+from raftq.broker.queue.commands.jump import encode_jump
 from raftq.client.reading import requests
 from raftq.federation.member import ClusterClient
 from raftq.federation.mirrors.mirror import Mirror
@@ -118,7 +120,8 @@ def test_a_target_without_index_keys_is_warned_of(world, caplog):
     assert "its copy keeps them: the queue 'copy' has no index_keys" in caplog.text
 
 
-def test_a_deletion_at_a_reused_offset_spares_the_copy_of_the_lost_message():
+@pytest.mark.parametrize("jumps", [False, True])
+def test_the_copy_of_a_message_that_the_source_has_lost_is_not_deleted(jumps):
     async def mirror(**options):
         source, target = (
             ClusterClient(f"{name}1:{CLIENT_PORT}", outside=sites.east.client_environment) for name in "ew"
@@ -134,11 +137,17 @@ def test_a_deletion_at_a_reused_offset_spares_the_copy_of_the_lost_message():
         await mirror()
 
     async def after(east, west):
+        await east.describe_queue("log")
+        if jumps:
+            sites.east.nodes["e1"].host.groups[1].propose(encode_jump(FIRST_FLOOR), b"", lambda *_: None)
         await east.send("log", b"other", key=b"b")
+        if jumps:
+            await east.send("log", b"new", key=b"a")
+            await mirror(allow_gaps=True)
         await east.delete_key("log", b"b")
         await mirror(allow_gaps=True)
-        assert await contents(west, "log") == [(b"a", b"only copy")]
+        assert await contents(west, "log") == [(b"a", b"new")] * jumps + [(b"a", b"only copy")]
 
-    with Sites() as sites:
+    with Sites(groups=(1, 1)) as sites:
         roll_back(sites, before, lost)
         sites.run(after)

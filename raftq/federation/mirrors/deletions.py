@@ -86,8 +86,11 @@ class KeyDeletions:
         if listed is None or stored < listed.log_end:  # Rule 1.
             return
         self._listed = None
-        new = _without(_without_jumps(listed.removed), self._done)
+        new = _without(listed.removed, self._done)
+        if new and new.ranges[-1][1] >= FIRST_FLOOR:
+            new = _without(new, await self._jumps())
         if not new:
+            self._done = listed.removed
             return
         self._from = await self._source.current_queue(self._from.name)  # Its `keep_last` may have changed.
         if not self._to.config.get("index_keys"):
@@ -105,6 +108,11 @@ class KeyDeletions:
             return
         # The messages that have superseded those may yet be deleted before they are copied.
         self._done = _without(listed.removed, united((offset, offset + 1) for offset in sorted(left)))
+
+    async def _jumps(self) -> OffsetSet:
+        """A node lists these among the removed offsets (rule 4)."""
+        described = await self._source.describe_queue(self._from.name)
+        return united(described.partitions[self._copy.partition].jumps)
 
     def _refuse(self, problem: str) -> None:
         self._is_refused = True
@@ -186,11 +194,6 @@ class KeyDeletions:
 
 def _without(offsets: OffsetSet, others: OffsetSet) -> OffsetSet:
     return OffsetSet([(part.start, part.stop) for each in offsets.ranges for part in others.around(range(*each))])
-
-
-def _without_jumps(removed: OffsetSet) -> OffsetSet:
-    """A node lists a jump among the removed ranges (rule 4)."""
-    return OffsetSet([(start, stop) for start, stop in removed.ranges if stop < FIRST_FLOOR or stop - start < 1 << 20])
 
 
 def _retained_among(copied: _CopiedBatch, wanted: OffsetSet) -> Iterator[tuple[bytes, int, int]]:
