@@ -70,6 +70,14 @@ IfExpiredOption = Annotated[
         "by the backup's age. Default: ask."
     ),
 ]
+RestoreUsersOption = Annotated[
+    bool | None,
+    typer.Option(
+        help="Without --queue, restore the users that do not exist; --no-users leaves out quotas too.  "
+        "[default: only into a cluster without queues]",
+        show_default=False,
+    ),
+]
 AcceptLossOption = Annotated[
     bool, typer.Option("--accept-loss", help="Give up what damaged files have lost, list it, and restore the rest.")
 ]
@@ -289,14 +297,7 @@ def restore(
     new_names: Annotated[
         list[str] | None, typer.Option("--as", metavar="NAME", help="The new name of each --queue, in order.")
     ] = None,
-    users: Annotated[
-        bool | None,
-        typer.Option(
-            help="Without --queue, restore the users that do not exist; --no-users leaves out quotas too.  "
-            "[default: only into a cluster without queues]",
-            show_default=False,
-        ),
-    ] = None,
+    users: RestoreUsersOption = None,
     allow_open: AllowOpenOption = False,
     skip_existing: Annotated[bool, typer.Option("--skip-existing", help="Leave out the queues that exist.")] = False,
     keep_dead_letter_queue: KeepDeadLetterQueueOption = False,

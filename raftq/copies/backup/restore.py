@@ -146,41 +146,30 @@ async def restore(
     use, a missing user may have been deleted on purpose. `with_users` decides otherwise, and False leaves out
     quotas too. A secured cluster's backup goes into an open cluster only with `allow_open`, and without its users.
 
-    A copy beside its original does not forward to that one's dead-letter queue, unless
-    `keeps_dead_letter_queue`.
+    A copy beside its original forwards to that one's dead-letter queue only with `keeps_dead_letter_queue`.
 
-    Messages are due and expire at their original times, and a log's retention keeps the time that it had left.
-    If unfinished messages have expired since the backup, `if_expired` must say whether to "expire" them, or to
-    "shift" all times of expiry by the backup's age. Without it, the restore raises InvalidArgument with the reason
-    "would_expire".
-
-    From feature level 10, new messages get offsets above all that the lost time can have used. That relies on the
-    cluster's clock, so one that is evidently wrong raises InvalidArgument, unless `accept_clock`.
+    Messages keep their times. If unfinished ones have expired since the backup, `if_expired` must say whether to
+    "expire" them, or to "shift" all times of expiry by the backup's age; otherwise it raises InvalidArgument with the
+    reason "would_expire". It also refuses a cluster whose clock is evidently wrong, unless `accept_clock`.
 
     Damage that costs needed messages or the users raises Corrupted. With `accept_loss`, everything else is
     restored, and the result lists the loss.
 
-    Raises: RaftqError, OSError. Nothing has changed after Corrupted, QueueExists, that refusal or a wrong passphrase.
+    Raises: RaftqError, OSError. Nothing has changed after Corrupted, QueueExists, a refusal or a wrong passphrase.
     """
     cluster, is_whole = ClusterRequests(client), names is None
-    if names is None:
-        partial_copies = [each for each in manifest.queues if _lacks_only_dead_letters(manifest, each)]
-        names = {each.name: each.name for each in manifest.complete + partial_copies}
-    _check_saved(manifest, names)
-    if len(set(names.values())) < len(names):
-        raise InvalidArgument("two queues cannot be restored under one name")
-    if if_expired not in (None, *IfExpired):
-        raise InvalidArgument(f"if_expired is 'expire' or 'shift', not {if_expired!r}")
+    names = _new_names(manifest, names)
     await require_live_level(client)
     catalog, now = await cluster.catalog()
     is_secured = catalog["is_secured"]
+    new_cluster = None if catalog["cluster"] == manifest.cluster else catalog["cluster"]
     check_not_weaker(
         is_source_secured=manifest.is_secured, is_target_secured=is_secured, target="this one", allow_open=allow_open
     )
     takes_users = is_whole and (is_secured or not manifest.is_secured)
     if with_users and is_whole and not takes_users:
         raise InvalidArgument("an open cluster cannot take users; create its administrator first, or leave out --users")
-    will_jump = levels.JUMPS.at((await cluster.call(ops.STANDBY_QUEUES(after=-1, fresh=True)))["level"])
+    will_jump = await _will_jump(cluster)
     if will_jump and not accept_clock:
         check_clock(now, cut_at=manifest.cut_at)
     run = _RestoreRun(cluster, repository, manifest, names, progress, if_expired=if_expired, now=now)
@@ -190,7 +179,7 @@ async def restore(
     saved_users = await run.verify(targets, passphrase, needs_users=restores_users, accept_loss=accept_loss)
     if not will_jump:
         run.check_fits_level_9()
-    elif is_whole and catalog["cluster"] != manifest.cluster:
+    elif is_whole and new_cluster:
         await cluster.call(ops.RAISE_FLOOR())  # For the queues that were created after the backup.
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
     counts = Counter(each.creator for each in manifest.queues if each.creator)
@@ -198,8 +187,7 @@ async def restore(
     await accounts.resume(now)
     await run.create(targets, accounts if is_secured and manifest.is_secured else None)
     if with_users is not False and is_secured:
-        created = {each.saved.name: each.name for each in targets}
-        await users.restore_quotas(cluster, saved_users, created)
+        await users.restore_quotas(cluster, saved_users, {each.saved.name: each.name for each in targets})
     await run.fill(targets, accounts, keeps_dead_letter_queue=keeps_dead_letter_queue)
     if is_whole:
         result.settings = await users.restore_settings(cluster, manifest, catalog)
@@ -212,12 +200,26 @@ async def restore(
     if not will_jump:
         run.note_reused_offsets()
     result.next_steps = after_restore(
-        result.left_out,
-        store=str(repository.store),
-        new_cluster=None if catalog["cluster"] == manifest.cluster else catalog["cluster"],
-        credentials=manifest.credentials,
+        result.left_out, store=str(repository.store), new_cluster=new_cluster, credentials=manifest.credentials
     )
     return result
+
+
+def _new_names(manifest: Manifest, names: Mapping[str, str] | None) -> Mapping[str, str]:
+    """The checked `names`, or by default all that can be restored. Raises: InvalidArgument, QueueNotFound."""
+    if names is None:
+        partial_copies = [each for each in manifest.queues if _lacks_only_dead_letters(manifest, each)]
+        names = {each.name: each.name for each in manifest.complete + partial_copies}
+    _check_saved(manifest, names)
+    if len(set(names.values())) < len(names):
+        raise InvalidArgument("two queues cannot be restored under one name")
+    return names
+
+
+async def _will_jump(cluster: ClusterRequests) -> bool:
+    """Whether restored partitions will jump. It asks the metadata leader, since a node's status can be behind."""
+    page = await cluster.call(ops.STANDBY_QUEUES(after=-1, fresh=True))
+    return levels.JUMPS.at(page["level"])
 
 
 def _lacks_only_dead_letters(manifest: Manifest, queue: SavedQueue) -> bool:
@@ -259,6 +261,8 @@ class _RestoreRun:
         if_expired: str | None,
         now: int,
     ) -> None:
+        if if_expired not in (None, *IfExpired):
+            raise InvalidArgument(f"if_expired is 'expire' or 'shift', not {if_expired!r}")
         self._is_expiry_decided = if_expired is not None
         self._shifts_expiries = if_expired == IfExpired.SHIFT
         self._began_at = now

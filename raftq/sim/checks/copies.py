@@ -42,7 +42,7 @@ from raftq.broker.queue.delivery_limits import DeliveryLimits, KeyLimits, limits
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.producing.receipts import Receipt
-from raftq.client.results import DeadLetter, QueueDescription, SubscriptionCounts
+from raftq.client.results import DeadLetter, PartitionDescription, QueueDescription, SubscriptionCounts
 from raftq.errors import Conflict, OffsetOutOfRange
 from raftq.sim.checks.filter_model import WANTED_BY_ALL
 from raftq.sim.checks.partition_model import ends_messages
@@ -140,7 +140,7 @@ class CopyCheck:
         queue: The copy's name.
         committed: All that the original has committed, including what it has trimmed since.
         ends: The offset at which each partition's prefix ends, as a promotion reports it. By default
-            that is the copy's next offset.
+            that is where the copy's jump starts, or else its next offset.
         expected: What else is known of the original.
         is_thorough: Whether to apply rules 8 and 9.
     """
@@ -376,11 +376,17 @@ class CopyCheck:
 
     # --- Checking the results ------------------------------------------------------------------
 
+    def _prefix_end(self, partition: PartitionDescription) -> int:
+        """The partition's next offset before the jump with which the copy was opened, if that is still its end."""
+        start, stop = partition.jumps[-1] if partition.jumps else (0, 0)
+        is_new_jump = self.expected.least_ends.get(partition.partition, 0) < stop == partition.next_offset
+        return start if is_new_jump else partition.next_offset
+
     def _find_prefix(self, described: QueueDescription) -> None:
         expected, self.config = self.expected, dict(described.config)
         if expected.configs and self.config not in expected.configs:
             raise ViolationError(f"{self._queue!r} has the options {self.config}, not {expected.configs[-1]}")
-        ends = dict(enumerate(self._ends or [each.next_offset for each in described.partitions]))
+        ends = dict(enumerate(self._ends or map(self._prefix_end, described.partitions)))
         for partition, least in expected.least_ends.items():
             end, most = ends.get(partition, 0), expected.most_ends.get(partition)
             is_too_long = most is not None and end > most

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from itertools import permutations
 from typing import Final, NamedTuple
 
+from raftq.base.jumps import Jumps
 from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.errors import CrossGroupTransaction
@@ -46,9 +47,12 @@ def _describe(message: RecordedMessage | None) -> str:
 
 
 async def consume_copy(client: AsyncClient, name: str) -> CopiedQueue:
-    """Look up the state of every offset, read the delayed messages, and consume the ready ones."""
+    """Look up the state of every message, read the delayed messages, and consume the ready ones."""
     description = await client.describe_queue(name)
-    offsets = range(description.partitions[0].next_offset)
+    partition = description.partitions[0]
+    offsets = [
+        offset for part in Jumps.of(partition.jumps).missing(0, partition.next_offset) for offset in range(*part)
+    ]
     statuses = await client.message_status(name, [(0, offset) for offset in offsets])
     states = {offset: status.state for offset, status in zip(offsets, statuses, strict=True)}
     unfinished: dict[int, RecordedMessage] = {}
