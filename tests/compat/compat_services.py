@@ -7,6 +7,8 @@ Each `fill_*` leaves state behind and returns what a user would have kept: secre
 import asyncio
 import hmac
 import json
+import os
+from unittest import mock
 
 import compat_features
 import kombu
@@ -158,7 +160,8 @@ def check_federation(site, name, clusters):
     assert set(clusters) == {"east", "west"}
     assert [each.cluster for each in federation.send_many(name, bodies, keys=bodies)] == clusters
     assert sorted(drain(federation, name, 16)) == sorted(2 * bodies)
-    federation.move_queue(f"{name}-moved", "east", allow_open=True)
+    with mock.patch.dict(os.environ, RAFTQ_ALLOW_OPEN="1"):  # The last release runs this too, and has no argument.
+        federation.move_queue(f"{name}-moved", "east")
     assert drain(site.east, f"{name}-moved", 8) == bodies
 
 
