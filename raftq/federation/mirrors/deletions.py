@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftq.base.batch import KEYS, Batch, key_hash
-from raftq.base.jumps import FIRST_FLOOR
+from raftq.base.ids import Partition
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, united
@@ -78,7 +78,7 @@ class KeyDeletions:
         """List the removals so far, unless an earlier list is still waiting."""
         if self._listed is None and not self._is_refused:
             copied = range(self._copy.position)
-            self._listed = await self._source.absent(self._from, self._copy.partition, copied)
+            self._listed = await self._source.reads(self._from).removed(Partition(self._copy.partition), copied)
 
     async def pass_on(self, stored: int) -> None:
         """Delete the keys of the listed removals, if the target has `stored` the source's offsets up to them."""
@@ -87,8 +87,9 @@ class KeyDeletions:
             return
         self._listed = None
         new = _without(listed.removed, self._done)
-        if new and new.ranges[-1][1] >= FIRST_FLOOR:
-            new = _without(new, await self._jumps())
+        if new:  # Rule 4. Jumps are listed among the removed offsets.
+            jumps = await self._source.jumps(self._from, self._copy.partition)
+            new = _without(new, united(jumps))
         if not new:
             self._done = listed.removed
             return
@@ -108,11 +109,6 @@ class KeyDeletions:
             return
         # The messages that have superseded those may yet be deleted before they are copied.
         self._done = _without(listed.removed, united((offset, offset + 1) for offset in sorted(left)))
-
-    async def _jumps(self) -> OffsetSet:
-        """A node lists these among the removed offsets (rule 4)."""
-        described = await self._source.describe_queue(self._from.name)
-        return united(described.partitions[self._copy.partition].jumps)
 
     def _refuse(self, problem: str) -> None:
         self._is_refused = True
