@@ -16,6 +16,7 @@ from string import Template
 import pytest
 
 from raftq import Client
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.client.administration.standbys import Promotion
 from raftq.copies.standby.resending import ResentQueue
 from raftq.embedded.launcher.processes import Processes
@@ -118,7 +119,10 @@ def follow_the_runbook(run, objects, directory, **urls):
     assert is_refused(reverse.strip().splitlines()[-1])
     assert shell(reverse) == (0, [])
 
-    assert take(east, "orders", 3) == [(2, b"2"), (3, b"stranded"), (4, b"west")]
+    orders = take(east, "orders", 3)
+    first_new, _ = orders[1]
+    assert first_new > FIRST_FLOOR
+    assert orders == [(2, b"2"), (first_new, b"stranded"), (first_new + 1, b"west")]
     for name in QUEUES:
         assert objects("queue", "describe", name, "--url", east)[0]["depth"] == (name != "orders")
     for url, state in (east, "active"), (west, "standby"):

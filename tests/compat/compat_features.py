@@ -118,7 +118,10 @@ async def check(client, prefix):
     reader = client.reader(prefix + "log", cursor="mark", follow=False)
     assert [message.body async for message in reader] == [B, C]
     async with client.producer(prefix + "plain", name="named") as producer:
-        assert (await producer.send(b"d")).offset == 3
+        receipt = await producer.send(b"d")
+    described = (await client.describe_queue(prefix + "plain")).partitions[receipt.partition]
+    jumps = getattr(described, "jumps", ())  # A restored queue has one. Older clients run this too.
+    assert receipt.offset == 3 + sum(stop - start for start, stop in jumps)
 
 
 async def use(url):

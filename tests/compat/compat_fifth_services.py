@@ -35,7 +35,8 @@ def check_indexed(site, name, versions):
     assert history(b"never") == ([], None)
     assert refuses(raftq.Conflict, lambda: append(b"trimmed", None))
     assert refuses(raftq.Conflict, lambda: append(b"order", versions["stale"]))
-    assert append(b"order", versions["order"])[0].offset == 5
+    jumps = getattr(client.describe_queue(name).partitions[0], "jumps", ())  # Older clients run this too.
+    assert append(b"order", versions["order"])[0].offset == 5 + sum(stop - start for start, stop in jumps)
     assert history(b"order")[0] == [b"paid", b"packed", b"shipped"]
     bodies = [each.body for each in client.reader(name, follow=False)]
     assert bodies == [b"paid", b"other", b"packed", b"shipped"]

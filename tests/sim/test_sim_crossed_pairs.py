@@ -58,23 +58,23 @@ def restore_an_hour_later(sites):
     sites.west.machines["w1"].clock.jump_wall(HOUR * SECOND)
     sites.west.start("w1")
     sites.east.client_environment.clock.jump_wall(HOUR * SECOND)
-    sites.run(lambda west: restore(west, repository, manifest), sites.west)
+    sites.run(lambda west: restore(west, repository, manifest, if_expired="shift"), sites.west)
 
 
-def test_restored_timers_have_the_time_left_that_they_had_at_the_cut():
+def test_what_was_due_is_due_and_shifted_timers_have_the_time_left_that_they_had_at_the_cut():
     async def fill(east):
         await east.create_queue("q", dedup_window=20, backoff=10)
         await east.send("q", b"retried")
         await east.nack(await east.receive("q", wait=5), delay=10)
         await east.send("q", b"delayed", delay=10, dedup_id="id")
-        await east.send("q", b"expiring", delay=100, ttl=10)
+        await east.send("q", b"expiring", delay=2 * HOUR, ttl=10)
 
     async def use(west):
         assert (await west.send("q", b"again", dedup_id="id")).duplicate
-        await asyncio.sleep(7)
-        assert (await drain(west, "q"), await west.dead_letters("q")) == ([], [])
-        await asyncio.sleep(4)
         assert sorted(await drain(west, "q")) == [b"delayed", b"retried"]
+        await asyncio.sleep(6)
+        assert await west.dead_letters("q") == []
+        await asyncio.sleep(5)
         assert [each.body for each in await west.dead_letters("q")] == [b"expiring"]
         await asyncio.sleep(10)
         assert not (await west.send("q", b"again", dedup_id="id")).duplicate

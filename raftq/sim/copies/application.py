@@ -225,12 +225,13 @@ class RecordedApplication:
             return
         await self._send_bodies(source_name, client, [self._new_body()], "ready")
         body = self._new_body()
+        offset = (await client.describe_queue(target_name)).partitions[0].next_offset
         messages = await forward_one(client, source=source_name, target=target_name, body=body)
         self._check_delivery(source_name, messages)
         source = self._record.present[source_name].with_state([messages[0].offset], "acked")
         target = self._record.present[target_name]
         source = replace(source, targets=source.targets | {target.serial})
-        target = target.with_messages({len(target.messages): RecordedMessage(body, "ready")})
+        target = target.with_messages({offset: RecordedMessage(body, "ready")})
         self._site.loop.record(f"a transaction leads from {source_name} to {target_name}")
         self._record.update({source_name: source, target_name: target})
 

@@ -293,6 +293,7 @@ async def use_backups(client):
     manifest = await create(client, repository)
     await client.delete_user("carol")
     await restore(client, repository, manifest, skip_existing=True, with_users=True)
+    await ClusterRequests(client).call(ops.RAISE_FLOOR())
 
 
 def use_standbys(world):
