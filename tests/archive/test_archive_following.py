@@ -396,7 +396,9 @@ def test_following_goes_on_after_a_forced_recovery_that_reuses_indexes(store):
             catch_up(world, job)
             check_whole(world, store, breaks=["fork"])
             assert len(contents(store).origin.clusters) == 2
-            for time, ends in ((moment, [5, 5, 5]), (job.stats.until // 1_000 / 1_000, [13, 1, 1])):
+            floor = world.group("n1", 1).machine.floor
+            after = [floor + 12, floor, floor]
+            for time, ends in ((moment, [5, 5, 5]), (job.stats.until // 1_000 / 1_000, after)):
                 found = finish(world, queue_at(Archive(store), "q", time=time))
                 assert [each.next_offset for each in found] == ends
 

@@ -108,6 +108,11 @@ async def receive(shop):
     return lambda: shop.receive("cards", wait=1)
 
 
+async def consume(shop):
+    consumer = await shop.consumer("cards").__aenter__()
+    return lambda: anext(consumer)
+
+
 async def lease(shop):
     await shop.lease("cards")
     return lambda: shop.lease("cards")
@@ -138,7 +143,7 @@ async def cancel(shop):
 
 
 @pytest.mark.parametrize("level", [LOWEST_LIVE_LEVEL, FEATURE_LEVEL])
-@pytest.mark.parametrize("prepare", [send, produce, receive, lease, append, transact, read, cancel])
+@pytest.mark.parametrize("prepare", [send, produce, receive, consume, lease, append, transact, read, cancel])
 def test_a_request_does_not_reach_the_queue_that_has_its_id_now(prepare, level):
     async def scenario(story):
         request = await prepare(story.shop)
