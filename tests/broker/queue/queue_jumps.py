@@ -139,6 +139,8 @@ class JumpingTwins(MovingTwins):
     def step(self):
         super().step()
         self.finish_steps()
+        for site in self.original, self.copy:
+            _trim(site)
         if "exported" in self.outcomes or not self.number % 10:
             self.retries = []  # Sessions give up old replies, and those of another cluster.
 
@@ -276,6 +278,15 @@ class InterruptedRun(JumpingTwins):
         _match_stored(self.copy)
 
     sweep = MovingTwins.sweep
+
+
+def _trim(site):
+    """A jump raises `needed_from`, which some commands leave to the next."""
+    for machine in site.group.machine, site.group.follower:
+        for queue in site.queues:
+            partition = machine.partition_state(queue, 0)
+            machine._state.touch(partition)
+            partition.trim()
 
 
 def _is_sweeping(site):

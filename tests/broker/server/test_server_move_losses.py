@@ -7,7 +7,7 @@ import pytest
 from moving_world import STEPS, Moving
 from support.server_moves import call
 
-from raftq.base.jumps import FIRST_FLOOR
+from raftq.base.jumps import FIRST_FLOOR, Jumps
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
 from raftq.errors import InvalidArgument, MoveFailed, NoQuorum, QueueNotFound
@@ -185,13 +185,16 @@ def recover_from_stale_replicas(stale, last, *, without=None):
         world.until(lambda: world.metadata.repair is None, 30)
         world.check_one_copy()
         offset = next_offset(world)
-        assert offset == 2 or offset > FIRST_FLOOR
+        jumps = Jumps.of(world.call(world.client.describe_queue("q")).partitions[0].jumps)
+        earlier = jumps.messages_between(0, offset)
+        assert offset > FIRST_FLOOR
+        assert earlier in {0, 2}
         world.admin, world.target = world.client.cluster, world.host_of(0) % 3 + 1
         world.move_until(None)
         assert world.last_move.phase == "switched"
         lost_with_target = [b"2"] if without == "target" else []
-        world.check_works(without=lost_with_target + ([] if offset == 2 else FIRST))
-        return offset == 2
+        world.check_works(without=lost_with_target + ([] if earlier else FIRST))
+        return bool(earlier)
 
 
 @pytest.mark.parametrize(
