@@ -34,6 +34,7 @@ from support.waiting import until, until_async
 
 from raftq import AsyncClient
 from raftq.base import sharing
+from raftq.base.jumps import FIRST_FLOOR
 from raftq.client.client import DEFAULT_TIMEOUT, BaseClient
 from raftq.client.internal import log_pages
 from raftq.client.reading.requests import QueueReads
@@ -561,10 +562,15 @@ def test_a_system_resumes_where_it_stopped():
 def test_positions_beyond_the_end_and_a_stop_from_another_thread(factory):
     recorder = factory.application_recorder()
     assert recorder.select_notifications(5, 10) == []
+    with pytest.raises(OperationalError, match="does not exist yet"):
+        recorder.subscribe(gt=2)
+    with pytest.raises(OperationalError, match="does not exist yet"):
+        recorder.select_notifications(2, 10, inclusive_of_start=False)
+    recorder.insert_events([event(1), event(2)])
     with ThreadPoolExecutor(1) as pool:
         with recorder.subscribe(gt=2) as subscription:
             third, rest = pool.submit(next, subscription), pool.submit(list, subscription)
-            recorder.insert_events([event(1), event(2), event(3)])
+            recorder.insert_events([event(3)])
             assert third.result().id == 3
         assert rest.result() == []
 
@@ -675,9 +681,10 @@ def test_a_promoted_application_has_one_history(factory, node, tmp_path):
     factory.client.cluster.promote("*")
     recorder = factory.application_recorder()
     assert recorder.max_notification_id() == 2
-    assert recorder.insert_events(events(3, 4, 5)) == [5, 6, 7]
+    new = recorder.insert_events(events(3, 4, 5))
+    assert new[0] > FIRST_FLOOR
     assert [each.originator_version for each in recorder.select_events(aggregate)] == [1, 2, 3, 4, 5]
-    for stop, ids in (None, [1, 2, 5, 6, 7]), (3, [1, 2]), (5, [1, 2, 5]):
+    for stop, ids in (None, [1, 2, *new]), (3, [1, 2]), (new[0], [1, 2, new[0]]):
         assert [each.id for each in recorder.select_notifications(1, 10, stop)] == ids
 
 

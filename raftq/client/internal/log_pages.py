@@ -8,12 +8,13 @@ Rules:
 
 1. Each page first requests the retained offsets from the leader, naming the queue's id. So it has
    every message acknowledged before the call, and none from a bookmark of a deleted queue or a trimmed range.
-2. A forced recovery from quorum loss replaces messages without changing the queue's id. It restarts a node, so
+2. A forced recovery from quorum loss drops messages without changing the queue's id. It restarts a node, so
    a bookmark is invalid once a connection has broken. In case the client has no connection to that node, a
    bookmark also lapses after `BOOKMARK_US`, which is shorter than the outage before a recovery.
 3. A log whose messages can be removed by key uses no bookmarks, because one could hold a key deleted since.
 """
 
+import logging
 from collections.abc import Callable
 from typing import Final, Generic, NamedTuple
 
@@ -21,10 +22,10 @@ from raftq.base.ids import Partition, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire.reading import LATEST
 from raftq.client.message import AnyMessage
-from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackSettings
+from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackSettings, check_written, lost_history
 from raftq.client.reading.requests import READ_BYTES, QueueReads
 from raftq.client.transport.routing import Router
-from raftq.errors import QueueNotFound
+from raftq.errors import OffsetOutOfRange, QueueNotFound
 
 BOOKMARK_US: Final = 3 * SECOND
 BOOKMARKS_MAX: Final = 16
@@ -34,6 +35,8 @@ _GROWTH: Final = 4
 """How many times more each further request of one page asks for."""
 _PARTITION: Final = Partition(0)
 
+_log: Final = logging.getLogger("raftq.client")
+
 
 class LogPageRequest(NamedTuple, Generic[AnyMessage]):
     """Describes a page: the first `limit` wanted messages from the offset `start` on, and below `stop`."""
@@ -42,6 +45,10 @@ class LogPageRequest(NamedTuple, Generic[AnyMessage]):
     stop: int | None
     limit: int
     is_wanted: Callable[[AnyMessage], bool]
+    allows_gaps: bool = False
+    """Whether a gap, or a start in lost history, is only a warning."""
+    follows_message: bool = False
+    """Whether the caller has read the message before `start`. A `start` beyond the end is then an error."""
 
 
 class _Bookmark(NamedTuple, Generic[AnyMessage]):
@@ -68,7 +75,8 @@ class LogPager(Generic[AnyMessage]):
     async def read(self, router: Router, page: LogPageRequest[AnyMessage], seconds: float) -> list[AnyMessage]:
         """Return the page, which is empty if it begins beyond the log's end.
 
-        Raises: OffsetOutOfRange if it reaches offsets that are no longer retained, QueueNotFound.
+        Raises: OffsetOutOfRange if it reaches offsets that are no longer retained or begins in lost history,
+        QueueNotFound.
         """
         info = await router.queue(self._log, seconds)
         while True:
@@ -85,6 +93,11 @@ class LogPager(Generic[AnyMessage]):
         bounds = await reads.raw_read(_PARTITION, LATEST)
         retained = range(bounds.first_offset, bounds.end_offset)
         stop = retained.stop if page.stop is None else min(page.stop, retained.stop)
+        name = f"{self._log!r}/{_PARTITION}"
+        if page.follows_message:
+            check_written(name, page.start, retained.stop)
+        if bounds.jumps.has_lost(page.start) and not page.allows_gaps:
+            raise lost_history(name, page.start, bounds.jumps)
         if page.start >= stop or page.limit <= 0:
             return []
         clock = router.outside.clock
@@ -119,7 +132,14 @@ class LogPager(Generic[AnyMessage]):
         max_bytes = min(page.limit, stop - page.start) * self._message_bytes
         # The position is tested first, because unpacking could raise for a gap beyond `stop`.
         while len(messages) < page.limit and reader.position < stop:
-            if reader.unpack():
+            try:
+                is_ready = reader.unpack()
+            except OffsetOutOfRange as gap:
+                if not page.allows_gaps:
+                    raise
+                _log.warning("%s", gap)
+                continue
+            if is_ready:
                 if reader.position >= stop:  # It has passed skipped or removed offsets.
                     break
                 message = reader.ready.popleft()

@@ -1,9 +1,9 @@
 """Reads a log of one partition through a blocking client, for callers that keep a position and no reader."""
 
-from collections.abc import Callable
 from typing import Final
 
 from raftq.base.ids import Partition
+from raftq.base.jumps import Jumps
 from raftq.client.blocking.client import Client
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.internal.log_pages import LogPager, LogPageRequest
@@ -12,7 +12,7 @@ from raftq.client.reading.partition import UnpackSettings
 from raftq.client.reading.requests import QueueReads
 from raftq.client.results import QueueDescription
 
-__all__ = ["PagedLog", "connection_epoch"]
+__all__ = ["LogPageRequest", "PagedLog", "connection_epoch"]
 
 _PARTITION: Final = Partition(0)
 
@@ -20,7 +20,7 @@ _PARTITION: Final = Partition(0)
 def connection_epoch(client: Client) -> object:
     """Return an object that is replaced when a connection breaks, and in a forked child.
 
-    What a caller remembers of a log is valid for one epoch, because a forced recovery uses offsets again.
+    What a caller remembers of a log is valid for one epoch, because a forced recovery drops messages.
     """
     return router_of(client._inner).epoch  # noqa: SLF001
 
@@ -36,13 +36,12 @@ class PagedLog:
         self._name = name
         self._pager = LogPager(name, UnpackSettings(BlockingMessage, settler, times, skips_duplicates=False))
 
-    def read(
-        self, *, start: int, stop: int | None, limit: int, is_wanted: Callable[[BlockingMessage], bool]
-    ) -> list[BlockingMessage]:
-        """Return the first `limit` wanted messages from the offset `start` on, and below `stop`."""
-        page = LogPageRequest(start=start, stop=stop, limit=limit, is_wanted=is_wanted)
+    def read(self, page: LogPageRequest[BlockingMessage]) -> list[BlockingMessage]:
         bridge = self._client._bridge  # noqa: SLF001
         return bridge.run(self._pager.read(router_of(self._inner), page, self._client.timeout))
+
+    def jumps(self) -> Jumps:
+        return Jumps.of(self._client.describe_queue(self._name).partitions[0].jumps)
 
     def end(self) -> int:
         """Return the offset after the last message that is neither deleted nor left out by a standby's promotion."""
@@ -57,7 +56,7 @@ class PagedLog:
         if info.id != log.id:
             info = await router.recent_queue(log.name, seconds)
         reads = QueueReads(router, info, seconds)
-        end = log.partitions[0].next_offset
+        end = Jumps.of(log.partitions[0].jumps).skip_back(log.partitions[0].next_offset)
         # `removed` counts deleted messages, and `skipped` has the promotion's offsets.
         if not log.partitions[0].removed:  # Most logs have none, and this saves a request.
             return (await reads.skipped(_PARTITION)).end_before(end)

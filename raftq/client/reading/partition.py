@@ -95,6 +95,13 @@ def reader_target(info: QueueInfo, partition: Partition) -> Target:
     )
 
 
+def check_written(partition_name: str, offset: int, end: int) -> None:
+    if offset > end:
+        raise OffsetOutOfRange(
+            f"offset {offset} of {partition_name} does not exist yet; the log ends at {end}", reason="not_written_yet"
+        )
+
+
 def lost_history(partition_name: str, position: int, jumps: Jumps) -> OffsetOutOfRange:
     """Return the error for a position that is inside one of the jumps."""
     (jump,) = (each for each in jumps if each.has_lost(position))
@@ -165,7 +172,7 @@ class PartitionReader(Generic[AnyMessage]):
     async def find_end(self) -> None:
         """Make the reader stop at the partition's present end."""
         reply = await self._reads.raw_read(self.number, LATEST)
-        self._check_exists(self._next, reply.end_offset)
+        check_written(self._name, self._next, reply.end_offset)
         self.end = reply.end_offset
         self._planned = range(reply.first_offset, reply.end_offset)
         self.drop_spool()
@@ -241,7 +248,7 @@ class PartitionReader(Generic[AnyMessage]):
         self, start: int, reply: BatchesReply, duplicates: ReaderDuplicates
     ) -> tuple[Stretch, _StretchRecords]:
         """Drop the unwanted batches of a reply, and get the records of the others unless `duplicates` has them."""
-        self._check_exists(start, reply.end_offset)
+        check_written(self._name, start, reply.end_offset)
         batches = reply.batches
         # A node sends the first batch that it has from `start` on. So the offsets before that batch are
         # gone or removed, and if it sends none, so are all up to the partition's end.
@@ -282,12 +289,6 @@ class PartitionReader(Generic[AnyMessage]):
         self._jumps = records.jumps
         self._absent = AbsentOffsets(records.skipped, stretch.removed, stretch.log_end)
         self._batches.extend(fields_of(stretch.batches))
-
-    def _check_exists(self, offset: int, end: int) -> None:
-        if offset > end:
-            raise OffsetOutOfRange(
-                f"offset {offset} of {self._name} does not exist yet; the log ends at {end}", reason="not_written_yet"
-            )
 
     def _note_retained(self, first: int) -> None:
         if self._seeks_earliest:  # What is gone before the reader begins is no gap.

@@ -10,6 +10,7 @@ from raftq import Client, QueueSummary
 from raftq.base.connection_variables import KEYS_VARIABLE
 from raftq.contrib.eventsourcing import settings
 from raftq.contrib.eventsourcing.recorders import (
+    ALLOW_GAPS,
     RaftqAggregateRecorder,
     RaftqApplicationRecorder,
     RaftqProcessRecorder,
@@ -19,6 +20,7 @@ from raftq.contrib.eventsourcing.recorders import (
 from raftq.errors import InvalidArgument, QueueExists
 
 Recorder = TypeVar("Recorder")
+Notifying = TypeVar("Notifying", bound=RaftqApplicationRecorder)
 
 _REQUIRED = {
     "partitions": 1,
@@ -55,7 +57,7 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
 
     def application_recorder(self) -> RaftqApplicationRecorder:
         kind = self._class(self.APPLICATION_RECORDER_TOPIC, RaftqApplicationRecorder)
-        return kind(self.client, self._log("events"))
+        return self._configured(kind(self.client, self._log("events")))
 
     def tracking_recorder(
         self, tracking_recorder_class: type[RaftqTrackingRecorder] | None = None
@@ -66,13 +68,17 @@ class Factory(InfrastructureFactory[RaftqTrackingRecorder]):
 
     def process_recorder(self) -> RaftqProcessRecorder:
         kind = self._class(self.PROCESS_RECORDER_TOPIC, RaftqProcessRecorder)
-        return kind(self.client, self._log("events"), self._log("tracking"))
+        return self._configured(kind(self.client, self._log("events"), self._log("tracking")))
 
     def close(self) -> None:
         # An application's finalizer calls this on any thread, so it must not wait for a node. On
         # the client's own thread it is refused, and the client closes when it is collected.
         with suppress(InvalidArgument):
             self.client.close(flush=False, goodbye=False)
+
+    def _configured(self, recorder: Notifying) -> Notifying:
+        recorder.allow_gaps = strtobool(self.env.get(ALLOW_GAPS) or "no")
+        return recorder
 
     def _class(self, setting: str, base: type[Recorder], given: type[Recorder] | None = None) -> type[Recorder]:
         topic = self.env.get(setting)

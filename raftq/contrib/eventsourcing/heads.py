@@ -9,7 +9,7 @@ Rules:
    costs a conflict, and never lets a wrong write through. Threads may therefore store heads in any order.
 2. A token counts only in its own queue. A log that was created again or restored uses the same tokens for
    other histories, so a head has the id of its queue, and the append expects that too.
-3. A forced recovery of a Raft group that has lost its quorum keeps the queue's id and uses tokens again, so
+3. Below feature level 10, a forced recovery of a Raft group keeps the queue's id and uses tokens again, so
    a head from before it could let a version be saved twice. It restarts a node, so all heads are
    forgotten when a connection breaks. The client may not notice that, so they are also forgotten once the
    log has not responded for `SILENCE_SECONDS`, which is shorter than the outage before a recovery.

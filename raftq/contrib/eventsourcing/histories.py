@@ -12,9 +12,12 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from raftq import BlockingMessage, Client, KeyHistory
+from raftq.base.jumps import NO_JUMPS
+from raftq.client.internal.logs import PagedLog
 from raftq.client.internal.messages import BaseMessage
 from raftq.contrib.eventsourcing import events
 from raftq.contrib.eventsourcing.heads import KeyHead, RecentHeads
+from raftq.errors import OffsetOutOfRange
 
 Messages = Sequence[BaseMessage]
 
@@ -116,6 +119,8 @@ class AggregateHistories:
         self.heads = RecentHeads(client)
         self._page_ends: dict[tuple[bytes, int], int] = {}
         """By key and version, the offsets of the last events of recent pages."""
+        self._jumps = NO_JUMPS
+        """The log's jumps, as of the last time that a seek ran into one."""
 
     def search(self, key: bytes, count: int | None, is_enough: Callable[[Messages], bool]) -> NewestEvents:
         """Read `count` of the newest messages, and then more until they are enough."""
@@ -154,7 +159,10 @@ class AggregateHistories:
         # The read includes the earlier page's last event, to check that it is still at that offset.
         after = offset + 1 if selection.desc else offset - 1
         count = min(selection.limit + 1, _COUNT_MAX)
-        history = self._client.read_key(self._log, key, after=after, limit=count, reverse=selection.desc)
+        try:
+            history = self._client.read_key(self._log, key, after=after, limit=count, reverse=selection.desc)
+        except OffsetOutOfRange:  # The earlier page is lost.
+            return None
         if not history.messages or events.version_of(history.messages[0]) != version:
             return None
         return history.messages if self._is_ascending(key, history) else None
@@ -184,7 +192,7 @@ class AggregateHistories:
         if count is None or newest.is_whole or selection.is_within_newest(newest.messages):
             return newest.messages
         if newest.head.is_ascending:
-            with suppress(_LogReplacedError):
+            with suppress(_LogReplacedError, OffsetOutOfRange):
                 return self._select_ascending(key, selection, newest.messages[0])
         return self.search(key, count * _GROWTH, selection.is_within_newest).messages
 
@@ -254,13 +262,20 @@ class AggregateHistories:
         # The key has no message from `stop` up to the offset of `high`.
         stop: int = last.offset
         bisects = False
-        while low.offset + 1 < stop:
+        while low.offset + 1 < (stop := self._jumps.skip_back(stop)):
             share = 0.5 if bisects else _share_below(window, low, high)
             bisects = not bisects
             offset = low.offset + int(share * (stop - low.offset))
-            offset = _clamp(offset, low.offset + 1, stop - 1)
-            # The second message often shows that the window falls between two neighbors.
-            for message in self._read(key, last, after=offset - 1, count=2):
+            offset = self._jumps.skip(_clamp(offset, low.offset + 1, stop - 1))
+            try:
+                # The second message often shows that the window falls between two neighbors.
+                messages = self._read(key, last, after=offset - 1, count=2)
+            except OffsetOutOfRange:
+                self._jumps = PagedLog(self._client, self._log).jumps()
+                if not self._jumps.covers(offset):
+                    raise
+                continue
+            for message in messages:
                 version = events.version_of(message)
                 if version in window:
                     return _SeekResult(message, message)

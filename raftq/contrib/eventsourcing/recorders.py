@@ -31,11 +31,11 @@ from eventsourcing.persistence import (
 )
 
 from raftq import BlockingMessage, Client, Receipt
-from raftq.client.internal.logs import PagedLog
+from raftq.client.internal.logs import LogPageRequest, PagedLog
 from raftq.contrib.eventsourcing import events
 from raftq.contrib.eventsourcing.heads import UNWRITTEN, KeyHead, RecentHeads
 from raftq.contrib.eventsourcing.histories import AggregateHistories, EventSelection, Messages
-from raftq.errors import Conflict, CrossGroupTransaction, MessageTooLarge, QueueNotFound, RaftqError
+from raftq.errors import Conflict, CrossGroupTransaction, MessageTooLarge, OffsetOutOfRange, QueueNotFound, RaftqError
 
 Result = TypeVar("Result")
 
@@ -43,6 +43,7 @@ _log: Final = logging.getLogger("raftq.client")
 
 _FIRST_VERSIONS: Final = (0, 1)
 """An aggregate whose first event is saved is almost certainly new, so its key is not read first."""
+ALLOW_GAPS: Final = "RAFTQ_ALLOW_GAPS"
 
 
 @contextmanager
@@ -52,7 +53,10 @@ def library_errors() -> Iterator[None]:
     except MessageTooLarge as error:
         raise DataError(str(error)) from error
     except RaftqError as error:
-        raise OperationalError(str(error)) from error
+        advice = ""
+        if error.reason == "lost_history":
+            advice = f". Rebuild what has processed the lost events, or accept the loss with {ALLOW_GAPS}=yes"
+        raise OperationalError(f"{error}{advice}") from error
 
 
 class _CheckedAppend(NamedTuple):
@@ -199,6 +203,9 @@ class RaftqAggregateRecorder(AggregateRecorder):
 class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
     """Also numbers all events: a notification's id is its offset plus one."""
 
+    allow_gaps = False
+    """Whether a reader of notifications goes on from a position in lost history, and over trimmed events."""
+
     def __init__(self, client: Client, log: str) -> None:
         RaftqAggregateRecorder.__init__(self, client, log)
         self._pages = PagedLog(client, log)
@@ -236,8 +243,16 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
         if inclusive_of_start:
             first -= 1
         count = sys.maxsize if limit is None else limit
+        page = LogPageRequest(
+            start=max(first, 0),
+            stop=stop,
+            limit=count,
+            is_wanted=is_wanted,
+            allows_gaps=self.allow_gaps,
+            follows_message=not inclusive_of_start,
+        )
         with library_errors():
-            messages = self._pages.read(start=max(first, 0), stop=stop, limit=count, is_wanted=is_wanted)
+            messages = self._pages.read(page)
         return [events.notification_of(message) for message in messages]
 
     def max_notification_id(self) -> int | None:
@@ -245,6 +260,8 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
             return self._pages.end() or None
 
     def subscribe(self, gt: int | None = None, topics: Sequence[str] = ()) -> Subscription[ApplicationRecorder]:
+        # This refuses an id beyond the end. The subscription would otherwise skip the events that get the ids up to it.
+        self.select_notifications(gt, 0, inclusive_of_start=False)
         return RaftqSubscription(self, gt, topics)
 
 
@@ -253,11 +270,11 @@ class RaftqSubscription(Subscription[RaftqApplicationRecorder]):
 
     def __init__(self, recorder: RaftqApplicationRecorder, gt: int | None, topics: Sequence[str]) -> None:
         super().__init__(recorder, gt, topics)
-        self._first = max(gt or 0, 0)
-        start = min(self._first, recorder.max_notification_id() or 0)
         self._reader = recorder.client.reader(
-            recorder.log, partition=0, start=start, skip_duplicates=False, reconnect=True
+            recorder.log, partition=0, start=max(gt or 0, 0), skip_duplicates=False, reconnect=True
         )
+        self._gap: OffsetOutOfRange | None = None
+        """A reader raises it only once, and a projection that tried again would then go on."""
 
     def stop(self) -> None:
         super().stop()
@@ -266,13 +283,30 @@ class RaftqSubscription(Subscription[RaftqApplicationRecorder]):
     def __next__(self) -> Notification:
         while not self._has_been_stopped:
             try:
-                found = events.notification_of(next(self._reader))
-            except RaftqError as error:
-                # An application may close right after it has stopped its subscriptions.
-                raise (StopIteration if self._has_been_stopped else OperationalError(error)) from error
-            if found.id > self._first and (not self._topics or found.topic in self._topics):
+                with library_errors():
+                    message = self._next_message()
+            except OperationalError:
+                if not self._has_been_stopped:
+                    raise
+                break  # An application may close right after it has stopped its subscriptions.
+            if message is None:
+                break
+            found = events.notification_of(message)
+            if not self._topics or found.topic in self._topics:
                 return found
         raise StopIteration
+
+    def _next_message(self) -> BlockingMessage | None:
+        """Wait for the next event, and return None once the reader is closed."""
+        while self._gap is None:
+            try:
+                return next(self._reader, None)
+            except OffsetOutOfRange as gap:
+                if self._recorder.allow_gaps and gap.reason != "not_written_yet":
+                    _log.warning("%s", gap)
+                else:
+                    self._gap = gap
+        raise self._gap
 
 
 class RaftqTrackingRecorder(TrackingRecorder):

@@ -157,7 +157,7 @@ class ReadHandler:
             first = Offset(max(first, jumps.skip(read.offset)))
         removed = partition.bounds.removed  # By `keep_last` or `delete_key`.
         found: Sequence[StoredBatch] = ()
-        ranges: list[tuple[int, int]] | None = [] if removed else None
+        ranges: list[tuple[int, int]] | None = [] if _has_removals(partition) else None
         if read.offset < end:
             start = max(read.offset, first)
             asked = min(max(read.max_bytes, 1), MAX_RECEIVE_BYTES)
@@ -191,6 +191,15 @@ def first_readable(group: Group, partition: PartitionState) -> Offset:
     first = end if stored_from is None else min(skip_withheld(partition, stored_from), end)
     first = before_removed(partition.bounds.removed, first)
     return _surviving(partition, max(first, machine_of(group).readable_from(partition.queue, partition.number)))
+
+
+def _has_removals(partition: PartitionState) -> bool:
+    """Whether it has removed offsets besides those of jumps. Clients then keep nothing that they have fetched."""
+    removed = partition.bounds.removed
+    if not (removed and partition.jumps):
+        return bool(removed)
+    start, _ = next(iter(removed))
+    return removed.count() > partition.jumps.skipped_between(start, partition.next_offset)
 
 
 def _surviving(partition: PartitionState, position: int) -> Offset:
