@@ -91,6 +91,14 @@ class Jumps(tuple[Jump, ...]):
         if start < stop:
             yield start, stop
 
+    def newest(self, offsets: range, count: int) -> range:
+        """The end of `offsets` that has their last `count` messages."""
+        for start, stop in reversed(list(self.missing(offsets.start, offsets.stop))):
+            if stop - start >= count:
+                return range(stop - count, offsets.stop)
+            count -= stop - start
+        return offsets
+
     def skipped_between(self, start: int, stop: int) -> int:
         """The number of offsets in [start, stop) that are in jumps."""
         return sum(high - low for low, high in self.covered(start, stop)) if self else 0

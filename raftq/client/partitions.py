@@ -34,7 +34,7 @@ from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.send_queue import SendQueue
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, may_remove
 from raftq.client.reading.catch_up import CatchUp
-from raftq.client.reading.requests import QueueReads, Stretch
+from raftq.client.reading.requests import PartitionExtent, QueueReads, Stretch
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
@@ -114,6 +114,13 @@ class PartitionClient(AsyncClient):
     async def held(self, queue: QueueInfo, partition: int) -> range:
         """Return the readable offsets of one partition."""
         return await self.reads(queue).held(Partition(partition))
+
+    async def extents(self, queue: QueueInfo) -> list[PartitionExtent]:
+        """Return the readable offsets of each partition, with its jumps."""
+        return await together(self.extent(queue, at) for at in range(len(queue.groups)))
+
+    async def extent(self, queue: QueueInfo, partition: int) -> PartitionExtent:
+        return await self.reads(queue).extent(Partition(partition))
 
     async def absent(self, queue: QueueInfo, partition: int, offsets: range) -> AbsentOffsets:
         """Return the absent offsets among `offsets`. The result may have others too."""

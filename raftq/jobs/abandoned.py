@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftq import QueueDescription, QueueSummary
+from raftq.base.jumps import Jumps
 from raftq.base.task_groups import at_most
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.stored import read_stored
@@ -120,9 +121,10 @@ async def _if_abandoned(
 async def _has_own_call(client: BaseClient[Any], application: QueueOwnership, queue: QueueDescription) -> bool:
     """Whether the newest message of some partition calls one of the application's tasks."""
     for each in queue.partitions:
-        if not each.next_offset:
+        end = Jumps.of(each.jumps).skip_back(each.next_offset)
+        if not end:
             continue
-        newest = await read_stored(client, queue.name, partition=each.partition, offset=each.next_offset - 1)
+        newest = await read_stored(client, queue.name, partition=each.partition, offset=end - 1)
         call = None if newest is None else call_in(newest.message.body)
         if call is not None and application.owns_task(call.task):
             return True

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, Self
 from raftq.base.batch import Batch, read_header
 from raftq.base.batch.returned import addressee_of
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, Micros, Offset, Partition
-from raftq.base.limits import KIB, MIB
+from raftq.base.limits import KIB, MIB, OFFSET_MAX
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.base.wire.reading import StoredBatch
@@ -34,7 +34,7 @@ from raftq.client.producing.receipts import Receipt, receipt_at
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, united
 from raftq.client.reading.budget import make_room, size_when_read
 from raftq.client.reading.partition import reader_target
-from raftq.client.reading.requests import READ_BYTES, QueueReads
+from raftq.client.reading.requests import READ_BYTES, PartitionExtent, QueueReads
 from raftq.client.results import Attempt
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound
@@ -227,9 +227,13 @@ class MessageWalker:
             holder = MessageHolder(name, since / SECOND_US)
         return self._row(reply["ranges"][0])._replace(attempts=attempts, holder=holder)
 
-    async def retained(self, partition: int, *, since: float = 0.0) -> range:
-        """Return the offsets that the log has, and that were stored from the time `since` on."""
-        offsets = await self._reads.held(Partition(partition))
+    async def extent(self, partition: int) -> PartitionExtent:
+        return await self._reads.extent(Partition(partition))
+
+    async def retained(self, partition: int, *, since: float = 0.0, newest: int = OFFSET_MAX) -> range:
+        """Return the offsets of the `newest` messages that the log has, and that were stored from `since` on."""
+        held, jumps = await self.extent(partition)
+        offsets = jumps.newest(held, newest)
         if since <= 0:
             return offsets
         found = await self._reads.offsets_at(int(since * SECOND_US))
@@ -251,8 +255,9 @@ class MessageWalker:
         """Like `finished`, for a caller that has already listed the unfinished messages of `offsets`."""
         listed = united((row.start, row.stop) for row in unfinished)
         finished = _without(listed, [MessageStateRange(offsets.start, offsets.stop, "unknown")])
-        # The promotion of a standby copy of the queue, in a failover, skips offsets.
-        return list(_without(await self._reads.skipped(Partition(partition)), finished))
+        jumps = united((await self.extent(partition)).jumps)
+        # Below feature level 10, the promotion of a standby skips offsets instead.
+        return list(_without(jumps | await self._reads.skipped(Partition(partition)), finished))
 
     async def with_states(self, found: list[WalkedMessage]) -> list[WalkedMessage]:
         """Return the messages with their present states and reasons."""

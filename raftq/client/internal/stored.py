@@ -4,6 +4,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import Batch
 from raftq.base.ids import Offset, Partition
+from raftq.base.wire.reading import StoredBatch
 from raftq.client.client import BaseClient
 from raftq.client.encryption import open_message
 from raftq.client.internal.requests import router_of
@@ -84,13 +85,14 @@ class StoredBodies:
     async def latest_of_key(self, key: bytes, *, after: int, among: int) -> list[bytes]:
         """Return the key's bodies that are above the offset `after`, and among the newest `among` messages."""
         reads = await self._reads()
-        retained = await reads.held(self._partition)
-        start = max(after + 1, retained.start, retained.stop - among)
-        if start >= retained.stop:
-            return []
-        reply = await reads.raw_read(self._partition, Offset(start), max_bytes=_READ_BYTES)
+        retained, jumps = await reads.extent(self._partition)
+        start = max(after + 1, jumps.newest(retained, among).start)
+        batches: list[StoredBatch] = []
+        for first, _ in jumps.missing(start, retained.stop):  # A response ends at a jump.
+            reply = await reads.raw_read(self._partition, Offset(first), max_bytes=_READ_BYTES)
+            batches += reply.batches
         bodies = []
-        for stored in reply.batches:
+        for stored in batches:
             batch = Batch(stored.data)
             first = max(start - stored.base_offset, 0)
             for position, found in enumerate(batch.keys(first), first):

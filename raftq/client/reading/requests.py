@@ -57,6 +57,26 @@ class StoredCursor(NamedTuple):
     """Whether a reader of all partitions committed it. Such a cursor also covers partitions added later."""
 
 
+class PartitionExtent(NamedTuple):
+    """The retained offsets of a partition, with its jumps."""
+
+    held: range
+    jumps: Jumps
+
+    @property
+    def parts(self) -> list[range]:
+        """The retained offsets that are in no jump, ascending."""
+        return [range(*part) for part in self.jumps.missing(self.held.start, self.held.stop)]
+
+    @property
+    def message_end(self) -> int:
+        """The offset after the last message, retained or not. It is 0 if there has never been one."""
+        return self.jumps.skip_back(self.held.stop)
+
+    def messages_from(self, position: int) -> int:
+        return max(self.jumps.messages_between(position, self.held.stop), 0)
+
+
 class Stretch(NamedTuple):
     """The batches and the removed offsets that one READ response has for a range of offsets.
 
@@ -162,6 +182,11 @@ class QueueReads:
         """Return the retained offsets. They end after every message acknowledged before this call."""
         reply = await self.raw_read(partition, LATEST)  # Past the end, so it gets no batch.
         return range(reply.first_offset, reply.end_offset)
+
+    async def extent(self, partition: Partition) -> PartitionExtent:
+        """As `held`, for a caller that counts or searches the offsets."""
+        reply = await self.raw_read(partition, LATEST)
+        return PartitionExtent(range(reply.first_offset, reply.end_offset), reply.jumps)
 
     async def jumps(self, partition: Partition) -> Jumps:
         """Return the offsets that were left out whenever history went back. A recovery may add more at any time."""

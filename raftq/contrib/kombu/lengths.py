@@ -10,6 +10,7 @@ from typing import Final
 from amqp.exceptions import MessageNacked
 
 from raftq import AsyncClient, PartitionDescription, QueueDescription
+from raftq.base.jumps import Jumps
 from raftq.contrib.kombu import dead_letters, mapping
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.contrib.kombu.queues import DeclaredQueues, has_consumers
@@ -82,7 +83,9 @@ class LengthLimits:
     async def _newest_sizes(self, found: QueueDescription, partition: PartitionDescription, taken: int) -> list[int]:
         count = min(partition.subscriptions[found.subscription].ready + taken, MEASURED_MAX)
         end, key = partition.next_offset, (found.id, partition.partition)
-        offsets = range(max(end - count, partition.first_offset), end)
+        jumps = Jumps.of(partition.jumps)
+        start = jumps.newest(range(partition.first_offset, end), count).start
+        offsets = [offset for part in jumps.missing(start, end) for offset in range(*part)]
         known = self._sizes.get(key, {})
         sizes = {offset: known[offset] for offset in offsets if offset in known}
         if missing := [offset for offset in offsets if offset not in sizes]:

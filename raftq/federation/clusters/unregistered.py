@@ -30,7 +30,7 @@ async def _has_messages(member: MemberClient, name: str) -> bool:
             if (await member.get_queue(name)).state in {"standby", "deleting"}:
                 return False
             if queue.config.get("retain") == "log":
-                return any(await member.bounds(queue))
+                return any(each.parts for each in await member.extents(queue))
             subscriptions = (await member.describe_queue(name)).subscriptions
             return any(each.depth or each.dead for each in subscriptions.values())
     return False

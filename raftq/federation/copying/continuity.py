@@ -1,7 +1,8 @@
 """Checks that the source of a copy still has the last message that was copied from it.
 
-After a recovery or a restore of its directories, a source gives the offsets of the messages that it has lost to new
-ones. A copier's position is an offset, so it would pass over those without notice.
+If a source has lost copied messages, the copier's position is inside a jump. Below feature level 10, or after a restore
+of directories without `raftq cluster restored`, there is no jump. New messages then get the offsets of the lost ones,
+and the copier would pass over them without notice.
 
 A source goes back only while its nodes are stopped. So it is asked only after a connection to it has broken.
 A message that either side no longer stores proves nothing, and then only the source's end is compared.
@@ -102,7 +103,10 @@ class Continuity:
         if page["end"] < position:
             return True
         last = self.last
+        jumps = await self._source.jumps(self._queue, self._partition)
         if last is None:
-            return False
+            return jumps.has_lost(position)
+        if jumps.has_lost(position) and jumps.covers(last.offset):
+            return True
         found = await _stored_at(self._source, self._queue, self._partition, last.offset)
         return found is not None and CopiedMessage.of(*found, last.offset) != last

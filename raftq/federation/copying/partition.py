@@ -107,10 +107,10 @@ class RepublishingCopy:
     async def _last_copy(self) -> CopiedMessage | None:
         offset = self._writer.previous_offset
         if offset < 0:  # The target has forgotten the producer, or has no copy yet.
-            held = await self._target.held(self.target_queue, self.partition)
-            if not held:
+            parts = (await self._target.extent(self.target_queue, self.partition)).parts
+            if not parts:
                 return None
-            offset = held[-1]
+            offset = parts[-1][-1]
         return await copy_at(self._target, self.target_queue, self.partition, offset, self.producer)
 
     async def start_at(self, offset: int) -> None:
@@ -231,7 +231,8 @@ class RepublishingCopy:
         It is a binary search, because skipped messages and other producers shift the offsets.
         """
         found: list[int] = []
-        searches = [(offsets, (await self._target.bounds(self.target_queue))[self.partition])]
+        extent = await self._target.extent(self.target_queue, self.partition)
+        searches = [(offsets, part) for part in extent.parts]
         while searches:
             wanted, span = searches.pop()
             if not (wanted and span):

@@ -212,9 +212,11 @@ class MirrorComparison:
                             finding = "unverified"
                         found["unverified" if is_assumed and finding == "matched" else finding] += 1
         if copies:
-            end = (await source.bounds(queue))[partition].stop
+            held, jumps = await source.extent(queue, partition)
             skipped = await source.skipped(queue, partition)
-            found.update("unverified" if offset < end and offset not in skipped else "foreign" for offset in copies)
+            for offset in copies:
+                has_existed = offset < held.stop and offset not in skipped and not jumps.covers(offset)
+                found["unverified" if has_existed else "foreign"] += 1
         return found
 
     def _finding(

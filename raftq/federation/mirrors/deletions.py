@@ -125,8 +125,8 @@ class KeyDeletions:
         It is a binary search, because skipped messages and other producers shift the offsets.
         """
         found: dict[bytes, _RemovedCopies] = {}
-        held = await self._target.held(self._to, self._copy.partition)
-        searches = [(range(wanted.ranges[-1][1]), held)]
+        extent = await self._target.extent(self._to, self._copy.partition)
+        searches = [(range(wanted.ranges[-1][1]), part) for part in extent.parts]
         while searches:
             source_offsets, span = searches.pop()
             if not (span and wanted.overlapping(source_offsets)):

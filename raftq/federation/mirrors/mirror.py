@@ -193,9 +193,9 @@ class Mirror:
         """Update the lag. It needs only the source, so it rises while the target is down."""
         lag = None
         with suppress(RaftqError):
-            bounds = await self._source.bounds(await self._source.queue_info(self._queue))
+            extents = await self._source.extents(await self._source.queue_info(self._queue))
             if self._stored:
-                lag = sum(max(b.stop - self._stored.get(p, 0), 0) for p, b in enumerate(bounds))
+                lag = sum(each.messages_from(self._stored.get(at, 0)) for at, each in enumerate(extents))
         self.stats.lag = lag
         return self.stats
 
@@ -383,11 +383,11 @@ class Mirror:
     def _on_step_back(self, partition: int) -> None:
         problem = (
             f"partition {partition} of queue {self._queue!r} has lost messages that were mirrored, as after a "
-            "recovery or a restore, and new messages at their offsets would not be copied"
+            "recovery or a restore; the target keeps them, and new messages that reuse their offsets are not copied"
         )
         if not self._allow_gaps:
             raise OffsetOutOfRange(
-                f"{problem}; mirror it with another --target-queue, or leave them out with --allow-gaps"
+                f"{problem}; mirror it with another --target-queue, or accept that with --allow-gaps"
             )
         log.warning("%s", problem)
 
@@ -433,7 +433,7 @@ class Mirror:
         other = await self._prepare(queue)
         lineage = MirrorLineage((source, queue), (target, other))
         first_pass = FirstPass((source, queue), (target, other))
-        present = await target.bounds(other)
+        present = await target.extents(other)
         producer = await producer_name(source, queue)
         is_log = queue.config.get("retain") == "log"
 
@@ -446,7 +446,7 @@ class Mirror:
 
         async def find_position(copy: RepublishingCopy) -> None:
             partition = copy.partition
-            if end := present[partition].stop:
+            if end := present[partition].message_end:
                 await copy.start_at(await self._recover(copy, other, end))
                 return
             holds = (await partition_state(source, queue.name, partition))["holds"]
@@ -467,7 +467,7 @@ class Mirror:
         if is_log and not (self._opened or self._allow_gaps):
             await self._check_backlog({at for at in unstarted if bounds[at].start})
         if not is_log:
-            has_copies = any(each.stop for each in present)
+            has_copies = any(each.message_end for each in present)
             self._starting |= await first_pass.resume(name, has_copies=has_copies)
             await first_pass.begin(self._starting & {at for at, b in enumerate(bounds) if b.stop})
         for copy, stored in zip(copies, bounds, strict=True):

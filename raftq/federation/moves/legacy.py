@@ -55,7 +55,7 @@ async def is_own_queue(target: MemberClient, queue: QueueInfo) -> bool:
     """
     if await is_unfinished_copy(target, queue.name):
         return False
-    return any(each.stop for each in await target.bounds(queue))
+    return any(each.message_end for each in await target.extents(queue))
 
 
 async def adopt_copy(target: MemberClient, name: str) -> None:

@@ -35,7 +35,8 @@ async def storing_queue(call: SqsCall, cached: SqsQueue, queue_id: int | None, c
 
 
 def sequence_number(partition: int, offset: int) -> str:
-    return f"1{offset:015}{partition:04}"
+    """It has 20 digits at any offset, so that programs may compare it as text."""
+    return f"{10**15 + offset}{partition:04}"
 
 
 async def original_id(call: SqsCall, queue: SqsQueue, message: BaseMessage) -> str:

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from raftq import AsyncClient
 from raftq.base.endings import FORWARDED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.jumps import Jumps
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.internal.results import UNKNOWN
 from raftq.client.internal.stored import read_stored
@@ -227,8 +228,8 @@ class JobFinder:
         copies = []
         rows = (await self._client.describe_queue(messages.name)).partitions[: messages.partitions]
         for row in rows:
-            start = max(row.next_offset - _FINISHED_MAX // len(rows), 0)
-            newest = MessageStateRange(start, row.next_offset, "unknown")
+            offsets = Jumps.of(row.jumps).newest(range(row.next_offset), _FINISHED_MAX // len(rows))
+            newest = MessageStateRange(offsets.start, row.next_offset, "unknown")
             async for step in messages.read(row.partition, [newest]):
                 jobs = [await self._scan.job_in(held) for held in step.found]
                 copies += [job for job in jobs if job and matches(job)]

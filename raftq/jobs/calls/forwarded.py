@@ -17,8 +17,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftq import AsyncClient
+from raftq import AsyncClient, PartitionDescription
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.jumps import Jumps
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
 from raftq.client.internal.message_walk import MessageWalker, WalkedMessage, WalkStep
 from raftq.client.internal.messages import BaseMessage
@@ -177,7 +178,7 @@ class SubscriptionReturn:
         subscription = await _sole_subscription(self.client, self.holder)
         messages = await MessageWalker.open(self.client, self.holder, only=self.origin.has, subscription=subscription)
         rows = (await self.client.describe_queue(self.holder)).partitions
-        total = sum(row.next_offset - row.first_offset for row in rows)
+        total = sum(_stored_below(row, row.next_offset) for row in rows)
         if not self.dry_run:
             await check_removal(self.client, self.holder)
         order = KeyOrder(returner.source)
@@ -187,9 +188,8 @@ class SubscriptionReturn:
             steps = messages.walk(row.partition, offsets, tried=None, keeps=lambda each: each.state != "dead")
             async for step in steps:
                 await self._return(returner, self._returnable(step, order))
-                reached = min(max(step.stop, row.first_offset), row.next_offset)
-                on_progress(searched + reached - row.first_offset, total)
-            searched += row.next_offset - row.first_offset
+                on_progress(searched + _stored_below(row, step.stop), total)
+            searched += _stored_below(row, row.next_offset)
 
     def _returnable(self, step: WalkStep, order: KeyOrder) -> list[WalkedMessage]:
         """Return the dead letters of a step that this pass can return, and count the others."""
@@ -214,3 +214,9 @@ class SubscriptionReturn:
     def _count(self, sent: Sent) -> None:
         self.returned += len(sent)
         self.flows |= dict.fromkeys(flows_in(each.body for each in sent), self.origin.queue)
+
+
+def _stored_below(row: PartitionDescription, stop: int) -> int:
+    """Count the partition's messages from its first offset up to `stop`."""
+    stop = min(max(stop, row.first_offset), row.next_offset)
+    return Jumps.of(row.jumps).messages_between(row.first_offset, stop)

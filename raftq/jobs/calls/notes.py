@@ -134,11 +134,10 @@ async def _newest_messages(
     client: BaseClient[Any], log: str, count: int, *, since: float = 0.0
 ) -> AsyncGenerator[BaseMessage]:
     messages = await MessageWalker.open(client, log)
-    offsets = await messages.retained(0, since=since)
-    start = max(offsets.start, offsets.stop - count)
+    offsets = await messages.retained(0, since=since, newest=count)
     readable = unreadable = 0
-    if start < offsets.stop:
-        async for step in messages.read(0, [MessageStateRange(start, offsets.stop, "unknown")]):
+    if offsets:
+        async for step in messages.read(0, [MessageStateRange(offsets.start, offsets.stop, "unknown")]):
             readable += len(step.found)
             unreadable += step.unreadable
             for held in step.found:

@@ -4,12 +4,14 @@ A name, as parsed by `names`, is a position, a job id, a Django result id or an 
 """
 
 import asyncio
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice, zip_longest
 from typing import Final
 
-from raftq import AsyncClient, Receipt
+from raftq import AsyncClient, PartitionDescription, Receipt
 from raftq.base.ids import GENERATION_OFFSETS
+from raftq.base.jumps import Jumps
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.queue_options import labels_of
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_CREATED_LABEL
@@ -105,10 +107,7 @@ async def recent_position(client: AsyncClient, queue: str, sqs_id: str) -> tuple
     """
     identity = await _sqs_identity(client, queue)
     rows = (await client.describe_queue(queue)).partitions
-    # A group that is restarted empty begins its offsets at a multiple of `GENERATION_OFFSETS`.
-    newest_first = zip_longest(
-        *(islice(range(row.next_offset - 1, -1, -1), row.next_offset % GENERATION_OFFSETS) for row in rows)
-    )
+    newest_first = zip_longest(*map(_newest_first, rows))
     positions = (
         (row.partition, offset)
         for offsets in newest_first
@@ -121,6 +120,16 @@ async def recent_position(client: AsyncClient, queue: str, sqs_id: str) -> tuple
         if count % _IDS_BETWEEN_PAUSES == 0:
             await asyncio.sleep(0)
     return None
+
+
+def _newest_first(row: PartitionDescription) -> Iterator[int]:
+    """Yield the offsets of all messages that a partition has had."""
+    jumps = Jumps.of(row.jumps)
+    first_end = jumps[0].start if jumps else row.next_offset
+    # Below feature level 10, a group that is restarted empty begins at a multiple of `GENERATION_OFFSETS`.
+    first = first_end - first_end % GENERATION_OFFSETS
+    for start, stop in reversed(list(jumps.missing(first, row.next_offset))):
+        yield from reversed(range(start, stop))
 
 
 async def _with_sqs_id(client: AsyncClient, queue: str, sqs_id: str) -> Receipt | tuple[int, int]:

@@ -238,7 +238,7 @@ async def _newest_ticks(messages: MessageWalker) -> dict[str, SeenJob]:
     kept_bytes = 0
     count = max(_NEWEST_MESSAGES // messages.partitions, 1)
     for partition in range(messages.partitions):
-        offsets = (await messages.retained(partition))[-count:]
+        offsets = await messages.retained(partition, newest=count)
         rows = [MessageStateRange(offsets.start, offsets.stop, "unknown")] if offsets else []
         async for step in messages.read(partition, rows):
             for held in step.found:

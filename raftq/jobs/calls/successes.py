@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final, Generic, Protocol, TypeVar
 
+from raftq.base.jumps import Jumps
 from raftq.base.limits import KIB, MIB, SECOND
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.client.internal.messages import detach
@@ -53,6 +54,7 @@ class _UnreadOffsets:
 
     partition: int
     offsets: range
+    jumps: Jumps
     newest_at: float = math.inf
     step: int = _FIRST_STEP_MESSAGES
     window: int = _STEP_MESSAGES_MAX
@@ -117,9 +119,9 @@ class SuccessSearch:
         messages = await MessageWalker.open(self._scan.client, self.queue)
         partitions = []
         for partition in range(messages.partitions):
-            retained = await messages.retained(partition)
+            retained, jumps = await messages.extent(partition)
             stop = min(retained.stop, self.ends.setdefault(partition, retained.stop))
-            partitions.append(_UnreadOffsets(partition, range(retained.start, stop)))
+            partitions.append(_UnreadOffsets(partition, range(retained.start, jumps.skip_back(stop)), jumps))
         self._unread = partitions
         while left := [each for each in partitions if each.offsets]:
             yield await self._step(messages, max(left, key=lambda each: each.newest_at))
@@ -152,7 +154,7 @@ class SuccessSearch:
         self.examined += count
         self.unknown += sum(job.state == "unknown" for job in jobs if job)
         self.ends[unread.partition] = stop
-        unread.offsets = range(unread.offsets.start, stop)
+        unread.offsets = range(unread.offsets.start, unread.jumps.skip_back(stop))
         unread.newest_at = oldest_at
         unread.window = _STEP_MESSAGES_MAX if rows else 2 * unread.window
         if body_bytes:

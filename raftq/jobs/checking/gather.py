@@ -223,7 +223,7 @@ def _depth(queue: QueueDescription, subscription: str) -> int:
     """Count the unfinished jobs. If the subscription is missing, its first worker will get all retained ones."""
     with suppress(KeyError):
         return queue.subscriptions[subscription].depth
-    return sum(each.next_offset - each.first_offset for each in queue.partitions)
+    return sum(each.retained for each in queue.partitions)
 
 
 @contextmanager
