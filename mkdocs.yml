@@ -49,7 +49,6 @@ nav:
       - Deduplicate messages: guide/deduplication.md
       - Limit a queue's size: guide/size-limits.md
       - Schedule messages: guide/scheduled.md
-      - Store a message's position: guide/stored-positions.md
       - Recurring jobs: guide/recurring.md
       - Fair queues and delivery limits: guide/fair-queues.md
       - Process messages exactly once: guide/exactly-once.md

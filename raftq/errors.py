@@ -184,7 +184,7 @@ class SessionExpired(RaftqError):
 
 
 class OffsetOutOfRange(RaftqError, LookupError):
-    """The offset is outside the retained log; start from 'earliest' or 'latest'."""
+    """The offset is outside the retained log, or in lost history; start from 'earliest' or 'latest'."""
 
     code = 26
 

@@ -383,7 +383,7 @@ class Mirror:
     def _on_step_back(self, partition: int) -> None:
         problem = (
             f"partition {partition} of queue {self._queue!r} has lost messages that were mirrored, as after a "
-            "recovery or a restore; the target keeps them, and new messages that reuse their offsets are not copied"
+            "recovery or a restore. The target keeps them, and below feature level 10 misses new ones at their offsets"
         )
         if not self._allow_gaps:
             raise OffsetOutOfRange(
