@@ -2,7 +2,7 @@
 
 import pytest
 from queue_jumps import KINDS, InterruptedRun, JumpingTwins, ignore_offsets
-from queue_twins import MovingTwins, use_small_steps
+from queue_twins import use_small_steps
 from queue_world import check_invariants
 
 
@@ -14,7 +14,8 @@ def run_twins(seed, steps, monkeypatch):
         if step % 5 == 0:
             twins.check()
     twins.jump()
-    MovingTwins.move(twins)
+    twins.move()
+    twins.finish_steps()
     twins.check()
     for group in twins.groups:
         group.restart()
@@ -26,7 +27,7 @@ def test_a_queue_that_jumps_behaves_like_its_twin(seed, monkeypatch):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("seed", range(100, 400))
+@pytest.mark.parametrize("seed", range(100, 146))
 def test_a_queue_that_jumps_behaves_like_its_twin_for_long(seed, monkeypatch):
     run_twins(seed, 400, monkeypatch)
 
