@@ -5,11 +5,12 @@ from datetime import UTC, datetime
 
 import pytest
 from support.going_back import play
+from support.recovery_world import Disaster
 
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.wire import handshake
 from raftq.client.transport import pool
-from raftq.errors import OffsetOutOfRange
+from raftq.errors import Conflict, OffsetOutOfRange
 
 KINDS = {
     "log": {"retain": "log"},
@@ -36,8 +37,8 @@ async def bodies(reader):
     return [bytes(message.body) async for message in reader]
 
 
-async def raises_lost(step):
-    with pytest.raises(OffsetOutOfRange, match=r"lost history: a restore.* back to offset 2,") as caught:
+async def raises_lost(step, back_to=2):
+    with pytest.raises(OffsetOutOfRange, match=rf"lost history: a restore.* back to offset {back_to},") as caught:
         await step
     assert caught.value.reason == "lost_history"
 
@@ -254,3 +255,41 @@ def test_a_client_that_does_not_know_of_jumps_reports_a_gap(monkeypatch):
         assert await bodies(reader) == [b"c"]
 
     play(scenario)
+
+
+def test_a_lost_version_or_offset_matches_nothing():
+    async def scenario(world):
+        await with_lost_time(world, "keyed")
+        lost = await world.client.read_key("q", b"x")
+        await world.go_back()
+        await send(world, b"x", b"y")
+        for condition in {"expected_versions": {b"x": lost.version}}, {"expected_offset": 4}:
+            with pytest.raises(Conflict):
+                await world.client.append("q", [b"stale"], keys=[b"x"], **condition)
+
+    play(scenario)
+
+
+def test_waiting_readers_across_a_forced_recovery():
+    with Disaster(3) as world:
+        client = world.client
+        world.call(client.create_queue("log", retain="log"))
+        [group] = world.metadata.queue_by_name("log").groups
+        world.call(client.send("log", b"a"))
+        world.run(1)
+        world.kill("n1")
+        world.call(client.send_many("log", [b"x", b"y"]))
+        behind, ahead = client.reader("log", reconnect=True), client.reader("log", start=3, reconnect=True)
+        waiting = world.client_process.spawn(raises_lost(anext(ahead), back_to=1))
+        world.run(1)
+        for name in "n2", "n3":
+            world.kill(name)
+            world.wipe(name, below=f"group-{group}/")
+        world.start("n2", "n3")
+        world.recover("n1", [group])
+        world.until(waiting.done, 60)
+        waiting.result()
+        world.new_client()
+        world.call(world.client.send("log", b"c"))
+        assert world.call(anext(ahead)).body == b"c"
+        assert [world.call(anext(behind)).body for _ in range(2)] == [b"a", b"c"]
