@@ -196,9 +196,10 @@ async def _resubscribe(queue, *, start, **options):
     await queue.client.subscribe(queue.name, "default", start=start, **options)
 
 
-@cause(first_node="primary")
+@cause(node="standby", first_node="primary")
 async def failover(queue):
-    primary, standby = queue.clients["primary"], queue.clients["main"]
+    """Only a promotion at feature level 9 has this ending. From level 10, the message is in a jump."""
+    primary, standby = queue.clients["primary"], queue.clients["standby"]
     await sync(primary, standby, queue.name)
     await queue.send_subject()
     await sync_without_commit(primary, standby)

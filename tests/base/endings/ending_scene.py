@@ -19,7 +19,7 @@ from raftq.cli.main import app
 from raftq.client.blocking.bridge import on_thread
 from raftq.embedded import Node
 
-OBSERVED_NODES = ("main", "erasing")
+OBSERVED_NODES = ("main", "erasing", "standby")
 """Erasure cuts the history of a whole group, so it has a node of its own."""
 
 
@@ -140,7 +140,8 @@ async def _end_and_archive(root, cases):
     async with AsyncExitStack() as stack:
         urls, clients = {}, {}
         for name in *OBSERVED_NODES, "primary":
-            node = Node(data=root / name / "data", run_in="loop")
+            level = {"max_feature_level": 9} if name == "standby" else {}
+            node = Node(data=root / name / "data", run_in="loop", **level)
             urls[name] = (await stack.enter_async_context(node)).url
             clients[name] = await stack.enter_async_context(raftq.AsyncClient(urls[name]))
         await clients["main"].create_queue("letters")
