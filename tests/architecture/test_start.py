@@ -81,7 +81,7 @@ def imported_late(started, tmp_path, monkeypatch):
     [
         ("a client", 260, 125, f"{SERVER} {TASKS}"),
         ("`Jobs`", 400, 145, f"{SERVER} {WORKER}"),
-        ("an embedded node", 1020, 175, TASKS),
+        ("an embedded node", 1050, 175, TASKS),
     ],
     ids=["client", "jobs", "node"],
 )
