@@ -107,6 +107,14 @@ class Jumps(tuple[Jump, ...]):
         """`stop - start`, less the offsets that are in jumps."""
         return stop - start - self.skipped_between(start, stop)
 
+    def advance(self, position: int, messages: int) -> int:
+        """The lowest position that is this many messages after `position`."""
+        end = position + messages
+        for start, stop in self:
+            if (low := max(start, position)) < min(stop, end):
+                end += stop - low
+        return end
+
 
 NO_JUMPS: Final = Jumps()
 

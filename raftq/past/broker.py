@@ -49,6 +49,10 @@ class MachineBroker:
         return self._machine.lead or NO_LEAD
 
     @property
+    def jump_floor(self) -> int:
+        return self._machine.floor
+
+    @property
     def has_overdue_timers(self) -> bool:
         return self._machine.has_overdue_timers
 
@@ -73,6 +77,7 @@ class MachineBroker:
             partition.version,
             partition.config,
             next_offset=partition.next_offset,
+            jumps=partition.jumps,
             move=partition.last_move,
             is_fenced=self.is_fenced(key),
             is_sealed=partition.sealed,
@@ -81,7 +86,7 @@ class MachineBroker:
             trimmed=partition.bounds.trimmed,
         )
         for name, subscription in partition.subscriptions.items():
-            books.accounts[name] = _account(subscription, partition.next_offset)
+            books.accounts[name] = _account(subscription, partition)
         self.add_facts(books, books.live())
         books.sizes.add(self.sizes(key, 0, partition.next_offset))
         for account in books.accounts.values() if books.facts.keys else ():
@@ -199,7 +204,8 @@ class MachineBroker:
         return None if partition is None else partition.subscriptions.get(name)
 
 
-def _account(subscription: Subscription, end: int) -> Account:
+def _account(subscription: Subscription, partition: Partition) -> Account:
+    end = partition.next_offset
     account = Account(
         subscription.name,
         subscription.start,
@@ -234,7 +240,7 @@ def _account(subscription: Subscription, end: int) -> Account:
         account.unjoined = union(subscription.discarded_ranges.get(SETTLED_BEFORE, ()))
     if subscription.matching is not None:
         account.stored_filter = StoredFilter(0, json.loads(subscription.matching.filter))
-    account.ended_before = end - account.start - account.waiting.count() - account.dead.count
+    account.ended_before = partition.messages_from(account.start) - account.waiting.count() - account.dead.count
     return account
 
 

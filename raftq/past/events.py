@@ -33,7 +33,7 @@ from raftq.broker.queue.replies import Published
 from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.log.storage.batch_index import stamped
-from raftq.past.moves import Guests, Transitions, state_of
+from raftq.past.moves import Guests, Transitions, message_standings, state_of
 
 KINDS: Final = frozenset(
     ("published", "delivered", "acked", "nacked", "expired", "requeued", "dead", "redriven", "discarded")
@@ -200,7 +200,7 @@ def arrival(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEven
     """The state with which a move puts a partition into service."""
     event = partition_event(ARRIVED, partition, index=step.meta.index, log_time=step.meta.log_time)
     yield event
-    by_subscription = standings(partition)
+    by_subscription = message_standings(partition)
     yield from _in_flight(event._replace(event=HELD), by_subscription)
     for name, ranges in by_subscription.items():
         for standing in ranges:

@@ -22,7 +22,7 @@ from typing import Final, Literal, NamedTuple
 
 from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
 from raftq.broker.metadata.records import PastMove
-from raftq.broker.queue.administration.queries import Standing
+from raftq.broker.queue.administration.queries import Standing, standings
 from raftq.broker.queue.administration.skipped import range_of
 from raftq.broker.queue.commands import layout, move
 from raftq.broker.queue.commands.move import Move, read_move
@@ -108,6 +108,18 @@ def state_of(machine: QueueMachine, queue: QueueId, number: Partition) -> Partit
         if partition.number == number:
             return partition
     return None
+
+
+def message_standings(partition: PartitionState) -> dict[str, list[Standing]]:
+    """The states of the partition's messages by subscription, without the offsets of its jumps."""
+    return {
+        name: [
+            standing._replace(start=start, stop=stop)
+            for standing in ranges
+            for start, stop in partition.jumps.missing(standing.start, standing.stop)
+        ]
+        for name, ranges in standings(partition).items()
+    }
 
 
 class Transition(NamedTuple):

@@ -18,13 +18,13 @@ from raftq.base.ids import GroupId, Index, Micros, Partition, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Moment, parse_timestamp_us
 from raftq.broker.metadata.history import MOVES_KEPT
-from raftq.broker.queue.administration.queries import Standing, SubscriptionStats, describe_partition, standings
+from raftq.broker.queue.administration.queries import Standing, SubscriptionStats, describe_partition
 from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import InvalidArgument, MomentOutOfRange
 from raftq.log.log_replay import Replay
 from raftq.past.lease import holding
 from raftq.past.lives import partition_of
-from raftq.past.moves import Guests, Stay, begun_by, state_of, stays
+from raftq.past.moves import Guests, Stay, begun_by, message_standings, state_of, stays
 from raftq.past.record import Source, Told, replay_to, utc
 
 __all__ = ["STATES", "PartitionThen", "Standing", "queue_at"]
@@ -291,7 +291,7 @@ def _partition_state(
         subscriptions=describe_partition(state).subscriptions,
         standings={
             name: [guests.standing(machine, standing) for standing in ranges]
-            for name, ranges in standings(state).items()
+            for name, ranges in message_standings(state).items()
         },
         transit=FENCED if is_moving else "",
     )

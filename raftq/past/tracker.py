@@ -161,6 +161,7 @@ class MessageTracker:
 
     def check_exists(self, partition_end: int) -> None:
         """Raise OffsetOutOfRange if the message's offset has not been assigned yet."""
+        self._check_not_lost()
         if partition_end <= self._offset and not self._is_published:
             raise OffsetOutOfRange(
                 f"offset {self._offset} of {self._info.name!r}/{self._partition} does not exist "
@@ -170,6 +171,7 @@ class MessageTracker:
 
     def events(self, extent: ReplayableRange) -> list[Event]:
         """The collected events. Raises: OffsetOutOfRange if no history is retained."""
+        self._check_not_lost()
         # Only `found` and `subscribed` events have a state. So there is no history if there are no
         # events, or if they say no more than that the message was already settled.
         has_history = any(event.state not in _STATES_WITHOUT_HISTORY for event in self._events)
@@ -186,6 +188,15 @@ class MessageTracker:
             names_guest = event.session is not None and is_guest_id(event.session)
             shown.append(event._replace(session=None) if names_guest else event)
         return shown
+
+    def _check_not_lost(self) -> None:
+        state = self._partition_state()
+        if state is not None and state.jumps.covers(self._offset):
+            raise OffsetOutOfRange(
+                f"offset {self._offset} of {self._info.name!r}/{self._partition} has no message: a restore, a "
+                f"promotion or a recovery has left it out, and the next one is {state.jumps.skip(self._offset)}",
+                reason="lost_history",
+            )
 
     # --- Events that the replay shows -------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from unittest import mock
 from support.waiting import until
 
 import raftq
+from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.server.context import NodeConfig
 from raftq.embedded import Cluster
 from raftq.log.host.tuning import DEFAULT_TUNING
@@ -81,8 +82,9 @@ class LiveCluster:
 
 
 @contextmanager
-def live_cluster(data, nodes=1, **options):
+def live_cluster(data, nodes=1, *, max_feature_level=FEATURE_LEVEL, **options):
     def config(*arguments, **settings):
+        settings["max_feature_level"] = max_feature_level
         settings["tuning"] = replace(DEFAULT_TUNING, expire_micros=50_000)
         return NodeConfig(*arguments, **settings)
 

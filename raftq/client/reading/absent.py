@@ -27,6 +27,7 @@ from operator import itemgetter
 from typing import Final
 
 from raftq.base.batch import read_header
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.wire.reading import BatchesReply, StoredBatch
 
 _START: Final = itemgetter(0)
@@ -127,6 +128,8 @@ class AbsentOffsets:
     """The log's end when a node listed `removed`. Each message that has superseded one of them is below it."""
     known_from: int = 0
     """A replayed state machine retains nothing below this offset, and cannot tell what was deleted there."""
+    jumps: Jumps = NO_JUMPS
+    """Those of `removed` that are jumps, for whoever checks a stored position. `of_reply` leaves it empty."""
 
     @staticmethod
     def of_reply(reply: BatchesReply, skipped: OffsetSet) -> "AbsentOffsets":
@@ -148,6 +151,7 @@ class AbsentOffsets:
             removed=self.removed | other.removed,
             log_end=max(self.log_end, other.log_end),
             known_from=max(self.known_from, other.known_from),
+            jumps=max(self.jumps, other.jumps, key=len),  # A partition forgets none.
         )
 
     def offsets(self) -> OffsetSet:

@@ -85,8 +85,8 @@ def _subscribe(step: Step, books: PartitionBooks, broker: Broker) -> None:
     account.policy = command.policy
     if command.filter:
         account.stored_filter = StoredFilter(step.index, account.filter)
-    account.unjoined = union([(start, books.next_offset)])
-    account.ended[SETTLED_BEFORE] = books.next_offset - start
+    account.unjoined = union(books.jumps.missing(start, books.next_offset))
+    account.ended[SETTLED_BEFORE] = books.jumps.messages_between(start, books.next_offset)
     books.accounts[name] = account
 
 

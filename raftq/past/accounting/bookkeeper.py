@@ -22,6 +22,7 @@ from raftq.base.ids import GENERATION_OFFSETS
 from raftq.broker.queue.commands import layout, leases, move
 from raftq.broker.queue.commands.core import Configure
 from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.restart import RestartPartition
 from raftq.broker.queue.journal import WAITING, MessageChange
 from raftq.broker.queue.replies import Committed, Published, Settled
 from raftq.errors import RaftqError
@@ -60,6 +61,7 @@ class Bookkeeper:
         self.verdicts: dict[tuple[Account, int], Verdicts] = {}
         """What filtered subscriptions have got of the stored messages. The caller takes them, and checks them."""
         self._lead = broker.lead
+        self._jump_floor = broker.jump_floor
         self._ticks = 0
         self._ticked = 0
         self._caught_up = CaughtUp()
@@ -158,6 +160,8 @@ class Bookkeeper:
             return None
         if step.kind == layout.SET_LEAD:
             self._lead = command.lead
+        elif step.kind == layout.JUMP:
+            self._jump(command.floor)
         elif step.kind == layout.RENEW_SUBSCRIPTION:
             self._renew(command.queue, command.subscription, broker)
         elif step.kind in administration.ON_ROWS:
@@ -166,6 +170,14 @@ class Bookkeeper:
                 if (books := self._in_service((queue, row.partition))) is not None:
                     enter(step, books, row, broker)
         return None
+
+    def _jump(self, floor: int) -> None:
+        if floor == self._jump_floor:
+            return
+        self._jump_floor = floor
+        for books in self._partitions.values():
+            if not books.is_fenced:
+                books.jump(floor)
 
     def _renew(self, queue: int, name: str, broker: Broker) -> None:
         for key in broker.partitions_of(queue):
@@ -242,8 +254,8 @@ class Bookkeeper:
             self._move(step, broker)
         elif step.kind == layout.DROP:
             self._drop(step, broker)
-        elif step.kind == layout.RESTART_PARTITION:
-            self._create(command.partition, command.generation * GENERATION_OFFSETS, broker)
+        elif isinstance(command, RestartPartition):
+            self._create(command.partition, command.generation, broker)
         elif isinstance(command, Configure):
             self._create(command, 0, broker)
         elif addressed is not None:
@@ -313,17 +325,21 @@ class Bookkeeper:
         for account in books.accounts.values():
             self._sweeping.pop(account, None)
 
-    def _create(self, command: Configure, first_offset: int, broker: Broker) -> None:
+    def _create(self, command: Configure, generation: int, broker: Broker) -> None:
         key = (command.queue, command.partition)
         if key in self._partitions or not broker.has(key):
             return
+        first_offset = 0 if command.floor else generation * GENERATION_OFFSETS
         books = PartitionBooks(key, command.version, command.config, first_offset)
         books.is_sealed = command.sealed
-        books.move = broker.books(key).move if first_offset else 0
+        books.move = broker.books(key).move if generation else 0
         for spec in command.subscriptions:
             books.accounts[spec.name] = Account(spec.name, first_offset, can_expire=spec.expires_us > 0)
             books.accounts[spec.name].set_filter(spec.filter)
             books.accounts[spec.name].policy = spec.policy
+        floor = max(command.floor, self._jump_floor)
+        if first_offset < floor:
+            books.jump(floor)
         self._open(books)
 
     def _drop(self, step: Step, broker: Broker) -> None:
@@ -351,7 +367,8 @@ class Bookkeeper:
             if not books.is_fenced:
                 found: list[Violation] = []
                 # An import may replace an unused partition, which then is not in the state.
-                stretches = _reconciled(books, broker, step.now, found) if is_here or books.next_offset else []
+                was_used = books.jumps.skip(0) < books.next_offset
+                stretches = _reconciled(books, broker, step.now, found) if is_here or was_used else []
                 prefix = f"entry {step.index}: "
                 step.violations += [each._replace(text=prefix + each.text) for each in found]
             elif command.action == move.DEPART and command.destination:
@@ -384,6 +401,7 @@ def _stretch(books: PartitionBooks, account: Account, close: Literal["current", 
         waiting=account.waiting.count(),
         dead=account.dead.count,
         close=close,
+        origin=books.origin,
     )
 
 

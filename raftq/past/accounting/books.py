@@ -10,6 +10,8 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
+from raftq.base.ids import GENERATION_OFFSETS
+from raftq.base.jumps import NO_JUMPS, Jump, Jumps, stop_after
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
 from raftq.broker.queue.commands.forward import DeadLetterShipment
 from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, QueueConfig
@@ -179,6 +181,7 @@ class PartitionBooks:
     version: int
     config: QueueConfig
     next_offset: int = 0
+    jumps: Jumps = NO_JUMPS
     move: int = 0
     """The number of its last move, which orders its books in different groups."""
     is_fenced: bool = False
@@ -219,6 +222,19 @@ class PartitionBooks:
             self.facts.keys.clear()
             for account in self.accounts.values():
                 account.by_key = KeyQueues()
+
+    def jump(self, floor: int) -> None:
+        stop = stop_after(self.next_offset, floor)
+        self.jumps = Jumps((*self.jumps, Jump(self.next_offset, stop)))
+        self.next_offset = stop
+
+    @property
+    def origin(self) -> int:
+        """The offset of its first message, which is higher each time that the partition is restarted empty."""
+        if self.jumps and not self.jumps[0].start:
+            return self.jumps[0].stop
+        first_end = self.jumps[0].start if self.jumps else self.next_offset
+        return first_end - first_end % GENERATION_OFFSETS
 
     def config_of(self, account: Account) -> QueueConfig:
         """The options as they apply to this subscription."""
@@ -345,6 +361,11 @@ class Broker(Protocol):
 
     @property
     def lead(self) -> ClockLead: ...
+
+    @property
+    def jump_floor(self) -> int:
+        """The floor of the group's last jump; 0 for none."""
+        ...
 
     @property
     def has_overdue_timers(self) -> bool:

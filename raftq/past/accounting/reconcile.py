@@ -60,6 +60,7 @@ def _settings_that_differ(books: PartitionBooks, state: PartitionBooks) -> list[
     agrees = {
         "options": books.config == state.config and policies(books) == policies(state),
         "offsets": books.next_offset == state.next_offset and books.floor >= state.floor,
+        "jumps": books.jumps == state.jumps,
         "trims": books.trimmed >= state.trimmed,
         "subscriptions or filters": subscriptions(books) == subscriptions(state),
         "seeks": seeks(books) == seeks(state),

@@ -54,7 +54,7 @@ def lower_start(step: Step, books: PartitionBooks, account: Account, broker: Bro
     if not lowest <= start < account.start:
         text = f"entry {step.index}: it was to start at {lowest} at the earliest, but starts here"
         step.violations.append(Violation(BALANCE, *books.key, account.name, start, text))
-    account.ended[SETTLED_BEFORE] += account.start - start
+    account.ended[SETTLED_BEFORE] += books.jumps.messages_between(start, account.start)
     account.start = start
 
 

@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
 from raftq.base.endings import COUNTED_AS_ACKED, FORMER_DEAD_LETTERS, SETTLED_BEFORE
-from raftq.base.ids import GENERATION_OFFSETS
 from raftq.broker.queue.journal import AGAIN
 from raftq.past.accounting.balance import Balance, totals
 from raftq.past.accounting.books import ACKNOWLEDGED, UNEXPLAINED
@@ -38,10 +37,12 @@ class Stretch(NamedTuple):
     """These two are as of its end."""
     close: Literal["current", "interrupted", "deleted"]
     """After an interrupted stretch, the subscription's messages went on out of sight."""
+    origin: int = 0
+    """The partition's first offset, which tells it from one that was restarted empty."""
 
     def is_continued_by(self, later: "Stretch") -> bool:
         is_same = later.start <= self.start and self.close != "deleted"  # A seek can lower the start.
-        return is_same and later.ended_before is not None
+        return is_same and later.origin == self.origin and later.ended_before is not None
 
     def joined(self, later: "Stretch") -> "Stretch":
         """The stretch from the beginning of this one to the end of the later one."""
@@ -110,7 +111,7 @@ class History:
 def _balances(stretches: list[Stretch]) -> Iterator[Balance]:
     """A balance for each subscription that has had one name in one partition."""
     # A partition that was restarted empty has higher offsets, and counts its moves anew.
-    whole, *others = sorted(stretches, key=lambda each: (each.start // GENERATION_OFFSETS, each.move))
+    whole, *others = sorted(stretches, key=lambda each: (each.origin, each.move))
     for stretch in others:
         if whole.is_continued_by(stretch):
             whole = whole.joined(stretch)

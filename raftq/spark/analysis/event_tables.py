@@ -23,6 +23,7 @@ from raftq.broker.queue.commands import Configure, Release, layout
 from raftq.broker.queue.commands.commit import Commit
 from raftq.broker.queue.commands.move import FENCE
 from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.restart import RestartPartition
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.broker.queue.consuming.requeueing import RELEASED
 from raftq.broker.queue.journal import GIVEN_BACK, WAITING, MessageChange
@@ -227,8 +228,10 @@ class _EventRecorder:
                 self.add_events(waits.backlog(transition.partition, index=index, log_time=now))
                 self.add_events(events.arrival(transition.partition, step))
                 self.add_options(transition.partition, index, now)
-        elif command == layout.CONFIGURE:
+        elif command in {layout.CONFIGURE, layout.OPEN_AT_FLOOR}:
             configure = decode(step.header)
+            if isinstance(configure, RestartPartition):
+                configure = configure.partition
             assert isinstance(configure, Configure)
             for partition in self._machine.partitions_of(configure.queue):
                 # A new queue states even the defaults, which end the limits of a deleted namesake.

@@ -28,7 +28,7 @@ from raftq.spark.archived_logs.selection import ArchivedLogs
 from raftq.spark.logs.absent import absent_from
 from raftq.spark.logs.copies import CopyChoice, CopySeries, GroupCopies, choose, note
 from raftq.spark.logs.rows import entry_publishes
-from raftq.spark.logs.skipped import AbsentInLogs
+from raftq.spark.logs.skipped import AbsentInLogs, of_jumps
 from raftq.spark.logs.source import BatchCopies
 from raftq.spark.time_span import TimeSpan
 
@@ -204,4 +204,4 @@ def _absent_on_arrival(partition: Partition, choice: CopyChoice) -> AbsentOffset
     for series, offsets in choice.offsets.items():
         if series.queue == partition.queue and series.partition == partition.number:
             unarchived = [part for each in unarchived for part in offsets.missing(*each)]
-    return AbsentOffsets(absent.skipped, OffsetSet(unarchived))
+    return AbsentOffsets(absent.skipped, OffsetSet(unarchived)) | of_jumps(absent.jumps)

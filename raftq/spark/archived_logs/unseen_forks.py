@@ -2,14 +2,15 @@
 
 If a cluster is restored, and compacts its new log before the archiver returns, the archive resumes at a later
 snapshot. It then cannot tell which of the old entries the cluster has kept. But an entry that published an
-offset which that snapshot has not reached yet is surely lost, and so is all that followed it. Those are cut
-off, or the same offsets would appear twice. A part (`IntervalPart`) is a snapshot and the entries after it.
+offset which that snapshot has not reached yet, or has jumped over, is surely lost, and so is all that followed it.
+Those are cut off, or lost messages would appear. A part (`IntervalPart`) is a snapshot and the entries after it.
 """
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from raftq.broker.queue.state.partition import Partition
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import Entry
 from raftq.past.events import partitions_in_service
@@ -18,7 +19,7 @@ from raftq.spark.archived_logs.layout import Discontinuity
 from raftq.spark.archived_logs.parts import IntervalPart, cut, with_indexed_offsets
 from raftq.spark.logs.rows import entry_publishes
 
-_NextOffsets = Mapping[tuple[int, int], int]
+_Partitions = Mapping[tuple[int, int], Partition]
 """By queue id and partition."""
 
 
@@ -54,26 +55,29 @@ def _first_lost_entry(earlier: Sequence[IntervalPart], resumed: IntervalPart) ->
         machine = resumed.begin_replay().machine
     except Corrupted:
         return None
-    next_offsets: _NextOffsets = {
-        (partition.queue, partition.number): partition.next_offset for partition in partitions_in_service(machine)
-    }
+    partitions: _Partitions = {(each.queue, each.number): each for each in partitions_in_service(machine)}
     for part, ranges in with_indexed_offsets(earlier):
         may_be_ahead = ranges is None or any(
-            stored.stop > next_offsets.get((stored.queue, stored.partition), stored.stop) for stored in ranges
+            _is_lost(partitions.get((stored.queue, stored.partition)), stored.stop) for stored in ranges
         )
         if may_be_ahead:
             # The read that follows reports any damage.
             with suppress(Corrupted):
                 for entry in part.entries():
-                    if _publishes_beyond(entry, next_offsets):
+                    if _publishes_beyond(entry, partitions):
                         return entry
     return None
 
 
-def _publishes_beyond(entry: Entry, next_offsets: _NextOffsets) -> bool:
+def _publishes_beyond(entry: Entry, partitions: _Partitions) -> bool:
     for stamp, _data, _is_compacted in entry_publishes(entry):
         stop = stamp.base_offset + stamp.count
         # A partition's cancelled move to this group can leave higher offsets in the log than the partition has.
-        if not stamp.is_imported and stop > next_offsets.get((stamp.queue, stamp.partition), stop):
+        if not stamp.is_imported and _is_lost(partitions.get((stamp.queue, stamp.partition)), stop):
             return True
     return False
+
+
+def _is_lost(partition: Partition | None, stop: int) -> bool:
+    """Whether the partition has had no message just below this offset."""
+    return partition is not None and (stop > partition.next_offset or partition.jumps.has_lost(stop))

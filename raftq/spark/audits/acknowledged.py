@@ -63,6 +63,8 @@ NAME: Final = "acknowledged"
 UNKNOWN_GROUP: Final = -1
 """The group of a row that names none."""
 
+LOST_HISTORY: Final = "a restore, a promotion or a recovery has lost them"
+
 _UNRECORDED: Final = (
     "{} messages are in the log without being in the ledger, the first here: they were sent later, "
     "never acknowledged, or recorded elsewhere"
@@ -552,6 +554,8 @@ class _BucketCheck:
         # This must be tested first, because in an archive any entry may be absent.
         if self._was_abandoned(row):
             return "the cluster went on without that entry, as after a restore"
+        if any(bound.jumps.covers(row.offset) for bound in self._extent.bounds_of(row)):
+            return LOST_HISTORY
         if self._may_be_absent(row, has_copy=copy_digest is not None):
             return None
         if match.at_index >= row.count:

@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import Stamp
 from raftq.base.ids import METADATA_GROUP, Offset, Partition, QueueId
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.losses import LostRange, read_discard_lost
 from raftq.broker.queue.machine import QueueMachine
@@ -96,6 +97,7 @@ class CompactionBound(NamedTuple):
     """The group's truncation point."""
     released: int
     """It is EVERYTHING if the partition was dropped or has moved since, because any offset may then be gone."""
+    jumps: Jumps = NO_JUMPS
 
 
 class GroupHistory(NamedTuple):
@@ -406,6 +408,7 @@ def _bounds(group: int, machine: QueueMachine, partitions: Partitions) -> tuple[
     own = [(queue, number) for queue, number, _ in machine.partitions()]
     own += [(kept.queue, kept.partition) for kept in machine.kept()]
     ends: dict[tuple[int, int], int] = {}
+    jumps: dict[tuple[int, int], Jumps] = {}
     for queue_id, number in dict.fromkeys(own):
         state = state_of(machine, queue_id, number)
         end = EVERYTHING if state is None else state.bounds.released
@@ -413,12 +416,19 @@ def _bounds(group: int, machine: QueueMachine, partitions: Partitions) -> tuple[
         if kept is not None:
             end = max(end, kept.passed)  # The offsets below `passed` have left the Raft log.
         ends[queue_id, number] = end
+        if state is not None:
+            jumps[queue_id, number] = state.jumps
     for queue, partition in sorted(set(partitions) - ends.keys()):
         if machine.is_settled(QueueId(queue), Partition(partition), Offset(0), EVERYTHING):
             ends[queue, partition] = EVERYTHING
     return tuple(
         CompactionBound(
-            group=group, queue=queue, partition=partition, released_index=truncation_point, released=released
+            group=group,
+            queue=queue,
+            partition=partition,
+            released_index=truncation_point,
+            released=released,
+            jumps=jumps.get((queue, partition), NO_JUMPS),
         )
         for (queue, partition), released in ends.items()
     )

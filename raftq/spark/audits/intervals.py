@@ -60,7 +60,7 @@ from raftq.spark.shuffle import Shuffle, ShuffleOutput
 from raftq.spark.tasks import TaskRunner
 from raftq.version import VERSION
 
-_FORMAT: Final = f"raftq-audit-summary 5 {VERSION}".encode()
+_FORMAT: Final = f"raftq-audit-summary 6 {VERSION}".encode()
 """This is hashed into a summary's checksum, so that another release's summary fails it (rule 2)."""
 _CHECKSUM_BYTES: Final = 16
 _AUDITS_OF_NODES: Final = ("replicas", "released")
@@ -347,8 +347,8 @@ class _SummaryJoin:
             spans = summary.stored.spans  # The offsets of each series of a partition's batches.
             # A partition's first offset is known only if no gap precedes it, that is, if `base` is 0.
             first_spans = {key: span for key, span in spans.items() if key not in stored.spans}
-            tally.extend(offsets.check_starts(group, first_spans, base))
             stored.append(summary.stored)
+            tally.extend(offsets.check_starts(group, first_spans, base, floors=stored.floors))
             producers.append(partial(_read, interval), summary.stored.numbers, summary.last)
             if events.is_followed_by(summary.events):
                 # The audit `machine` covers the previous replay, because `append` now compares the

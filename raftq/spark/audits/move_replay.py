@@ -160,7 +160,7 @@ def _needs(partition: Partition) -> NeededOffsets:
     # A standby queue never gets what its primary has expired, so skipped offsets may have no batch. If an
     # older node has lost their record, they are among the undeliverable ones that nothing explains.
     maybe_skipped = (*skipped(partition), *unexplained(partition, 0), *without_size(partition))
-    without_batch = union((*partition.bounds.lost, *maybe_skipped))
+    without_batch = union((*partition.bounds.lost, *partition.jumps, *maybe_skipped))
     offsets: list[tuple[int, int]] = []
     for start, stop in without_batch.missing(partition.bounds.needed_from, partition.next_offset):
         # `gone` has the messages that nothing needs any more.

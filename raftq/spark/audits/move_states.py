@@ -13,9 +13,10 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.broker.queue.administration.queries import DELAYED, Standing, standings
+from raftq.broker.queue.administration.queries import DELAYED, Standing
 from raftq.broker.queue.moving.totals import totals_digest
 from raftq.broker.queue.state.partition import Partition
+from raftq.past.moves import message_standings
 
 _ROWS_KEPT: Final = 1_000
 """This bounds the size of a summary. A difference further on is found by the digest, but not located."""
@@ -40,14 +41,17 @@ class DescribedState(NamedTuple):
 
     group: int
     totals: int
-    """The digest of its message counts that the commands DEPART and ACTIVATE also record."""
+    """The digest of its message counts that the commands DEPART and ACTIVATE also record; 0 right after a jump."""
     aspects: dict[str, StateAspect]
 
 
 def describe(group: int, partition: Partition, shift: int) -> DescribedState:
     """Describe a partition's state. `shift` is what the move has added to the partition's log times."""
-    first = partition.bounds.readable_from
-    bounds = f"{first} to {partition.next_offset}"
+    # A partition jumps as it opens in a group that has jumped, which changes no message.
+    jumps = partition.jumps
+    first = jumps.skip_back(partition.bounds.readable_from)
+    end = jumps.skip_back(partition.next_offset)
+    bounds = f"{first} to {end}"
     rows: dict[str, Iterable[StateRow]] = {
         "the range of offsets": [StateRow(None, bounds)],
         "the set of producers": (
@@ -59,14 +63,14 @@ def describe(group: int, partition: Partition, shift: int) -> DescribedState:
             StateRow(None, f"{name!r} at {offset}") for name, offset in sorted(partition.cursors.items())
         ),
     }
-    removed = list(partition.bounds.removed.covered(first, partition.next_offset))
+    removed = [part for each in jumps.missing(first, end) for part in partition.bounds.removed.covered(*each)]
     if removed:
         rows["the set of removed offsets"] = _removal_rows(removed)
-    for subscription, ranges in standings(partition).items():
+    for subscription, ranges in message_standings(partition).items():
         rows[f"subscription {subscription!r}"] = _subscription_rows(ranges, shift)
     return DescribedState(
         group=group,
-        totals=totals_digest(partition),
+        totals=totals_digest(partition) if end == partition.next_offset else 0,
         aspects={name: _aspect(aspect_rows) for name, aspect_rows in rows.items()},
     )
 

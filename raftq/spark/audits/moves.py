@@ -178,11 +178,11 @@ def _check_state(
     if activation is None or activation.command.is_external:  # External: between clusters.
         return
     sent_totals = 0  # Totals of 0 are unknown.
-    if before is not None:
+    if before is not None and before.totals:
         sent_totals = before.totals
     elif DEPART in steps:
         sent_totals = steps[DEPART].command.totals
-    arrived_totals = activation.command.totals if after is None else after.totals
+    arrived_totals = after.totals if after is not None and after.totals else activation.command.totals
     if not sent_totals or not arrived_totals:
         text = "the states were not compared, because part of the history is no longer held"
         yield key.finding(activation.group, text)._replace(is_note=True)

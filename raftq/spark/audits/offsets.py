@@ -4,9 +4,12 @@ On each replica, every batch must start where the previous one ended. A compacte
 offsets. A missing tail leaves no gap, so the last offsets are compared with the producers'
 ledgers.
 
+A jump (`base/jumps.py`) is no gap. The batch after it must start at the floor that a command in the log has named.
+
 The first offset depends on how the log starts:
 
 - A complete log starts at 0, or at a multiple of `GENERATION_OFFSETS` if an operator restarted a lost group empty.
+  A partition that began with a jump starts at its floor.
 - A truncated log starts, in each partition, at the lowest offset that the truncation (RELEASE) keeps. It may
   start lower, if the replica has not yet compacted all that it may, or if the truncation passed over messages
   that are still needed. Those are copied to kept files, which have gaps by design; `integrity` checks them.
@@ -17,10 +20,18 @@ A partition that moves away and back stores its offsets again, so each of its pl
 audit `moves` checks that nobody needed them.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from raftq.base.ids import GENERATION_OFFSETS
+from raftq.base.jumps import FIRST_FLOOR, stop_after
+from raftq.broker.queue.commands import layout
+from raftq.broker.queue.commands.core import Configure
+from raftq.broker.queue.commands.jump import JumpGroup
+from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.restart import RestartPartition
+from raftq.log.raft.entry import COMMANDS, Entry, commands
 from raftq.past.moves import EVERYTHING
 from raftq.spark.audits.history import CompactionBound
 from raftq.spark.audits.tally import FindingTally, violation
@@ -45,6 +56,15 @@ class BatchSpan(NamedTuple):
     start: int
     stop: int
     """The offset after the last batch."""
+    last_index: int
+
+
+class LoggedFloor(NamedTuple):
+    """An entry that made all partitions of its group jump to a floor, or that opened one partition there."""
+
+    entry: int
+    floor: int
+    partition: tuple[int, int] | None = None
 
 
 Spans = dict[OffsetSeries, BatchSpan]
@@ -52,17 +72,56 @@ Ends = dict[tuple[int, int], int]
 """By queue and partition, the offset after the highest."""
 
 
-def extend(group: int, spans: Spans, series: OffsetSeries, span: BatchSpan, tally: FindingTally) -> None:
+def floors_in(entry: Entry) -> Iterator[LoggedFloor]:
+    """The floors that an entry of a queue group names. Raises: RaftqError."""
+    for header, _body in commands(entry) if entry.kind == COMMANDS else ():
+        if header and header[0] in {layout.JUMP, layout.OPEN_AT_FLOOR}:
+            command = decode(bytes(header))
+            if isinstance(command, JumpGroup):
+                yield LoggedFloor(entry.index, command.floor)
+                continue
+            opening = command.partition if isinstance(command, RestartPartition) else command
+            assert isinstance(opening, Configure)
+            yield LoggedFloor(entry.index, opening.floor, (opening.queue, opening.partition))
+
+
+def _after_jumps(end: int, floors: Iterable[int], found: int) -> int:
+    """The highest offset up to `found` at which a partition that ended at `end` can go on after these floors."""
+    candidates = [end]
+    for floor, _repeats in groupby(floors):
+        end = stop_after(end, floor)
+        # A partition that was out of service meanwhile only goes up to the floor.
+        candidates += (end, floor)
+    return max((each for each in candidates if each <= found), default=candidates[0])
+
+
+def extend(
+    group: int,
+    spans: Spans,
+    series: OffsetSeries,
+    span: BatchSpan,
+    tally: FindingTally,
+    *,
+    floors: Sequence[LoggedFloor],
+) -> None:
     """Append a batch, or the span of a later interval, and report it if it does not follow."""
     earlier = spans.get(series)
     if earlier is None:
         spans[series] = span
         return
-    goes_back = span.start < earlier.stop
-    leaves_gap = span.start > earlier.stop
+    expected = earlier.stop
+    if span.start > expected:
+        between = (
+            each.floor
+            for each in floors
+            if each.partition is None and earlier.last_index <= each.entry <= span.first_index
+        )
+        expected = max(expected, _after_jumps(expected, between, span.start))
+    goes_back = span.start < expected
+    leaves_gap = span.start > expected
     if goes_back or (leaves_gap and not series.is_imported):
-        tally.add(_unexpected_start(group, series, span, expected=earlier.stop))
-    spans[series] = BatchSpan(earlier.first_index, earlier.start, span.stop)
+        tally.add(_unexpected_start(group, series, span, expected=expected))
+    spans[series] = BatchSpan(earlier.first_index, earlier.start, span.stop, span.last_index)
 
 
 def _unexpected_start(group: int, series: OffsetSeries, span: BatchSpan, expected: int) -> Finding:
@@ -74,7 +133,13 @@ def _unexpected_start(group: int, series: OffsetSeries, span: BatchSpan, expecte
 
 
 def check_starts(
-    group: int, spans: Spans, base: int, bounds: Iterable[CompactionBound] = (), *, is_passing: bool = False
+    group: int,
+    spans: Spans,
+    base: int,
+    bounds: Iterable[CompactionBound] = (),
+    *,
+    floors: Sequence[LoggedFloor],
+    is_passing: bool = False,
 ) -> Iterator[Finding]:
     """Check the first offsets of a log that starts after entry `base`.
 
@@ -90,15 +155,26 @@ def check_starts(
             continue
         bound = own_bounds.get((series.queue, series.partition))
         if not base and not series.arrival:
-            expected = span.start - span.start % GENERATION_OFFSETS
+            expected = _first_offset(series, span, floors)
             may_start_lower = False
         elif bound is not None and 0 < base <= bound.released_index:
             expected = bound.released
+            if span.start > expected:
+                expected = bound.jumps.skip(expected)
             may_start_lower = base < bound.released_index or is_passing
         else:
             continue
         if span.start > expected or (span.start < expected and not may_start_lower):
             yield _unexpected_start(group, series, span, expected)
+
+
+def _first_offset(series: OffsetSeries, span: BatchSpan, floors: Sequence[LoggedFloor]) -> int:
+    """Where a series must start in a complete log."""
+    if span.start < FIRST_FLOOR:
+        return span.start - span.start % GENERATION_OFFSETS
+    own = (None, (series.queue, series.partition))
+    earlier = (each.floor for each in floors if each.partition in own and each.entry <= span.first_index)
+    return _after_jumps(0, earlier, span.start)
 
 
 def raise_ends(ends: Ends, others: Iterable[tuple[tuple[int, int], int]]) -> None:

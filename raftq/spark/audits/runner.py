@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.ids import METADATA_GROUP
 from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.client.reading.absent import may_remove
 from raftq.past.accounting.stretches import History
 from raftq.past.kept_comparison import ComparedReplica, differences
 from raftq.spark.audits import integrity, lifecycle, moves, offsets, replicas, sequences
@@ -43,7 +44,7 @@ from raftq.spark.audits.stored import StoredSummary
 from raftq.spark.audits.stored_matches import check_log
 from raftq.spark.audits.tally import FindingTally, skipped, violation
 from raftq.spark.ledger import Ledgers
-from raftq.spark.logs.absent import find_removed
+from raftq.spark.logs.absent import find_absent
 from raftq.spark.logs.copies import CopyChoice, GroupCopies, choose, find_copies
 from raftq.spark.logs.events import intact_entries
 from raftq.spark.logs.offset_buckets import send_ledgers
@@ -199,6 +200,7 @@ class AuditRunner:
             joined.spans,
             member.replica.base.index,
             self._bounds,
+            floors=joined.floors,
             # Whether its truncations go past needed messages, which are copied to kept files beside the log.
             is_passing=member.group in self.history.passing,
         )
@@ -287,8 +289,10 @@ class AuditRunner:
         # A state machine that fails is a finding of another audit, and must not end this one.
         failed = {history.group for history in self.history.groups if history.findings}
         planned = [member for member in self._logs.planned if member.group not in failed]
-        queues = ledgers.survey.queues
-        removed = find_removed(planned, self._logs.evidence.catalog, queues, self._tasks)
+        catalog = self._logs.evidence.catalog
+        known = (catalog.queues[each] for each in ledgers.survey.queues if each in catalog.queues)
+        queues = [each.queue for each in known if may_remove(each.config)]
+        removed = find_absent(planned, catalog, queues, self._tasks)
         return {partition: union(absent.removed.ranges) for partition, absent in removed.items()}
 
     def _check_moves(self) -> None:

@@ -48,6 +48,7 @@ class StoredSummary:
     """The ranges [start, stop) of the indexes whose entries could be read."""
     spans: offsets.Spans = field(default_factory=dict)
     """The range of offsets in each series of batches that must be consecutive."""
+    floors: list[offsets.LoggedFloor] = field(default_factory=list)
     ends: offsets.Ends = field(default_factory=dict)
     """By queue and partition, the offset after the highest stored one."""
     numbers: dict[sequences.PartitionProducer, sequences.SequenceBounds] = field(default_factory=dict)
@@ -66,8 +67,9 @@ class StoredSummary:
         After a gap the caller must clear `spans` first, or the gap's offsets are reported as missing.
         """
         self.tally.merge(later.tally)
+        self.floors += later.floors
         for series, span in later.spans.items():
-            offsets.extend(self.group, self.spans, series, span, self.tally)
+            offsets.extend(self.group, self.spans, series, span, self.tally, floors=self.floors)
         offsets.raise_ends(self.ends, later.ends.items())
         for producer, numbers in later.numbers.items():
             sequences.extend(self.numbers, producer, numbers)
@@ -90,6 +92,10 @@ class StoredSummary:
                 offsets.OffsetSeries._make(series): offsets.BatchSpan._make(span)
                 for series, span in values["spans"].items()
             },
+            "floors": [
+                offsets.LoggedFloor(entry, floor, partition and tuple(partition))
+                for entry, floor, partition in values["floors"]
+            ],
             "numbers": {
                 sequences.PartitionProducer._make(producer): sequences.SequenceBounds._make(numbers)
                 for producer, numbers in values["numbers"].items()
@@ -135,6 +141,9 @@ class StoredCheck:
         held.append((index, index + 1))
 
     def _add_commands(self, entry: Entry) -> None:
+        if self._summary.group != METADATA_GROUP:
+            with suppress(RaftqError):  # The replay reports it.
+                self._summary.floors += offsets.floors_in(entry)
         is_membership = KINDS[entry.kind] == "membership"
         if not is_membership and not self._has_moves:
             return
@@ -170,8 +179,8 @@ class StoredCheck:
             self._batches += 1
             stop = stamp.base_offset + count
             series = offsets.OffsetSeries(queue, partition, arrival, stamp.is_imported)
-            span = offsets.BatchSpan(read.index, stamp.base_offset, stop)
-            offsets.extend(summary.group, summary.spans, series, span, summary.tally)
+            span = offsets.BatchSpan(read.index, stamp.base_offset, stop, read.index)
+            offsets.extend(summary.group, summary.spans, series, span, summary.tally, floors=summary.floors)
             if stop >= summary.ends.get((queue, partition), 0):
                 summary.ends[queue, partition] = stop
         if batch.is_compacted:

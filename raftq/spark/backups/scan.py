@@ -12,6 +12,7 @@ from typing import NamedTuple
 from xxhash import xxh3_64
 
 from raftq.base import batch
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.broker.queue.structures.ranges import union
 from raftq.copies.backup.repository import BackupRepository
 from raftq.errors import Corrupted, ProtocolError
@@ -83,6 +84,7 @@ class SavedStateNeeds(NamedTuple):
     """The offsets that an operator's recovery gave up as lost."""
     removed: Sequence[tuple[int, int]] = ()
     """The offsets that `keep_last` or `delete_key` has removed."""
+    jumps: Jumps = NO_JUMPS
 
 
 class ScanPieces(NamedTuple):
@@ -131,12 +133,13 @@ class ScanState(NamedTuple):
         except Corrupted as error:
             return str(error)
         retained = (state.bounds.needed_from, state.next_offset)
-        optional = union((*state.gone(*retained), *state.bounds.lost))
+        optional = union((*state.gone(*retained), *state.bounds.lost, *state.jumps))
         return SavedStateNeeds(
             end=state.next_offset,
             offsets=list(optional.missing(*retained)),
             lost=list(state.bounds.lost),
             removed=list(state.bounds.removed),
+            jumps=state.jumps,
         )
 
 

@@ -9,8 +9,10 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 
+from raftq.base.jumps import Jumps
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.copies.backup.manifest import SavedPartition
+from raftq.spark.audits.acknowledged import LOST_HISTORY
 from raftq.spark.backups.scan import LedgerReceipt, SavedStateNeeds, ScannedPieces, SequenceRun
 from raftq.spark.backups.shares import BackupPartition
 from raftq.spark.report import FINDINGS_MAX, AuditSummary, Finding, Question
@@ -71,6 +73,7 @@ class PartitionContents(NamedTuple):
     needed: RangeSet
     lost: RangeSet
     removed: RangeSet
+    jumps: Jumps
     altered: Collection[LedgerReceipt]
 
     def check(self, receipts: Iterable[LedgerReceipt], tally: AuditTally, *, are_before_cut: bool) -> None:
@@ -84,6 +87,8 @@ class PartitionContents(NamedTuple):
             absent = list(self.intact.missing(start, stop))
             if stop > self.end:
                 problem = f"the partition ends at offset {self.end}"
+            elif self.jumps.skipped_between(start, stop):
+                problem = LOST_HISTORY
             elif receipt in self.altered:
                 problem = "the bodies are not those that were sent"
             elif any(self.needed.overlaps(*each) for each in absent):
@@ -121,6 +126,7 @@ class PartitionAudit:
             state = SavedStateNeeds(max((stop for _, stop in self._listed), default=0), list(self._listed))
         self._end, self._needed, self._lost = state.end, union(state.offsets), union(state.lost)
         self._removed = union(state.removed)
+        self._jumps = state.jumps
         self.messages = self._intact.count()
 
     def _violation(self, audit: str, offset: int | None, detail: str) -> None:
@@ -191,6 +197,7 @@ class PartitionAudit:
             needed=self._needed,
             lost=self._lost,
             removed=self._removed,
+            jumps=self._jumps,
             altered=altered,
         )
 

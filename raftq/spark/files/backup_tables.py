@@ -14,7 +14,7 @@ import pyarrow as pa
 from raftq.base import batch
 from raftq.base.ids import Offset, Partition, QueueId
 from raftq.broker.queue.administration.skipped import may_lack_record
-from raftq.client.reading.absent import OffsetSet
+from raftq.client.reading.absent import OffsetSet, united
 from raftq.copies.backup.manifest import SavedPiece
 from raftq.copies.backup.repository import BackupRepository
 from raftq.errors import Corrupted, InvalidArgument
@@ -75,7 +75,7 @@ class BackupScan:
             state = shares.read_state(repository, place, self.states[place])
             # A task has only its own pieces. The manifest lists the others, and is large.
             pieces = self._all_pieces(repository, place) if may_lack_record(state) else []
-            return shares.absent_offsets(repository, place, state, pieces).skipped
+            return shares.absent_offsets(repository, place, state, pieces).skipped | united(state.jumps)
         except Corrupted as error:
             if self.options.fails:
                 raise shares.damaged(str(self.location.name), place, error) from error

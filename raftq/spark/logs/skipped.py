@@ -2,20 +2,22 @@
 
 A standby queue copies one of another cluster. The last state of its Raft group records the skipped offsets,
 unless the queue was deleted, or an older node has lost the record. Only then is the group's whole log searched.
+From feature level 10, a promotion jumps instead, over batches that the log may still store.
 This module does not import Spark.
 """
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
 from raftq.base.ids import Partition, QueueId
+from raftq.base.jumps import Jumps
 from raftq.broker.queue.administration.skipped import may_lack_record, skipped
 from raftq.broker.queue.machine import QueueMachine
-from raftq.client.reading.absent import AbsentOffsets, united
+from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, united
 from raftq.errors import Busy, Corrupted, RaftqError
-from raftq.past.moves import skip_markers_in
+from raftq.past.moves import skip_markers_in, state_of
 from raftq.spark.logs import machine_replay
 from raftq.spark.logs.copies import CopyChoice
 from raftq.spark.logs.plan import PlannedReplica, by_group, portions
@@ -40,6 +42,7 @@ def find_skipped(planned: Sequence[PlannedReplica], choice: CopyChoice) -> Absen
     groups = {group: each for group, each in by_group(planned).items() if group in imported}
     found: _Found = set()
     recorded: set[_Key] = set()
+    absent: AbsentInLogs = {}
     for replicas in groups.values():
         machine = last_state(replicas)
         if machine is None:
@@ -48,16 +51,41 @@ def find_skipped(planned: Sequence[PlannedReplica], choice: CopyChoice) -> Absen
             for partition in machine.partitions_of(queue):
                 key = queue, partition.number
                 found.update((key, each) for each in skipped(partition))
+                if partition.jumps:
+                    absent[key] = of_jumps(partition.jumps)
                 if not may_lack_record(partition):
                     recorded.add(key)
     for group, replicas in groups.items():
         if wanted := imported[group] - recorded:
             found |= _from_best(replicas, partial(_in_earlier_states, wanted)) or set()
             found.update(_in_marker_commands(wanted, replicas))
+            absent = jumps_in_log(replicas, wanted) | absent
     by_partition: dict[_Key, list[tuple[int, int]]] = {}
     for key, offsets in found:
         by_partition.setdefault(key, []).append(offsets)
-    return {key: AbsentOffsets(skipped=united(sorted(ranges))) for key, ranges in by_partition.items()}
+    for key, ranges in by_partition.items():
+        absent[key] = AbsentOffsets(skipped=united(sorted(ranges))) | absent.get(key, NOTHING_ABSENT)
+    return absent
+
+
+def of_jumps(jumps: Jumps) -> AbsentOffsets:
+    return AbsentOffsets(removed=united(jumps), jumps=jumps)
+
+
+def jumps_in(states: Iterable[QueueMachine], partitions: Collection[tuple[int, int]]) -> AbsentInLogs:
+    """The jumps of each partition in the last of the states that has it."""
+    found: dict[tuple[int, int], Jumps] = {}
+    for machine in states:
+        for queue, number in partitions:
+            state = state_of(machine, QueueId(queue), Partition(number))
+            if state is not None and state.jumps:
+                found[queue, number] = state.jumps
+    return {key: of_jumps(jumps) for key, jumps in found.items()}
+
+
+def jumps_in_log(replicas: Sequence[PlannedReplica], partitions: Collection[tuple[int, int]]) -> AbsentInLogs:
+    """Replay a group's whole log for the jumps of partitions that its last state may lack. Raises: Busy."""
+    return _from_best(replicas, lambda one: jumps_in(_states(one, from_oldest=True), partitions)) or {}
 
 
 def last_state(replicas: Sequence[PlannedReplica]) -> QueueMachine | None:

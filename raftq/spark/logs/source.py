@@ -58,9 +58,10 @@ class BatchPortion(NamedTuple):
     absent: AbsentInLogs
 
     def is_chosen(self, group: int, stamp: Stamp) -> bool:
-        """Whether this copy of a batch counts. None does if a standby queue's promotion has skipped it."""
+        """Whether this copy of a batch counts. None does if a standby queue's promotion has left it out."""
         absent = self.absent.get((stamp.queue, stamp.partition), NOTHING_ABSENT)
-        is_skipped = stamp.base_offset + stamp.count - 1 in absent.skipped
+        last = stamp.base_offset + stamp.count - 1
+        is_skipped = last in absent.skipped or absent.jumps.covers(last)
         return self.choice.includes(group, stamp) and not is_skipped
 
 

@@ -22,9 +22,9 @@ from raftq.base.text.parsing import LOST_AND_FOUND
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.absent import may_remove
 from raftq.copies.stores.opening import is_s3, open_s3
-from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotFound
+from raftq.errors import Busy, ClusterMismatch, InvalidArgument, OffsetOutOfRange, QueueNotFound
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline.export_continuity import check_continuity
+from raftq.spark.pipeline.export_continuity import check_continuity, is_successor, lost_exports
 from raftq.spark.pipeline.interval_export import export_intervals, older_messages
 from raftq.spark.pipeline.recordings import export_files, s3_files
 from raftq.spark.pipeline.recordings.export_files import Location
@@ -90,7 +90,8 @@ def export(
         since: For a log archive, the earliest log time of a message: a datetime, ISO 8601, seconds since
             1970, or a duration before now such as "24h".
         until: For a log archive, the log time before which the export ends.
-        allow_gaps: Continue if retention removed messages since the last export, or a log archive has a gap.
+        allow_gaps: Continue if retention removed messages since the last export, the source has lost exported
+            messages, or a log archive has a gap.
         spark: The session to run on. Without one, a session is started and stopped.
         master: The Spark master of that session.
         progress: Called with a description, the work done and the total.
@@ -114,13 +115,13 @@ def export(
         _raise_first(failures, 0)
     warnings = list(recording.gaps)
     with _locked(destination, warnings.append) as root:
-        manifest = _prepare(root, recording, queues, failures)
+        manifest = _prepare(root, recording, queues, failures, warnings)
         progress("starting Spark", 0, None)
         with spark_tasks.executors(spark, master, "raftq export") as executors:
             if recording.connection is not None and recording.queues:
                 # Starting Spark can take longer than a short retention keeps messages.
                 recording = reopen(recording.connection, list(recording.queues))
-                manifest = _prepare(root, recording, queues, failures)
+                manifest = _prepare(root, recording, queues, failures, warnings)
             earlier = _partitions(root, _without_failed(recording, failures))
             before = {part for each in earlier for part in each.parts}
             warnings += check_continuity(executors, earlier, recording, failures)
@@ -243,7 +244,7 @@ def _is_empty(root: Location) -> bool:
 
 
 def _prepare(
-    root: Location, recording: Recording, named: Sequence[str], failures: Failures
+    root: Location, recording: Recording, named: Sequence[str], failures: Failures, warnings: list[str]
 ) -> export_files.ExportManifest:
     """Enter the recording's queues in the manifest.
 
@@ -255,13 +256,23 @@ def _prepare(
     for name, queue in recording.queues.items():
         new = export_files.ExportedQueue(queue.id, queue.partitions, queue.config)
         known = manifest.queues.setdefault(name, new)
-        if known.id != queue.id:
+        has_jumped = any(absent.jumps for absent in queue.absent.values())
+        exported = export_files.exported_partitions(root, name, known) if has_jumped else []
+        if known.id != queue.id and not (exported and is_successor(exported, recording)):
             if named or _cluster_of(known.id) != _cluster_of(queue.id) or _has_files(root, name):
                 failures[name] = _mismatch(root, name, known.id, queue.id)
                 if _cluster_of(queue.id) not in clusters:
                     raise failures[name]
                 continue
             known = manifest.queues[name] = new
+            exported = []
+        losses = list(lost_exports(exported, recording))
+        if losses and not recording.allow_gaps:
+            advice = "Export to a new directory, or use --allow-gaps to keep them and go on at the first new message"
+            failures[name] = OffsetOutOfRange(f"{losses[0]}. {advice}", reason="lost_history")
+            continue
+        warnings += losses
+        known.id = queue.id
         if recording.is_ordered and not recording.allow_gaps:
             with isolated(name, failures):  # It records the queue's error, and goes on.
                 export_files.refuse_unfinished(root, name, known)

@@ -1,8 +1,11 @@
 """Checks that the source of `raftq export` continues the messages that the export holds.
 
-An export continues at an offset. A cluster that has lost messages, as in a cold restore, keeps its id and gives their
-offsets to other messages, which the export would pass over. So each partition's last exported message is compared with
-the source's message of that offset. Nothing is concluded if either side has deleted it.
+An export continues at an offset. If that is inside one of the source's jumps, it holds messages that the source has
+lost. A cluster that went back without a jump gives their offsets to other messages, which the export would pass over.
+So each partition's last exported message is also compared with the source's message of that offset. Nothing is
+concluded if either side has deleted it.
+
+A restore, a promotion or a recovery can give the queue another id. Then only that comparison shows that it is the same.
 
 Exported files are the user's, who may rewrite them or put them in cold storage. One that cannot be compared is only a
 warning. A failure would repeat in every run, until retention has removed messages that are not exported.
@@ -19,6 +22,7 @@ import pyarrow as pa
 from raftq.base.limits import OFFSET_MAX
 from raftq.client.partitions import PartitionClient
 from raftq.errors import AccessDenied, Corrupted, InvalidArgument, OffsetOutOfRange
+from raftq.spark.connection import loop_thread
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.export_files import ExportedFile, ExportedPartition
@@ -44,6 +48,38 @@ class _Comparison(NamedTuple):
     unchecked: dict[str, str]
     """By queue, why one of its files could not be compared."""
     failures: Failures
+    confirmed: set[QueuePartition]
+    """The partitions whose last exported message the source has."""
+
+
+def lost_exports(exported: Sequence[ExportedPartition], recording: Recording) -> Iterator[str]:
+    """Describe each partition that was exported in a time which the source has lost, unless that was accepted."""
+    for each in exported:
+        jumps = recording.absent_in(each.key).jumps
+        # The export may have passed an earlier jump, and got no message after it.
+        end = each.jumps.skip_back(each.held.stop)
+        if jumps.has_lost(each.held.stop) and (jumps.has_lost(end) or jumps.skip(end) < each.held.stop):
+            name, partition = each.key
+            yield (
+                f"the source has lost exported messages of queue {name!r}, partition {partition}: a restore, a "
+                f"promotion or a recovery has taken it back to offset {jumps.skip_back(each.held.stop)}"
+            )
+
+
+def is_successor(exported: Sequence[ExportedPartition], recording: Recording) -> bool:
+    """Whether a queue with another id is the exported one, after its history went back."""
+    for each in exported:
+        jumps = recording.absent_in(each.key).jumps
+        if not jumps or jumps[-1].stop <= each.held.stop:
+            return False
+    last_files = {partition.key: partition.parts[-1] for partition in exported if partition.parts}
+    splits = [split for split in recording.splits if _last_offsets(last_files, split)]
+    with loop_thread() as thread:
+        comparison = thread.run(_compare(last_files, replace(recording, splits=splits)))
+    if comparison.replaced:
+        return False
+    # Lost messages cannot be compared, but then the export goes on only if the user accepts that.
+    return bool(comparison.confirmed) or any(lost_exports(exported, recording))
 
 
 def check_continuity(
@@ -93,7 +129,7 @@ def _last_offsets(last_files: _LastFiles, split: InputSplit) -> dict[QueuePartit
 
 
 async def _compare(last_files: _LastFiles, recording: Recording) -> _Comparison:
-    comparison = _Comparison(replaced=set(), unchecked={}, failures={})
+    comparison = _Comparison(replaced=set(), unchecked={}, failures={}, confirmed=set())
     async with recording.client() as client:
         for split in recording.splits:
             offsets = _last_offsets(last_files, split)
@@ -133,5 +169,7 @@ def _compare_file(key: QueuePartition, file: ExportedFile, message: pa.RecordBat
     except (Corrupted, AccessDenied, InvalidArgument, PermissionError) as error:
         comparison.unchecked[name] = str(error)
         return
-    if not last.equals(pa.Table.from_batches([message.select(_COMPARED)])):
+    if last.equals(pa.Table.from_batches([message.select(_COMPARED)])):
+        comparison.confirmed.add(key)
+    else:
         comparison.replaced.add(key)

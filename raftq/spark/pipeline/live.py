@@ -15,24 +15,33 @@ A stream's offset is `{queue: {"id": ..., "origin": [...], "next": [...]}}`, one
 `id` tells a queue from a later one of the same name. `origin` is where the stream began: Spark does
 not store the initial offset of a Python source, so a repeated first micro-batch takes it from here
 instead of resolving "latest" again. `since` is the starting timestamp, if any, which may lie in the future.
+
+A restore, a promotion or a recovery makes the partitions jump (`base/jumps.py`), and may give the queue another id.
+`witness` has the partition, offset and digest of one message that the stream has read, which then shows that it is
+the same queue. `former` is the id that it had. A stream stays before a jump until a message follows it, because a
+second restore would make a position after the jump look lost.
 """
 
 import json
 import time
 import warnings
 import zlib
-from collections.abc import AsyncGenerator, Container, Iterator, Mapping
+from collections.abc import AsyncGenerator, Callable, Container, Coroutine, Iterator, Mapping
 from contextlib import ExitStack, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, tzinfo
+from functools import partial
 from itertools import pairwise
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
 import pyarrow as pa
 from pyspark.sql import types
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
+from xxhash import xxh3_64_hexdigest
 
+from raftq.base.ids import Offset, Partition
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.task_groups import together
 from raftq.client.blocking.bridge import Bridge
 from raftq.client.transport.queue_info import QueueInfo
@@ -86,6 +95,7 @@ _KEY_SHARES_MAX: Final = 8
 """Each task of a pass fetches its whole partition, so more of them would only load the leader."""
 
 StreamOffset = dict[str, Any]
+_Result = TypeVar("_Result")
 
 
 class KeyBucket(NamedTuple):
@@ -117,6 +127,16 @@ class LiveOffsetRange(InputPartition):
     keys: KeyBucket | None = None
     is_cut_pass: bool = False
     """The task has some of the offsets of a pass, and another task has the end."""
+    jumps: Jumps = NO_JUMPS
+
+    @property
+    def messages(self) -> int:
+        return self.jumps.messages_between(self.offsets.start, self.offsets.stop) if self.offsets else 0
+
+    def pieces(self, size: int) -> "list[LiveOffsetRange]":
+        """Divide the range into parts of `size` messages."""
+        cuts = [self.jumps.advance(self.offsets.start, at) for at in range(0, self.messages, size)]
+        return [replace(self, offsets=range(*bounds)) for bounds in pairwise([*cuts, self.offsets.stop])]
 
     def wanted_in(self, block: pa.RecordBatch) -> pa.RecordBatch:
         if self.since_us is not None:
@@ -134,6 +154,7 @@ class _QueueBounds(NamedTuple):
     id: str
     held: list[range]
     """The retained offsets of each partition."""
+    jumps: list[Jumps]
 
 
 def _check_schema(schema: types.StructType) -> None:
@@ -224,7 +245,9 @@ class _LiveSourceBase:
         for name in self._names:
             with self._deletion_is_loss() if name in known else nullcontext():
                 info = await client.queue_info(name)
-                found[name] = _QueueBounds(info, f"{cluster}/{info.id}", await client.bounds(info))
+                extents = await client.extents(info)
+                held = [extent.held for extent in extents]
+                found[name] = _QueueBounds(info, f"{cluster}/{info.id}", held, [extent.jumps for extent in extents])
         return found
 
     def _wanted(self, name: str, partitions: int, side: str) -> list[int]:
@@ -262,9 +285,22 @@ class _LiveSourceBase:
         wanted, offsets = self._wanted(queue.name, len(queue.groups), side), []
         for partition, readable in held.items():
             offset = wanted[partition]
+            if offset > 0:
+                self._check_survived(queue.name, partition, offset, await client.jumps(queue, partition))
             offset = {EARLIEST: readable.start, LATEST: readable.stop}.get(offset, offset)
             offsets.append(self._within(queue.name, partition, offset, readable.stop))
         return offsets
+
+    def _check_survived(self, name: str, partition: int, position: int, jumps: Jumps) -> None:
+        if jumps.has_lost(position):
+            self._data_loss(
+                OffsetOutOfRange(
+                    f"offset {position} of queue {name!r}, partition {partition} is in lost history: a restore, a "
+                    f"promotion or a recovery has taken the partition back to offset {jumps.skip_back(position)}, "
+                    f"and new messages start at {jumps.skip(position)}; {_ADVICE}",
+                    reason="lost_history",
+                )
+            )
 
     def _within(self, name: str, partition: int, offset: int, end: int) -> int:
         if offset > end:
@@ -278,13 +314,10 @@ class _LiveSourceBase:
 
     def _split(self, ranges: list[LiveOffsetRange]) -> list[list[LiveOffsetRange]]:
         """The pieces of each range, for `minPartitions`. An empty range has none."""
-        if sum(bool(each.offsets) for each in ranges) >= self._min_tasks:
-            return [[each] if each.offsets else [] for each in ranges]
-        size = max(sum(len(each.offsets) for each in ranges) // self._min_tasks, 1)
-        return [
-            [replace(each, offsets=each.offsets[at : at + size]) for at in range(0, len(each.offsets), size)]
-            for each in ranges
-        ]
+        if sum(bool(each.messages) for each in ranges) >= self._min_tasks:
+            return [[each] if each.messages else [] for each in ranges]
+        size = max(sum(each.messages for each in ranges) // self._min_tasks, 1)
+        return [each.pieces(size) for each in ranges]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         # Spark substitutes a partition of its own when none was planned.
@@ -379,6 +412,7 @@ class LiveReader(_LiveSourceBase, DataSourceReader):
                 ranges += await self._requested(client, queue, range(len(queue.groups)))
         if self._min_tasks > 1:
             for each in ranges:
+                each.jumps = await client.jumps(each.queue, each.partition)
                 each.is_pass = each.is_pass and await _removes_messages(client, each)
         return ranges
 
@@ -474,11 +508,19 @@ async def _removes_messages(client: PipelineClient, whole: LiveOffsetRange) -> b
     """Whether the queue has `keep_last`, or the partition has removed offsets."""
     if whole.queue.config.get("keep_last"):
         return True
-    return bool(await client.removed(whole.queue, whole.partition, range(whole.offsets.stop)))
+    return await _has_removed(client, whole, range(whole.offsets.stop))
+
+
+async def _has_removed(client: PipelineClient, task: LiveOffsetRange, offsets: range) -> bool:
+    removed = await client.removed(task.queue, task.partition, offsets)
+    if not removed:
+        return False
+    jumps = await client.jumps(task.queue, task.partition)
+    return any(jumps.messages_between(*each) for each in removed.ranges)
 
 
 async def _warn_of_removals(client: PipelineClient, task: LiveOffsetRange) -> None:
-    if await client.removed(task.queue, task.partition, task.offsets):
+    if await _has_removed(client, task, task.offsets):
         warnings.warn(
             f"queue {task.queue.name!r} began to remove messages after this DataFrame was planned, "
             "so it may lack a key that was overwritten during the query; load it again",
@@ -532,7 +574,7 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
             for name, queue in (await self._look_up(client)).items():
                 held, from_earliest = dict(enumerate(queue.held)), self._from_earliest(queue.info)
                 starts = await self._resolve(client, queue.info, held, "starting")
-                found[name] = _beginning(queue, starts)
+                found[name] = _beginning(queue, list(map(Jumps.skip_back, queue.jumps, starts)))
                 if "starting" in self._times:
                     found[name]["since"] = self._time_us("starting")
                 self._from_backlog |= {(name, at) for at in held if held[at] and from_earliest[at]}
@@ -554,10 +596,13 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
 
     def _refresh(self, after: float = 0.0) -> None:
         time.sleep(after)
+        self._queues = self._poll(lambda client: self._look_up(client, self._known))
+
+    def _poll(self, request: Callable[[PipelineClient], Coroutine[Any, Any, _Result]]) -> _Result:
         if self._poller is None:
             self._poller = self._resources.enter_context(self._connection.on_thread())
         thread, client = self._poller
-        self._queues = thread.run(self._look_up(client, self._known))
+        return thread.run(request(client))
 
     def latestOffset(self, start: StreamOffset, limit: ReadLimit) -> StreamOffset:  # noqa: N802
         self._known.update(start)
@@ -565,38 +610,65 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
             self._refresh(_IDLE_SECONDS if self._is_idle else 0.0)
         if any(_is_behind(queue, start.get(name)) for name, queue in self._queues.items()):
             self._refresh(_STALE_LEADER_SECONDS)
-        end, waiting = {}, {}
+        end: StreamOffset = {}
+        waiting: list[LiveOffsetRange] = []
         for name, queue in self._queues.items():
             known = start.get(name)
             if known is None or not self._is_same(queue, known, start):
                 known = _beginning(queue, [held.start for held in queue.held])
             end[name] = start.get(name, {}) | known | {"next": []}
+            if known["id"] != queue.id:
+                end[name] |= {"id": queue.id, "former": known["id"]}
             positions = _padded(known["next"], len(queue.held))
             for partition, (offset, held) in enumerate(zip(positions, queue.held, strict=False)):
+                jumps = queue.jumps[partition]
+                self._check_survived(name, partition, offset, jumps)
                 first = max(self._within(name, partition, offset, held.stop), held.start)
-                waiting[name, partition] = range(first, held.stop)
-        counts = [len(offsets) for offsets in waiting.values()]
+                waiting.append(LiveOffsetRange(queue.info, partition, range(first, held.stop), jumps=jumps))
+        counts = [each.messages for each in waiting]
         if isinstance(limit, ReadMaxRows):
             counts = _shares(counts, limit.max_rows)
-        for ((name, _), offsets), count in zip(waiting.items(), counts, strict=True):
-            end[name]["next"].append(offsets.start + count)
+        witnesses: dict[str, tuple[QueueInfo, int, int]] = {}
+        for each, count in zip(waiting, counts, strict=True):
+            stop = each.jumps.skip_back(each.jumps.advance(each.offsets.start, count))
+            end[each.queue.name]["next"].append(stop)
+            if count:
+                witnesses[each.queue.name] = each.queue, each.partition, stop - 1
+        for name, (info, partition, offset) in witnesses.items():
+            if digest := self._poll(partial(_digest_of, info, partition, offset)):
+                end[name]["witness"] = [partition, offset, digest]
         for name, last in end.items():
             # A lagging node may not know the newest partitions yet; they keep their positions.
-            if name in start and start[name]["id"] == last["id"]:
+            if name in start and start[name]["id"] in {last["id"], last.get("former")}:
                 last["next"] += start[name]["next"][len(last["next"]) :]
         end = {name: start[name] for name in self._names if name in start} | end  # Deleted ones.
         self._is_idle = end == start
         return end
 
     def reportLatestOffset(self) -> StreamOffset:  # noqa: N802
-        return {name: {"next": [held.stop for held in queue.held]} for name, queue in self._queues.items()}
+        return {
+            name: {"next": [jumps.skip_back(held.stop) for held, jumps in zip(queue.held, queue.jumps, strict=True)]}
+            for name, queue in self._queues.items()
+        }
+
+    def _is_successor(self, queue: _QueueBounds, known: dict[str, Any]) -> bool:
+        """Whether a queue with another id is the one in the checkpoint, after its history went back."""
+        positions = list(zip(queue.jumps, known["next"], strict=False))
+        if not all(jumps and position < jumps[-1].stop for jumps, position in positions):
+            return False
+        if any(jumps.has_lost(position) for jumps, position in positions):
+            return True  # Lost messages cannot be compared, but then the stream goes on only if the user accepts that.
+        if "witness" not in known:
+            return False
+        partition, offset, digest = known["witness"]
+        return partition < len(queue.held) and self._poll(partial(_digest_of, queue.info, partition, offset)) == digest
 
     def _is_same(self, queue: _QueueBounds, known: dict[str, Any], unread: StreamOffset) -> bool:
         """Whether the queue is the one in the checkpoint. If not, report a data loss.
 
         `unread` has the first offsets that the stream may not have processed.
         """
-        if known["id"] == queue.id:
+        if known["id"] == queue.id or self._is_successor(queue, known):
             return True
         offsets = {
             name: dict(enumerate(_padded(unread.get(name, {}).get("next", []), len(each.held))))
@@ -625,8 +697,26 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
             for partition, bounds in enumerate(zip(starts, last["next"], strict=True)):
                 # Until the first read of a partition, "earliest" moves on with retention.
                 from_earliest = first is None or (start == self._initial and (name, partition) in self._from_backlog)
-                ranges.append(LiveOffsetRange(queue.info, partition, range(*bounds), from_earliest, last.get("since")))
+                jumps = queue.jumps[partition] if partition < len(queue.jumps) else NO_JUMPS
+                for position in bounds:  # Spark repeats a micro-batch that had not finished, as it was planned.
+                    self._check_survived(name, partition, position, jumps)
+                since = last.get("since")
+                ranges.append(LiveOffsetRange(queue.info, partition, range(*bounds), from_earliest, since, jumps=jumps))
         return [piece for pieces in self._split(ranges) for piece in pieces]
+
+
+async def _digest_of(queue: QueueInfo, partition: int, offset: int, client: PipelineClient) -> str | None:
+    """A hash of what every copy of a message has, or None if it is not retained."""
+    try:
+        reply = await client.reads(queue).raw_read(Partition(partition), Offset(offset), max_bytes=1)
+    except QueueNotFound:  # The next look-up reports it.
+        return None
+    for block in blocks.decode(reply.batches[:1]):
+        if offset in blocks.offsets_of(block):
+            message = blocks.trim(block, range(offset, offset + 1))
+            content = [blocks.to_list(message[name]) for name in ("key", "body")]
+            return xxh3_64_hexdigest(repr((content, blocks.micros(message["timestamp"]).tolist())).encode())
+    return None
 
 
 def _first_offsets(start: StreamOffset, end: StreamOffset) -> StreamOffset:
@@ -634,7 +724,7 @@ def _first_offsets(start: StreamOffset, end: StreamOffset) -> StreamOffset:
     found = {}
     for name, last in end.items():
         first = start.get(name)
-        continues = first and (first["id"], first["origin"]) == (last["id"], last["origin"])
+        continues = first and first["id"] in {last["id"], last.get("former")} and first["origin"] == last["origin"]
         found[name] = first if continues else {"next": last["origin"]}
     return found
 

@@ -13,14 +13,15 @@ from typing import Final, Literal, NamedTuple
 
 from pyspark.sql import SparkSession
 
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.reserved_names import MIRRORED_FROM_CURSOR
 from raftq.base.task_groups import together
-from raftq.client.reading.absent import NO_OFFSETS, OffsetSet
+from raftq.client.reading.absent import NO_OFFSETS, OffsetSet, united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.mirrors.comparison import CopiedRun, MirrorComparison, dropped_copies
 from raftq.federation.mirrors.mirror import producer_name
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.client import PipelineClient, producer_id
+from raftq.spark.client import Extent, PipelineClient, producer_id
 from raftq.spark.connection import Connection
 
 _TASK_MESSAGES: Final = 1_000_000
@@ -91,11 +92,13 @@ def audit_mirror(
     held = dict(enumerate(source.call(lambda client: client.bounds(original))))
     sides = _MirrorEndpoints(source, target, original, copy, producer_id(name))
     with spark_tasks.executors(spark, master, "raftq mirror audit") as executors:
-        copied = dict(enumerate(target.call(lambda client: client.bounds(copy))))
+        extents = target.call(lambda client: client.extents(copy))
+        copied = {partition: extent.held for partition, extent in enumerate(extents)}
         tasks = [
-            (partition, offsets[at : at + _TASK_MESSAGES])
-            for partition, offsets in copied.items()
-            for at in range(0, len(offsets), _TASK_MESSAGES)
+            (partition, range(at, min(at + _TASK_MESSAGES, stop)))
+            for partition, (offsets, jumps) in enumerate(extents)
+            for start, stop in jumps.missing(offsets.start, offsets.stop)
+            for at in range(start, stop, _TASK_MESSAGES)
         ]
         results = executors.map(partial(_compare, sides), tasks)
     found = Counter[str]()
@@ -110,16 +113,23 @@ def audit_mirror(
     left_out = source.call(partial(_left_out, original, held))
     removed_copies = target.call(partial(_removed, copy, copied))
     for partition, offsets in held.items():
+        copies, jumps = extents[partition] if partition < len(extents) else Extent(range(0), NO_JUMPS)
+        # The target's offsets are renumbered without its jumps, which would pass for removed copies.
+        removed = (_without_jumps(range(*each), jumps) for each in removed_copies.get(partition, NO_OFFSETS).ranges)
         found += check_partition(
             _PartitionOffsets(offsets, left_out[partition]),
-            _PartitionOffsets(copied.get(partition, range(0)), removed_copies.get(partition, NO_OFFSETS)),
-            runs.get(partition, []),
+            _PartitionOffsets(_without_jumps(copies, jumps), united((each.start, each.stop) for each in removed)),
+            [run._replace(target=_without_jumps(run.target, jumps)) for run in runs.get(partition, [])],
             holes=holes[partition],
             complete_from=starts.get(partition, 0),
         )
     dropped = target.call(lambda client: dropped_copies(client, copy))
     found["undeliverable"] = max(found["undeliverable"], dropped)
     return MirrorReport(**found)
+
+
+def _without_jumps(offsets: range, jumps: Jumps) -> range:
+    return range(jumps.messages_between(0, offsets.start), jumps.messages_between(0, offsets.stop))
 
 
 async def _removed(queue: QueueInfo, held: dict[int, range], client: PipelineClient) -> dict[int, OffsetSet]:

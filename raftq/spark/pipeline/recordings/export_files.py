@@ -29,6 +29,7 @@ import pyarrow.parquet as pq
 
 from raftq.base.env.lookups import entries, is_present
 from raftq.base.env.syncing import sync_path
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.limits import MAX_PARTITIONS, MIB, SECOND
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.broker.queue.config import check_queue_name
@@ -86,7 +87,9 @@ class ExportedQueue(msgspec.Struct):
     is_unfinished: bool = False
     """Whether the files beyond `offsets` may have holes; see `interval_export`."""
     removed: dict[int, list[tuple[int, int]]] = {}
-    """The offsets that `keep_last` or `delete_key` had removed before they could be exported."""
+    """The offsets that `keep_last` or `delete_key` had removed before they could be exported, and jumps."""
+    jumps: dict[int, list[tuple[int, int]]] = {}
+    """The source's jumps as of the last run. The files have messages inside one only if that loss was accepted."""
 
     def note_removed(self, partition: int, ranges: Iterable[tuple[int, int]]) -> None:
         """Record those of the removed ranges that are beyond `offsets`. What is exported stays."""
@@ -101,10 +104,15 @@ class ExportedQueue(msgspec.Struct):
             skipped = self.absent_in(partition).skipped | absent.skipped
             self.skipped[partition] = list(skipped.ranges)
         self.note_removed(partition, absent.removed.ranges)
+        # A source that has none, or only older ones, is an older copy.
+        if absent.jumps and absent.jumps[-1].stop > max((stop for _, stop in self.jumps.get(partition, ())), default=0):
+            self.jumps[partition] = list(absent.jumps)
 
     def absent_in(self, partition: int) -> AbsentOffsets:
         return AbsentOffsets(
-            skipped=OffsetSet(self.skipped.get(partition, ())), removed=OffsetSet(self.removed.get(partition, ()))
+            skipped=OffsetSet(self.skipped.get(partition, ())),
+            removed=OffsetSet(self.removed.get(partition, ())),
+            jumps=Jumps.of(self.jumps.get(partition, ())),
         )
 
 
@@ -220,6 +228,7 @@ class ExportedPartition(NamedTuple):
     parts: list[ExportedFile]
     is_sparse: bool = False
     """Whether its files may lack removed offsets."""
+    jumps: Jumps = NO_JUMPS
 
     @property
     def offsets(self) -> dict[QueuePartition, range]:
@@ -227,7 +236,7 @@ class ExportedPartition(NamedTuple):
 
     @property
     def weight(self) -> int:
-        return len(self.held)
+        return self.jumps.messages_between(self.held.start, self.held.stop)
 
     async def read(
         self, _client: PartitionClient | None, resume: Mapping[QueuePartition, int]
@@ -276,7 +285,9 @@ def exported_partitions(root: Location, name: str, queue: ExportedQueue) -> list
         edges = [*queue.offsets.get(partition, ()), *(at for part in parts for at in part[:2])]
         held = range(min(edges), max(edges))
         is_sparse = partition in queue.removed
-        found.append(ExportedPartition((name, partition), held, sorted(parts), is_sparse))
+        found.append(
+            ExportedPartition((name, partition), held, sorted(parts), is_sparse, queue.absent_in(partition).jumps)
+        )
     return found
 
 
@@ -306,7 +317,7 @@ def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> R
             queue.discarded,
             queue.repeats,
             queue.has_one_window,
-            {number: queue.absent_in(number) for number in (*queue.skipped, *queue.removed)},
+            {number: queue.absent_in(number) for number in (*queue.skipped, *queue.removed, *queue.jumps)},
         )
         splits += exported_partitions(root, name, queue)
     recording = Recording(str(root), queues, splits, has_deliveries=False)

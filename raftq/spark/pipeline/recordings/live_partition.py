@@ -37,7 +37,7 @@ class LivePartition(NamedTuple):
 
     @property
     def weight(self) -> int:
-        return len(self.held)
+        return self.absent.jumps.messages_between(self.held.start, self.held.stop)
 
     async def read(
         self,

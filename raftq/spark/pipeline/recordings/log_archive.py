@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from raftq.archive.format import folder
 from raftq.archive.repository import ArchiveRepository
+from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.errors import OffsetOutOfRange
 from raftq.past.catalog import Catalog
 from raftq.past.record import utc
@@ -57,7 +58,10 @@ def open_log_archive(
     logs.leave_out(missing.keys())
     records = read_duplicate_records(logs, source.parts_with_batches, names.keys())
     cluster = logs.contents.origin.owner
-    queues = recorded_queues(logs.catalog, cluster, names, records, source.copies.absent)
+    absent = dict(source.copies.absent)
+    for key, jumped in source.jumps(names.keys()).items():
+        absent[key] = jumped | absent.get(key, NOTHING_ABSENT)
+    queues = recorded_queues(logs.catalog, cluster, names, records, absent)
     unbounded = _interval_splits(source, names) if by_interval else group_splits(source, names, queues)
     splits = [split._replace(span=span) for split in unbounded]
     lacking = [*(gap.text for gap in gaps), *_describe_namesakes(logs.catalog, names, span)]

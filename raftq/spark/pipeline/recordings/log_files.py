@@ -24,7 +24,7 @@ from raftq.errors import Corrupted, InvalidArgument
 from raftq.past.catalog import Catalog
 from raftq.past.inventory import NodeFiles
 from raftq.past.record import utc
-from raftq.spark.logs.absent import find_removed, of_queue
+from raftq.spark.logs.absent import find_absent, of_queue
 from raftq.spark.logs.copies import CopyChoice, CopySeries, GroupCopies
 from raftq.spark.logs.nodes import NodeSource, open_nodes
 from raftq.spark.logs.plan import (
@@ -317,7 +317,7 @@ def recording_of(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) 
             problem = "; ".join(one.replica.problems) or "a segment is missing"
             raise _corrupted_replica(one.directory, problem)
     absent = dict(source.copies.absent)
-    for key, removed in find_removed(source.planned, catalog, names).items():
+    for key, removed in find_absent(source.planned, catalog, names).items():
         absent[key] = removed | absent.get(key, NOTHING_ABSENT)
     records = {}
     records_in = cache(lambda group: read_replica(most_recent(source.groups[group])))

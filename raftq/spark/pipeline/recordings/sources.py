@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftq.archive.repository import ArchiveRepository
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.task_groups import together
 from raftq.client.partitions import PartitionClient
@@ -15,6 +16,7 @@ from raftq.copies.stores.opening import is_s3, open_s3
 from raftq.errors import InvalidArgument
 from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.connection import Connection
+from raftq.spark.logs.skipped import of_jumps
 from raftq.spark.opening import open_source
 from raftq.spark.pipeline.recordings import duplicate_records, export_files, log_files
 from raftq.spark.pipeline.recordings.backup_files import open_backup
@@ -103,7 +105,9 @@ async def _open_cluster(
             absent = await together(client.absent(info, at, range(OFFSET_MAX)) for at in partitions)
             # The bounds come later, so they include whatever has superseded the removed messages.
             bounds = await client.bounds(info)
-            discarded = await _discarded(client, name) if info.config.get("dedup_window_us") else {}
+            jumps = await together(client.jumps(info, at) for at in partitions)
+            absent = [each | of_jumps(own) for each, own in zip(absent, jumps, strict=True)]
+            discarded = await _discarded(client, name, jumps) if info.config.get("dedup_window_us") else {}
             repeats = await duplicate_records.read_cluster(client, name, len(info.groups))
             queues[name] = RecordedQueue(
                 f"{cluster}/{info.id}",
@@ -117,15 +121,23 @@ async def _open_cluster(
     return Recording(str(connection), queues, splits, connection)
 
 
-async def _discarded(client: PartitionClient, name: str) -> dict[int, tuple[int, int]]:
+async def _discarded(client: PartitionClient, name: str, jumps: Sequence[Jumps]) -> dict[int, tuple[int, int]]:
     """By partition, where the oldest subscription starts and how many messages it has discarded.
 
     A filtered subscription is left out, because its count says nothing about duplicates.
     """
+
+    def start_of(partition: int, end: int, messages: int) -> int:
+        own = jumps[partition] if partition < len(jumps) else NO_JUMPS  # The queue may just have grown.
+        return own.advance(0, own.messages_between(0, end) - messages)
+
     description = await client.describe_queue(name)
     return {
         each.partition: min(
-            (each.next_offset - one.depth - one.settled - one.dead - one.discarded, one.discarded)
+            (
+                start_of(each.partition, each.next_offset, one.depth + one.settled + one.dead + one.discarded),
+                one.discarded,
+            )
             for subscription, one in each.subscriptions.items()
             if subscription not in description.filters
         )

@@ -12,6 +12,7 @@ import pyarrow as pa
 from xxhash import xxh3_64_intdigest
 
 from raftq.base.batch import ALWAYS_REPEATED, NO_DEDUP
+from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.limits import SECOND
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
@@ -38,6 +39,7 @@ class DuplicateMarker:
         record: DuplicateRecord | None = None,
         *,
         has_one_window: bool = False,
+        jumps: Jumps = NO_JUMPS,
     ) -> None:
         self._window_us = window_us
         self._record = record or DuplicateRecord([], [])
@@ -49,6 +51,7 @@ class DuplicateMarker:
         self._has_guessed = False
         self._is_unconfirmed = False
         """Whether `discarded` does not cover some guess."""
+        self._jumps = jumps
         self._next_offset = 0
         self._blind_until = 0
         """Until this log time the source may have known ids of messages that are not recorded."""
@@ -63,7 +66,7 @@ class DuplicateMarker:
     def mark(self, block: pa.RecordBatch) -> pa.RecordBatch:
         """The block with the column `IS_REPEAT`."""
         offsets, times = blocks.offsets_of(block), blocks.micros(block["log_time"])
-        if offsets.start > self._next_offset:
+        if offsets.start > self._jumps.skip(self._next_offset):
             self._blind_until = int(times[0]) + self._window_us
         self._next_offset = offsets.stop
         if block["dedup_hash"].null_count == len(block):

@@ -27,6 +27,7 @@ from raftq.base.limits import SECOND
 from raftq.base.task_groups import at_most, together
 from raftq.base.text.plurals import counted
 from raftq.client.partitions import Columns, PartitionClient, PartitionWriter, StoredBatch
+from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange
 from raftq.spark.client import PipelineClient
@@ -133,6 +134,7 @@ class _PartitionFeed:
             source.discarded.get(partition),
             source.repeats.get(partition),
             has_one_window=source.has_one_window,
+            jumps=source.absent.get(partition, NOTHING_ABSENT).jumps,
         )
         self._sends_repeats = bool(target.config.get("dedup_window_us"))
         self._order = None

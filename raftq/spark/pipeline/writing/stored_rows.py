@@ -14,7 +14,8 @@ from xxhash import xxh3_128_digest
 
 from raftq.spark.pipeline import blocks
 
-_OFFSET_BITS: Final = 48
+_OFFSET_BITS: Final = 53
+"""No offset has more, and the other ten bits of a signed 64-bit number hold any partition."""
 
 Runs = list[tuple[int, int]]
 """Positions as ranges, which keeps a task's result small."""

@@ -23,6 +23,7 @@ import pyarrow as pa
 from xxhash import xxh3_128_hexdigest
 
 from raftq.base.batch import read_header
+from raftq.base.jumps import FIRST_FLOOR, NO_JUMPS
 from raftq.base.limits import MAX_PRODUCERS
 from raftq.base.task_groups import together
 from raftq.base.text.plurals import counted
@@ -38,7 +39,7 @@ from raftq.spark.pipeline.writing.stored_rows import StoredRows
 ROWS_PER_VERSION: Final = 1 << 32
 
 _OFFSET_MODULUS: Final = 1 << 31
-"""A mark holds the version, the offset modulo this, and a last bit of 1."""
+"""A mark holds the version, the offset without jumps modulo this, and a last bit of 1."""
 _SEARCH_MESSAGES: Final = 10_000
 _ADVICE: Final = "run once with the option idempotent set to false, which publishes them again"
 QUERY_ID_ADVICE: Final = "set the option queryId to the id in the file `metadata` of the query's checkpoint"
@@ -186,9 +187,12 @@ class WriteHistory:
     async def _start(self, partition: int, mark: int, end: int) -> int:
         """Where the partition ended before the first run of this version."""
         base = self._write.version * ROWS_PER_VERSION
+        jumps = await self._client.jumps(self._queue, partition) if end >= FIRST_FLOOR else NO_JUMPS
+        sent = jumps.messages_between(0, end)
         if mark <= base:
-            mark = await self._mark(partition, base + end % _OFFSET_MODULUS * 2 + 1)
-        return max(end - (end - mark % ROWS_PER_VERSION // 2) % _OFFSET_MODULUS, 0)
+            mark = await self._mark(partition, base + sent % _OFFSET_MODULUS * 2 + 1)
+        sent_before = max(sent - (sent - mark % ROWS_PER_VERSION // 2) % _OFFSET_MODULUS, 0)
+        return min(jumps.skip(jumps.advance(0, sent_before)), end)
 
     async def own_rows(self, opened: list[ProducerPosition]) -> StoredRows:
         """What this task's number has stored. `opened` is its producer in each partition.
@@ -264,11 +268,12 @@ class WriteHistory:
         """This version's messages, searched backwards until `count` or an earlier version is found."""
         if not within:
             return
-        # `held` gives the retained offsets.
-        first = max(within.start, (await self._client.held(self._queue, partition)).start)
+        held, jumps = await self._client.extent(self._queue, partition)
+        first = max(within.start, held.start)
         stop, step, found = within.stop, max(count or 0, _SEARCH_MESSAGES), 0
         while stop > first:
-            offsets, is_passed = range(max(stop - step, first), stop), False
+            start = jumps.advance(first, max(jumps.messages_between(first, stop) - step, 0))
+            offsets, is_passed = range(start, stop), False
             stored: list[tuple[int, int]] = []
             async with aclosing(self._client.raw_batches(self._queue, partition, offsets)) as responses:
                 async for response in responses:
@@ -286,14 +291,14 @@ class WriteHistory:
                             found += len(block)
                             yield blocks.decrypt(block, self._client.keyring, self._queue)
             # With a count, the caller notices by itself that messages are missing.
-            if count is None and (gaps := list(united(stored).around(offsets))):
+            if count is None and (gaps := list((united(stored) | united(jumps)).around(offsets))):
                 self._incomplete_partitions.add(partition)
                 removed = await self._client.removed(self._queue, partition, offsets)
                 self._lacks_removed |= any(map(removed.overlapping, gaps))
             if found == count or (is_passed and count is None):
                 return
             stop, step = offsets.start, 2 * step
-        if first > within.start:
+        if jumps.messages_between(within.start, first):
             self._is_truncated = True
             self._incomplete_partitions.add(partition)
 
