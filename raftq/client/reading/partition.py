@@ -356,7 +356,7 @@ class PartitionReader(Generic[AnyMessage]):
 
     def _gap_error(self, gap: range) -> OffsetOutOfRange:
         text = f"offsets {gap.start} to {gap[-1]} of {self._name} are no longer retained; resume from {gap.stop}"
-        if gap.start == 0 and not self._reads.info.is_log:
+        if gap.start == self._jumps.skip(0) and not self._reads.info.is_log:
             text += (
                 '. Only a queue with retain="log" keeps its settled messages; '
                 'start at "earliest" to read what this one still stores'
