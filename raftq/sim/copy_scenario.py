@@ -6,10 +6,10 @@ In the end every standby is promoted, and a backup is restored.
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftq.base.limits import KIB, MIB
 from raftq.log.host.tuning import Tuning
@@ -17,6 +17,7 @@ from raftq.log.storage.sizes import Sizes
 from raftq.sim.copies.application import NAMES, RecordedApplication
 from raftq.sim.copies.archive import BackupArchive
 from raftq.sim.copies.failback import Failback
+from raftq.sim.copies.positions.episode import StoredPositions, WayBack
 from raftq.sim.copies.primary import SickPrimary
 from raftq.sim.copies.record import ClientRecord, Findings
 from raftq.sim.copies.standby import StandbyOperator
@@ -56,18 +57,42 @@ _BACKLOG_STEPS: Final = (6, 12, 12)
 """A primary with that disk would accept the smaller backlog, but not the larger."""
 
 
+def _start_cluster(loop: SimLoop, seed: int, hosts: Sequence[str], groups: int, neighbour: SimSite | None) -> SimSite:
+    """Start an empty cluster, on the network of `neighbour` or on its own."""
+    site = SimSite(loop, seed, _TUNING)
+    if neighbour is not None:
+        site.fabric = neighbour.fabric
+    site.bootstrap(hosts, groups=groups)
+    for host in hosts:
+        site.jump_wall(host, loop.now)  # A new machine's clock shows the start of the run, and jumps follow it.
+    site.start(*site.nodes)
+    return site
+
+
+async def _play_positions(loop: SimLoop, seed: int, findings: Findings, ways: Sequence[WayBack] | None) -> None:
+    """Take a cluster of its own back in time, under programs that store positions."""
+    choose = generator(seed, "positions")
+    numbers = itertools.count(1)
+
+    def start_site(neighbour: SimSite | None) -> SimSite:
+        number = next(numbers)
+        hosts = [f"site{number}-{node}" for node in _PRIMARY_NODES]
+        return _start_cluster(loop, seed + number * _SEED_STEP, hosts, choose.choice(_PRIMARY_GROUPS), neighbour)
+
+    await StoredPositions(start_site, findings, choose).play(ways)
+
+
 class CopyRun:
     """The clusters and operators of one run, with a method for each episode."""
 
     def __init__(self, loop: SimLoop, seed: int) -> None:
         self.findings = Findings(loop)
         self._loop = loop
+        self._seed = seed
         self._choose = choose = generator(seed, "copies")
         self._site_seeds = itertools.count(seed + _SEED_STEP, _SEED_STEP)
         self._record = record = ClientRecord()
-        site = SimSite(loop, seed, _TUNING)
-        site.bootstrap(_PRIMARY_NODES, groups=choose.choice(_PRIMARY_GROUPS))
-        site.start(*site.nodes)
+        site = _start_cluster(loop, seed, _PRIMARY_NODES, choose.choice(_PRIMARY_GROUPS), None)
         self._primary = SickPrimary(site, record, self.findings, choose)
         self._application = RecordedApplication(site, record, self.findings, choose)
         standby = self._start_site(site)
@@ -77,13 +102,7 @@ class CopyRun:
         self._archive = self._new_archive()
 
     def _start_site(self, neighbour: SimSite | None = None) -> SimSite:
-        """Start an empty cluster of one node, on the network of `neighbour` or on its own."""
-        site = SimSite(self._loop, next(self._site_seeds), _TUNING)
-        if neighbour is not None:
-            site.fabric = neighbour.fabric
-        site.bootstrap(["w1"], groups=_COPY_GROUPS)
-        site.start(*site.nodes)
-        return site
+        return _start_cluster(self._loop, next(self._site_seeds), ["w1"], _COPY_GROUPS, neighbour)
 
     async def play(self, episodes: "tuple[Episode, ...]") -> None:
         await self._primary.settle()
@@ -146,7 +165,11 @@ class CopyRun:
         await self._catch_up()
 
     async def rollback(self) -> None:
+        """The operator forgets `raftq cluster restored`, so the primary reuses offsets and ids."""
         await self._lose_time(self._primary.rollback())
+
+    async def marked_rollback(self) -> None:
+        await self._lose_time(self._primary.rollback(is_marked=True))
 
     async def group_recovery(self) -> None:
         await self._lose_time(self._primary.group_recovery())
@@ -162,7 +185,7 @@ class CopyRun:
         self._archive = self._new_archive()  # The cluster has a new id, and so needs a new store.
 
     async def _lose_time(self, way_back: AbstractAsyncContextManager[None]) -> None:
-        """Copy a time that the primary then loses, and copy again once it has reused the offsets and ids."""
+        """Copy a time that the primary then loses, and copy again once it has gone on."""
         async with way_back:
             await self._work()
             if self._happens(0.7):
@@ -237,6 +260,9 @@ class CopyRun:
         self._standby.stop_mirror()
         await self._new_failback().play()
 
+    async def stored_positions(self) -> None:
+        await _play_positions(self._loop, self._seed, self.findings, None)
+
 
 Episode = Callable[[CopyRun], Awaitable[None]]
 
@@ -244,7 +270,8 @@ EPISODES: Final[dict[Episode, int]] = {
     CopyRun.stopped_mirror: 2,
     CopyRun.restart: 1,
     CopyRun.rollback: 3,
-    CopyRun.group_recovery: 3,
+    CopyRun.marked_rollback: 1,
+    CopyRun.group_recovery: 2,
     CopyRun.cluster_recovery: 1,
     CopyRun.full_standby: 1,
     CopyRun.lost_backlog: 1,
@@ -263,12 +290,25 @@ def run_copies(
     if episodes is None:
         choose = generator(seed, "episodes")
         episodes = tuple(choose.choices(list(EPISODES), list(EPISODES.values()), k=_EPISODES_PER_RUN))
-        episodes += (CopyRun.failback,)
+        episodes += (CopyRun.failback, CopyRun.stored_positions)
     with simulation(seed, table=table) as loop:
         run = CopyRun(loop, seed)
-        playing = watched(loop.create_task(run.play(episodes)))
-        seconds = _EPISODE_SECONDS_MAX * (len(episodes) + 1)
-        fatal = violations_of(loop, partial(wait_until, loop, "the episodes", seconds, playing.done))
-        violations = [*run.findings.violations.values(), *fatal]
-        counters = dict(sorted(run.findings.counters.items()))
-        return SimResult.of(loop, seed, len(_PRIMARY_NODES), violations, counters)
+        return _result_of(loop, seed, run.findings, run.play(episodes), len(episodes))
+
+
+def run_positions(seed: int, ways: Sequence[WayBack] | None = None, *, table: bool = False) -> SimResult:
+    """Run only the episode of stored positions, by default with ways back that it draws."""
+    with simulation(seed, table=table) as loop:
+        findings = Findings(loop)
+        return _result_of(loop, seed, findings, _play_positions(loop, seed, findings, ways), episodes=1)
+
+
+def _result_of(
+    loop: SimLoop, seed: int, findings: Findings, play: Coroutine[Any, Any, None], episodes: int
+) -> SimResult:
+    playing = watched(loop.create_task(play))
+    seconds = _EPISODE_SECONDS_MAX * (episodes + 1)
+    fatal = violations_of(loop, partial(wait_until, loop, "the episodes", seconds, playing.done))
+    violations = [*findings.violations.values(), *fatal]
+    counters = dict(sorted(findings.counters.items()))
+    return SimResult.of(loop, seed, len(_PRIMARY_NODES), violations, counters)

@@ -11,4 +11,5 @@ expectations.py  what the guarantees allow a standby to have, and when its mirro
 standby.py       runs the mirror, fills the standby's disk, and promotes
 failback.py      resends from an old primary after a failover
 archive.py       makes backups, damages their files, and restores them
+positions/       programs that keep positions while their cluster goes back
 """

@@ -9,23 +9,49 @@ import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from raftq.base.ids import GroupId
+from raftq.broker.server.replicas import floors
 from raftq.log.host.identity import group_directory
-from raftq.sim.copies.record import ClientRecord, Findings
+from raftq.sim.copies.record import Findings
 from raftq.sim.operators.mistakes import RUNBOOK_SECONDS
 from raftq.sim.operators.recovering import offline, recover_cluster, recover_groups
-from raftq.sim.operators.site import SimSite
+from raftq.sim.operators.site import Files, SimSite
 
 _REPLICATION_SECONDS: Final = 0.5
 """After this long without a call, every running replica has all entries."""
 
 
-class SickPrimary:
+Moment = TypeVar("Moment")
+
+
+class RevertibleRecord(Protocol[Moment]):
+    """What clients have done, which goes back with the primary."""
+
+    present: Moment
+
+    def groups(self) -> list[int]:
+        """The group of each partition."""
+
+    def go_back(self, moment: Moment) -> None: ...
+
+    def go_back_in_group(self, moment: Moment, group: int) -> None: ...
+
+
+class DirectoryCopy(NamedTuple, Generic[Moment]):
+    """The data directories by host, and the moment at which they were copied."""
+
+    directories: dict[str, Files]
+    moment: Moment
+
+
+class SickPrimary(Generic[Moment]):
     """The operator of the primary's machines. Every method may raise ViolationError."""
 
-    def __init__(self, site: SimSite, record: ClientRecord, findings: Findings, choose: random.Random) -> None:
+    def __init__(
+        self, site: SimSite, record: RevertibleRecord[Moment], findings: Findings, choose: random.Random
+    ) -> None:
         self._site = site
         self._record = record
         self._findings = findings
@@ -48,21 +74,32 @@ class SickPrimary:
         await self._site.until("a restart", lambda: sorted(self._site.servers) == running)
 
     @asynccontextmanager
-    async def rollback(self) -> AsyncIterator[None]:
-        """Copy all data directories while the nodes are stopped, and restore them after the block."""
+    async def rollback(self, *, is_marked: bool = False) -> AsyncIterator[None]:
+        """Copy all data directories, and restore them after the block."""
+        copy = await self.copy_directories()
+        yield
+        await self.restore_directories(copy, is_marked=is_marked)
+
+    async def copy_directories(self) -> DirectoryCopy[Moment]:
+        """Copy all data directories while the nodes are stopped."""
         site = self._site
-        moment = self._record.present
         for host in site.nodes:
             await site.stop(host)
-        directories = {host: site.copy(host) for host in site.nodes}
+        copy = DirectoryCopy({host: site.copy(host) for host in site.nodes}, self._record.present)
         site.start(*site.nodes)
         await self.settle()
-        yield
+        return copy
+
+    async def restore_directories(self, copy: DirectoryCopy[Moment], *, is_marked: bool) -> None:
+        """With `is_marked`, run `raftq cluster restored` on each node before they start."""
+        site = self._site
         self._findings.count("rollbacks")
         site.kill(*site.nodes)
-        self._record.go_back(moment)
-        for host, files in directories.items():
+        self._record.go_back(copy.moment)
+        for host, files in copy.directories.items():
             site.restore(host, files)
+            if is_marked:
+                await offline(site.machine(host), lambda environment: floors.mark_restored([environment]))
         site.start(*site.nodes)
         await self.settle()
 
@@ -74,7 +111,7 @@ class SickPrimary:
         stale, others = await self._leave_one_behind()
         yield
         self._findings.count("recoveries of a group")
-        group = GroupId(self._choose.choice([each.group for each in self._record.present.values()]))
+        group = GroupId(self._choose.choice(self._record.groups()))
         site.kill(*others)
         self._record.go_back_in_group(moment, group)
         directory = f"{group_directory(group)}/"

@@ -66,6 +66,9 @@ class ClientRecord:
         self.on_loss: list[Callable[[Moment], None]] = []
         """Each is called with the moment to which the primary is about to go back."""
 
+    def groups(self) -> list[int]:
+        return [each.group for each in self.present.values()]
+
     def update(self, queues: Moment) -> None:
         self._advance({**self.present, **queues})
 
@@ -103,6 +106,9 @@ class Findings:
         self.violations: dict[str, str] = {}
         self.counters: Counter[str] = Counter()
         self._loop = loop
+
+    def note(self, event: str) -> None:
+        self._loop.record(event)
 
     def count(self, case: str) -> None:
         self._loop.record(case)
