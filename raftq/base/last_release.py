@@ -54,6 +54,12 @@ NO_FILTERED_START: Final = "with a filter must start at 'latest'"
 DESCRIBES_SHARED_NODE: Final = False
 """A shared node of 0.9.0 does not tell its security settings, so a process that joins it tries its client port."""
 
+KEEPS_SESSIONS: Final = True
+"""At 0.9.0's level, setting a password keeps the tokens of dashboard logins, so the node deletes them first."""
+
+POLICIES_GRANT_PLAINLY: Final = True
+"""At 0.9.0's level, an SQS policy can only give ordinary grants, which outlive their queue."""
+
 _CLIENT: Final = "raftq-python"
 
 _SENTENCES: Final[tuple[tuple[int, re.Pattern[str], Reason], ...]] = (

@@ -229,6 +229,12 @@ RETURNED_HEADER: Final = _declare(ReservedName(
             "The consumers of all others acknowledge it without handling it.",
     is_copied=False,
 ))
+WITHHELD_HEADER: Final = _declare(ReservedName(
+    "header", "raftq-dead-withheld", owner="server.handlers",
+    meaning="This dead letter was sent back for another subscription, and the user may not read it. "
+            "The node has left out its body, key and headers.",
+    is_copied=False,
+))
 FOREIGN_HEADER: Final = _declare(ReservedName(
     "header", "raftq-dead-foreign", owner="server.dead_letters",
     meaning="This dead letter had been sent back for one subscription, and has died in another. "

@@ -1,7 +1,7 @@
 """Adds to the federated client what a gateway needs in order to serve a federation like a single cluster."""
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from raftq.base.backoff import Backoff
@@ -31,15 +31,9 @@ class GatewayFederatedClient(AsyncFederatedClient):
     async def list_users(self) -> list[User]:
         return await self._registry.home.list_users()
 
-    async def grant(self, user: str, permissions: Iterable[str], *, queues: str) -> None:
-        for client in (self._registry.home, *await self._parts(queues)):
-            await client.grant(user, permissions, queues=queues)
-
-    async def revoke(
-        self, user: str, permissions: Iterable[str], *, queues: str, keep_subscriptions: bool = False
-    ) -> None:
-        for client in (self._registry.home, *await self._parts(queues)):
-            await client.revoke(user, permissions, queues=queues, keep_subscriptions=keep_subscriptions)
+    async def policy_holders(self, queue: str) -> list[AsyncClient]:
+        """Return the clients of the clusters that need the grants of a queue's policy. Raises: RaftqError."""
+        return [self._registry.home, *await self._parts(queue)]
 
     def lease_source(self, queue: str, subscription: str) -> FederatedLeaseSource:
         return FederatedLeaseSource(self, self._registry, queue, subscription)

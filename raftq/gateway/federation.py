@@ -3,7 +3,6 @@
 In a federation, a queue has a part in each of several clusters, and users are defined in the home cluster.
 """
 
-from collections.abc import Iterable
 from functools import partial
 from typing import Protocol
 
@@ -20,10 +19,6 @@ class GatewayClient(QueueClient[Message], Protocol):
     def __hash__(self) -> int: ...
     async def whoami(self) -> User: ...
     async def list_users(self) -> list[User]: ...
-    async def grant(self, user: str, permissions: Iterable[str], *, queues: str) -> None: ...
-    async def revoke(
-        self, user: str, permissions: Iterable[str], *, queues: str, keep_subscriptions: bool = False
-    ) -> None: ...
 
 
 GatewayLeaseSource = LeaseSource | FederatedLeaseSource
@@ -34,6 +29,14 @@ def lease_source(client: GatewayClient, queue: str, subscription: str) -> Gatewa
         return client.lease_source(queue, subscription)
     assert isinstance(client, AsyncClient)
     return LeaseSource(client, queue, subscription)
+
+
+async def policy_holders(client: GatewayClient, queue: str) -> list[AsyncClient]:
+    """Return the clients of the clusters that need the grants of a queue's policy."""
+    if isinstance(client, GatewayFederatedClient):
+        return await client.policy_holders(queue)
+    assert isinstance(client, AsyncClient)
+    return [client]
 
 
 async def original_in(

@@ -10,8 +10,10 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 from support.waiting import until
+from typer.testing import CliRunner
 
 import raftq
+from raftq.cli.main import app
 from raftq.embedded import Node
 
 pytestmark = pytest.mark.cluster
@@ -81,9 +83,10 @@ def test_each_remedy_ends_its_warning(tmp_path):
 
 
 def test_a_password_for_a_cluster_without_the_user_admin(tmp_path):
-    with Node(data=tmp_path) as node, node.client() as client:
+    with Node(data=tmp_path) as node:
         node.ready()
-        client.create_user("alice", password=OLD)
+        arguments = ["user", "create", "alice", "--grant", "admin", "--url", node.url]
+        assert CliRunner().invoke(app, arguments, input=OLD).exit_code == 0
     with (
         Node(data=tmp_path, admin_password=NEW) as node,
         raftq.Client(node.url, user="alice", password=OLD, timeout=60) as client,

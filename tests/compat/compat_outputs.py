@@ -50,7 +50,7 @@ CHANGING_COMMANDS = """
     federation delete spread | federation remove west
 """
 USER_COMMANDS = """
-    user create ada --no-password | user grant ada send receive | user revoke ada receive
+    user create ada --no-password | user grant ada send receive + --queues jobs | user revoke ada receive
     user list | user whoami | user token create ada --expires-in 1h | user token list
     user access-key create ada | user access-key list | quota set --user ada --connections 5
     quota list | user passwd ada --password-file {password} | user delete ada

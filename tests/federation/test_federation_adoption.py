@@ -140,7 +140,7 @@ async def test_a_note_is_written_with_receive_or_manage(world, client):
         login = {"user": permission, "password": "user-password"}
         async with world.direct("a", **ADMIN) as direct:
             await direct.create_user(*login.values())
-            await direct.grant(permission, [permission])
+            await direct.grant(permission, [permission], "*")
         async with world.direct("a", **login) as direct:
             with pytest.raises(raftq.AccessDenied) if permission == "send" else nullcontext():
                 await direct.call(note)
@@ -165,7 +165,7 @@ async def test_the_queue_of_a_user_who_may_not_receive_is_adopted(world, client)
             await direct.create_user(*ADMIN.values())
         async with world.direct(name, **ADMIN) as direct:
             await direct.create_user(*shop.values())
-            await direct.grant("shop", ["manage", "send"])
+            await direct.grant("shop", ["manage", "send"], "*")
     async with world.client(**ADMIN) as admin:
         await admin.add_shard("b")
     async with given_up(world, **ADMIN), world.client("site", at="b", **shop) as site:

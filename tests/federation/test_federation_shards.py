@@ -549,6 +549,8 @@ async def test_clusters_with_different_users(world, client):
     logins = {name: {"user": "root", "password": f"{name}-password"} for name in "ab"}
     for name, login in {"home": ADMIN, **logins}.items():
         async with world.direct(name) as direct:
+            await direct.create_user(login["user"], staged=True)
+            await direct.grant(login["user"], ["admin"])
             await direct.create_user(*login.values())
     async with world.direct("home", **ADMIN) as home:
         await home.create_user("shop", "shop-password")

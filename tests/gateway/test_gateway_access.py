@@ -179,8 +179,27 @@ def test_add_permission_grants_and_needs_an_administrator(site):
     assert until(lambda: code_of(lambda: receive(sqs, queue))) == "AccessDenied"
 
 
+def test_a_policy_ends_with_its_queue_and_spares_an_operators_grants(site):
+    queue, _, partner = new_user(site, "send")
+    key = site.admin.create_access_key("admin")
+    admin = site.sqs(site.endpoint, key.id, key.secret)
+    statement = {"QueueUrl": queue, "Label": "l", "AWSAccountIds": [queue], "Actions": ["*"]}
+
+    def replace_queue():
+        site.admin.delete_queue(queue, force=True)
+        site.admin.create_queue(queue)
+
+    for end in (lambda: admin.remove_permission(QueueUrl=queue, Label="l"), replace_queue):
+        admin.add_permission(**statement)
+        until(lambda: not code_of(lambda: receive(partner, queue)))
+        end()
+        assert until(lambda: code_of(lambda: receive(partner, queue))) == "AccessDenied"
+        [user] = [each for each in site.admin.list_users() if each.name == queue]
+        assert user.grants == (("send", queue),)
+
+
 def test_a_statement_for_users_with_wider_grants_can_be_removed(site):
-    queue, _, _ = new_user(site, "send")
+    queue, _, _ = new_user(site, "manage")
     site.admin.grant(queue, ["receive"], queues=f"{queue}*")
     key = site.admin.create_access_key("admin")
     admin = site.sqs(site.endpoint, key.id, key.secret)

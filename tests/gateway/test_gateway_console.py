@@ -358,7 +358,10 @@ def test_users_are_managed(site, name):
     assert "Revoke" not in own.read(path)
     refused = own.post("/ui/account", current="first password", password="third password")
     assert (refused.status, "third password" in refused.text) == (400, False)
-    own.do("/ui/account", current="second password", password="third password")
+    elsewhere = Visitor(site.gateway(client_options=LOGIN)).log_in(user=name, password="second password")
+    done = own.do("/ui/account", current="second password", password="third password")
+    assert "password was changed" in own.read(done)
+    until(lambda: elsewhere.get("/ui").status == 303)
     Visitor(site.endpoint).log_in(user=name, password="third password")
 
     def secrets(kind, **fields):

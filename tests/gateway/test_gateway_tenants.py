@@ -406,3 +406,31 @@ def test_the_search_for_secrets_finds_planted_leaks(tmp_path, caplog, monkeypatc
         assert "logs" in places_with(SECRET, world, traffic, caplog)
         world.admin.create_queue(SECRET)  # Metrics name the queues.
         until(lambda: "metrics" in places_with(SECRET, world, traffic, caplog))
+
+
+def test_the_user_of_a_filtered_subscription_gets_no_other_secret(tmp_path, caplog, monkeypatch):
+    caplog.set_level(logging.INFO)
+    traffic = record_traffic(monkeypatch)
+    with ExitStack() as stack:
+        world = TenantSite(tmp_path, stack)
+        world.admin.create_queue("prices", delivery_limit=1)
+        world.admin.subscribe("prices", "shop", filter={"to": "shop"})
+        token = world.user("partner")
+        world.admin.grant("partner", ["receive", "manage"], queues="prices~shop")
+        names = ["shop", SECRET] * 2
+        bodies = [f"for {name}".encode() for name in names]
+        world.admin.send_many("prices", bodies, keys=bodies, headers=[{"to": name} for name in names])
+        partner = stack.enter_context(raftq.Client(world.site.url, token=token))
+        [first] = partner.receive("prices", subscription="shop", max_messages=1, wait=30)
+        first.nack()
+        assert [each.body for each in partner.dead_letters("prices", subscription="shop")] == [b"for shop"]
+        partner.why("prices", subscription="shop")
+        partner.describe_queue("prices")
+        key = world.admin.create_access_key("partner")
+        sqs = world.site.sqs(world.visitor.endpoint, key.id, key.secret)
+        [leased] = sqs.receive_message(QueueUrl="prices~shop", WaitTimeSeconds=20)["Messages"]
+        assert leased["Body"] == "for shop"
+        assert "traffic" in places_with("for shop", world, traffic, caplog)
+        assert places_with(SECRET, world, traffic, caplog) == {"files"}  # The queue is plain.
+        world.admin.receive("prices", max_messages=4, wait=30)
+        assert "traffic" in places_with(SECRET, world, traffic, caplog)

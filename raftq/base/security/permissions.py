@@ -74,6 +74,8 @@ def names_subscription(pattern: str) -> bool:
 
 
 ADMIN: Final = Grant("admin")
+ADMIN_USER: Final = "admin"
+"""The user that secures a cluster, unless another one has been given `admin` on purpose."""
 REGISTRY: Final = Grant("registry")
 """Only `REGISTRY_USER` has it. It cannot be granted."""
 
@@ -127,6 +129,18 @@ def check_user_name(name: object) -> str:
             "starting with a letter, a digit or _"
         )
     return name
+
+
+def named_queues(permissions: Iterable[str], queues: str | None) -> str:
+    """Return the pattern of a new grant. Only cluster permissions need none. Raises: InvalidArgument."""
+    if queues is not None:
+        return queues
+    if any(each in QUEUE_PERMISSIONS for each in permissions):
+        raise InvalidArgument(
+            "a grant of send, receive or manage must name its queues, such as --queues 'shop.*' "
+            "(queues=\"shop.*\"); '*' means every queue"
+        )
+    return "*"
 
 
 def make_grants(permissions: Iterable[str], queues: str) -> list[Grant]:

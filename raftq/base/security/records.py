@@ -73,6 +73,13 @@ class QuotaRow(Struct, frozen=True, array_like=True):
     sessions: int = 0
 
 
+class PolicyRow(Struct, frozen=True, array_like=True):
+    """What the policy of the queue with this name grants on it, as pairs of user and permission."""
+
+    queue: str
+    grants: tuple[tuple[str, str], ...]
+
+
 class CreatorRow(Struct, frozen=True, array_like=True):
     """The user who registered a federated queue."""
 
@@ -87,6 +94,16 @@ class SecurityTables(Protocol):
     tokens: dict[str, TokenRow]
     access_keys: dict[str, AccessKeyRow]
     quotas: dict[str, QuotaRow]
+    policies: dict[str, PolicyRow]
 
     @property
     def security(self) -> SecurityState: ...
+
+
+def users_of(tables: SecurityTables) -> dict[str, User]:
+    """Return the users by name, each with its own grants and those of the queues' policies."""
+    grants = {name: dict.fromkeys(account.user.grants) for name, account in tables.accounts.items()}
+    for _, row in sorted(tables.policies.items()):
+        for user, permission in row.grants:
+            grants[user][Grant(permission, row.queue)] = None
+    return {name: User(name, tuple(held)) for name, held in grants.items()}

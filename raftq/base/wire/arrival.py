@@ -20,7 +20,7 @@ ARRIVED_AT: Final = "arrived_at"
 CHANGES: Final = frozenset(
     {name for name, operation in ops.OPERATIONS.items() if operation.permission == "manage"}
     | {"subscribe", "subscribe_partition", "commit_cursor", "drop_cursor"}
-    | {"create_user", "restore_user", "delete_user", "grant", "revoke", "set_quota"}
+    | {"create_user", "restore_user", "delete_user", "grant", "revoke", "change_policy", "set_quota"}
     | {"set_password", "create_token", "create_access_key", "delete_access_key"}
     | {"configure_cluster", "drain_node", "remove_node", "move_partition", "rebalance", "transfer_leader"}
     | {"announce_stop", "abandon_groups", "end_log_leases"}

@@ -18,7 +18,7 @@ alone and is idempotent, so any leader can resume it after a crash.
     floors                         where new partitions begin after history has gone back
     lost_moves                     what the loss of a group does to the moves of partitions
     rebalance, transactions        a requested rebalance; the queues that it must keep together
-    users, shares                  accounts, credentials and quotas; per-user resource limits
+    users, shares                  accounts, credentials, policies and quotas; per-user resource limits
     federation, feature_level      the federation registry; the cluster's feature level
     name_index                     sorted names, for listing by prefix
     registry_index                 the registry's queues by revision, and its recent changes

@@ -520,6 +520,23 @@ class RevokePermissions(GrantPermissions, frozen=True, tag="revoke", omit_defaul
         return (levels.SUBSCRIPTION_GRANTS if is_used else self.needs).level
 
 
+PolicyChange = Literal["add", "remove", "adopt"]
+
+
+class ChangePolicy(Command, frozen=True, tag="change_policy"):
+    """Add or remove a permission that a queue's policy gives to a user, and that ends with the queue.
+
+    "adopt" moves an equal grant of the user's own to the policy, unless that has it already.
+    """
+
+    needs = levels.POLICY_GRANTS
+
+    queue: Label
+    user: Label
+    permission: Label
+    change: PolicyChange
+
+
 class CreateToken(_UserCommand, frozen=True, tag="create_token"):
     """Add a token, and drop those that have expired by `now`."""
 

@@ -86,6 +86,7 @@ def put_queue(tables: Tables, command: commands.PutFederationQueue) -> int | Non
         return None
     if layout is None:
         tables.remove_federated_queue(command.name)
+        tables.end_policy(command.name)
         return 0
     for name in layout.involved:
         if name not in tables.federation_clusters:

@@ -114,6 +114,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.SetPassword: users.set_password,
     commands.GrantPermissions: users.grant,
     commands.RevokePermissions: users.revoke,
+    commands.ChangePolicy: users.change_policy,
     commands.CreateToken: users.create_token,
     commands.CreateAccessKey: users.create_access_key,
     commands.DeleteCredential: users.delete_credential,

@@ -24,7 +24,7 @@ from raftq.base.ids import METADATA_GROUP, ClusterId, GroupId, NodeIncarnation, 
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.placement import Ring
 from raftq.base.placement.federation import ClusterRecord, QueueRecord
-from raftq.base.security.records import AccessKeyRow, Account, CreatorRow, QuotaRow, SecurityState, TokenRow
+from raftq.base.security.records import AccessKeyRow, Account, CreatorRow, PolicyRow, QuotaRow, SecurityState, TokenRow
 from raftq.broker.metadata import plain
 from raftq.broker.metadata.records import (
     WHOLE_CLUSTER,
@@ -75,6 +75,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "tokens": TokenRow,
     "access_keys": AccessKeyRow,
     "quotas": QuotaRow,
+    "policies": PolicyRow,
     "federation_clusters": ClusterRecord,
     "federation_queues": QueueRecord,
     "federation_creators": CreatorRow,
@@ -129,6 +130,7 @@ class Tables:
         self.tokens: dict[str, TokenRow] = {}
         self.access_keys: dict[str, AccessKeyRow] = {}
         self.quotas: dict[str, QuotaRow] = {}
+        self.policies: dict[str, PolicyRow] = {}
         self.federation_clusters: dict[str, ClusterRecord] = {}
         self.federation_queues: dict[str, QueueRecord] = {}
         self.federation_creators: dict[str, CreatorRow] = {}
@@ -263,10 +265,16 @@ class Tables:
         self.version += 1
 
     def security_changed(self, state: SecurityState | None = None) -> None:
-        """Raise the security revision. Call it after every change to accounts, tokens, access keys or quotas."""
+        """Raise the security revision. Call it after every change to the `SecurityTables`."""
         state = state or self.security
         self.security_state[0] = msgspec.structs.replace(state, revision=state.revision + 1)
         self.version += 1
+
+    def end_policy(self, queue: str) -> None:
+        """Drop what the policy of a queue has granted. A federated queue lasts as long as its record."""
+        if queue in self.policies and queue not in self.federation_queues:
+            del self.policies[queue]
+            self.security_changed()
 
     def put_group(self, group: Group) -> None:
         self.groups[group.group] = group
@@ -278,6 +286,7 @@ class Tables:
         if before is None:
             self.names[queue.name] = queue.queue
             self._count(queue, 1)
+            self.end_policy(queue.name)  # A grant may have arrived after its queue had gone.
         else:
             assert before.name == queue.name
             has_moved = queue.placement != before.placement  # `placement` counts partition moves.
@@ -332,6 +341,7 @@ class Tables:
         self.transaction_use.pop(queue.queue, None)
         self.standbys.pop(queue.queue, None)
         self.floors.pop(queue.queue, None)
+        self.end_policy(queue.name)
         self._count(queue, -1)
         self.version += 1
 

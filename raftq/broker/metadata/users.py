@@ -1,12 +1,15 @@
 """Applies the metadata commands about users, their credentials and quotas. Each is safe to repeat."""
 
+from collections.abc import Callable
 from hashlib import sha256
 
 from msgspec.structs import replace
 
+from raftq.base import levels
 from raftq.base.limits import MAX_CREDENTIALS, MAX_CREDENTIALS_PER_USER, MAX_GRANTS, MAX_USERS
 from raftq.base.security.permissions import ADMIN, Grant, check_user_name, covers, make_grants, names_subscription
-from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
+from raftq.base.security.records import AccessKeyRow, Account, PolicyRow, QuotaRow, TokenRow
+from raftq.base.security.scram import is_session_token
 from raftq.broker.metadata import commands, shares
 from raftq.broker.metadata.replies import Unfinished
 from raftq.broker.metadata.tables import Tables
@@ -47,6 +50,7 @@ def delete(tables: Tables, command: commands.DeleteUser) -> Unfinished | None:
         return None
     _check_other_admin(tables, account)
     _drop_credentials(tables, account.name)
+    _drop_policy_grants(tables, account.name, lambda _: True)
     if shares.forget_creator(tables, account.name):
         del tables.accounts[account.name]
         tables.quotas.pop(f"user:{account.name}", None)
@@ -64,6 +68,10 @@ def _drop_credentials(tables: Tables, user: str) -> None:
 
 def set_password(tables: Tables, command: commands.SetPassword) -> None:
     _put(tables, replace(_account(tables, command.name), verifier=command.verifier))
+    if levels.SESSIONS_END.at(tables.level):
+        for token in list(tables.tokens.values()):
+            if token.user == command.name and is_session_token(token.id):
+                delete_credential(tables, commands.DeleteCredential(token.id))
 
 
 def grant(tables: Tables, command: commands.GrantPermissions) -> None:
@@ -94,6 +102,47 @@ def revoke(tables: Tables, command: commands.RevokePermissions) -> None:
     if ADMIN not in kept:
         _check_other_admin(tables, account)
     _put(tables, replace(account, grants=kept))
+    _drop_policy_grants(tables, account.name, lambda held: not is_kept(held))
+
+
+def change_policy(tables: Tables, command: commands.ChangePolicy) -> None:
+    account = _account(tables, command.user)
+    if command.permission not in {"send", "receive"}:
+        raise InvalidArgument("a policy grants only send and receive")
+    row = tables.policies.get(command.queue)
+    grants = set(row.grants if row else ())
+    pair = account.name, command.permission
+    own = command.permission, command.queue
+    if command.change == "remove":
+        _put_policy(tables, command.queue, grants - {pair})
+    elif pair in grants:
+        return
+    elif command.change == "add":
+        held = sum(user == account.name for each in tables.policies.values() for user, _ in each.grants)
+        if held + len(account.grants) >= MAX_GRANTS:
+            raise InvalidArgument(f"a user has at most {MAX_GRANTS} grants; use wider patterns")
+        _put_policy(tables, command.queue, grants | {pair})
+    elif own in account.grants:
+        _put(tables, replace(account, grants=tuple(each for each in account.grants if each != own)))
+        _put_policy(tables, command.queue, grants | {pair})
+
+
+def _drop_policy_grants(tables: Tables, user: str, is_dropped: Callable[[Grant], bool]) -> None:
+    for row in list(tables.policies.values()):
+        dropped = {(name, each) for name, each in row.grants if name == user and is_dropped(Grant(each, row.queue))}
+        if dropped:
+            _put_policy(tables, row.queue, set(row.grants) - dropped)
+
+
+def _put_policy(tables: Tables, queue: str, grants: set[tuple[str, str]]) -> None:
+    row = PolicyRow(queue, tuple(sorted(grants)))
+    if row == tables.policies.get(queue, PolicyRow(queue, ())):
+        return
+    if grants:
+        tables.policies[queue] = row
+    else:
+        del tables.policies[queue]
+    tables.security_changed()
 
 
 def create_token(tables: Tables, command: commands.CreateToken) -> None:

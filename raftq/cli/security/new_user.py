@@ -1,10 +1,11 @@
 """Creates a user together with its permissions and a token, for `raftq user create`."""
 
 import os
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raftq.base.security.permissions import User, make_grants
+from raftq.base.security.permissions import ADMIN, User, make_grants
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, RaftqError
 
@@ -27,9 +28,14 @@ class NewUser:
         """
         grants = make_grants(self.permissions, self.queues)
         if grants or self.token_file:
-            if not self.is_staged:
-                await _require_login(client)
             await _require_new(client, self.name)
+            if not self.is_staged and (await client.whoami()).name is None:
+                if grants != [ADMIN] or self.password is None or self.token_file:
+                    raise InvalidArgument(
+                        "this cluster is open, so its first user would become an administrator; "
+                        "run `raftq user create admin` first, or add --staged"
+                    )
+                return await self._secure(client)
         if self.token_file:
             _reserve(self.token_file)
         user = await client.create_user(self.name, self.password, staged=self.is_staged)
@@ -44,14 +50,16 @@ class NewUser:
             raise
         return User(user.name, (*user.grants, *dict.fromkeys(grants)))
 
-
-async def _require_login(client: AsyncClient) -> None:
-    caller = await client.whoami()
-    if caller.name is None:
-        raise InvalidArgument(
-            "this cluster is open, so its first user would become an administrator; "
-            "run `raftq user create admin` first, or add --staged"
-        )
+    async def _secure(self, client: AsyncClient) -> User:
+        """Secure an open cluster with this user. A node accepts any name that has been staged with `admin`."""
+        await client.create_user(self.name, staged=True)
+        try:
+            await client.grant(self.name, self.permissions)
+            return await client.create_user(self.name, self.password)
+        except RaftqError:
+            with suppress(RaftqError):  # The cluster may be secured after all.
+                await client.delete_user(self.name)
+            raise
 
 
 async def _require_new(client: AsyncClient, name: str) -> None:

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.base.security.permissions import CLUSTER_PERMISSIONS, User, split_pattern
+from raftq.base.security.permissions import CLUSTER_PERMISSIONS, User, named_queues, split_pattern
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, FILE, SIZE, JsonOption, ServerOptions
@@ -36,15 +36,11 @@ Id = Annotated[str, typer.Argument(metavar="ID", help="As `list` shows it.")]
 Permissions = Annotated[
     list[str], typer.Argument(metavar="PERMISSION...", help="send, receive, manage, audit or admin.")
 ]
-Queues = Annotated[
-    str,
-    typer.Option(
-        "--queues",
-        "--queue",
-        metavar="PATTERN",
-        help="A queue name, or QUEUE~SUBSCRIPTION; `*` matches any characters.",
-    ),
-]
+_QUEUES = typer.Option(
+    "--queues", "--queue", metavar="PATTERN", help="A queue name, or QUEUE~SUBSCRIPTION; `*` matches any characters."
+)
+Queues = Annotated[str, _QUEUES]
+GrantedQueues = Annotated[str | None, _QUEUES]
 PasswordFile = Annotated[
     Path | None, typer.Option(**FILE, help="Read the password from this file instead of a prompt or a pipe.")
 ]
@@ -79,7 +75,7 @@ def create(
     permissions: Annotated[
         list[str] | None, typer.Option("--grant", metavar="A,B", help="Give these permissions, on --queues.")
     ] = None,
-    queues: Queues = "*",
+    queues: GrantedQueues = None,
     save_token: Annotated[
         Path | None,
         typer.Option(
@@ -91,8 +87,8 @@ def create(
 ) -> None:
     """Create a user, by default without permissions.
 
-    On an open cluster, unless --staged, this turns access control on for good and makes the user an
-    administrator.
+    On an open cluster, creating `admin` turns access control on for good, and makes it the administrator.
+    Any other user there needs --staged, or --grant admin.
 
     ```
     raftq user create alice
@@ -103,15 +99,16 @@ def create(
     if no_password and password_file:
         raise typer.BadParameter("give either --no-password or --password-file")
     names = [each.lower() for each in _split(permissions or [])]
-    if queues != "*" and not names:
+    if queues is not None and not names:
         raise typer.BadParameter("--queues needs --grant, such as --grant send,receive")
+    pattern = named_queues(names, queues)
     has_password = password_file or not (no_password or save_token)
     wanted = NewUser(
         name=name,
         password=new_password(password_file) if has_password else None,
         is_staged=staged,
         permissions=names,
-        queues=queues,
+        queues=pattern,
         token_file=save_token,
     )
     user = with_client(servers, wanted.create)
@@ -181,11 +178,11 @@ def passwd(
 def grant(
     name: Name,
     permissions: Permissions,
-    queues: Queues = "*",
+    queues: GrantedQueues = None,
     servers: ServerOptions = DEFAULT_SERVERS,
     as_json: JsonOption = False,
 ) -> None:
-    """Give permissions on queues (send, receive, manage) or on the cluster (audit, admin).
+    """Give permissions on queues (send, receive, manage), which need --queues, or on the cluster (audit, admin).
 
     ```
     raftq user grant shop send receive --queues 'orders*'
@@ -194,6 +191,7 @@ def grant(
     ```
     """
     names = _split(permissions)
+    queues = named_queues([each.lower() for each in names], queues)
     with_client(servers, lambda client: client.grant(name, names, queues))
     text = f"granted {', '.join(names)} on {queues} to {name}"
     pattern = split_pattern(queues)

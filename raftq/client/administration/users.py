@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.env.offload import offload
 from raftq.base.security import scram
-from raftq.base.security.permissions import PERMISSIONS, Grant, User
+from raftq.base.security.permissions import PERMISSIONS, Grant, User, named_queues
 from raftq.base.text.parsing import Duration, Size, parse_choice, parse_duration, parse_size
 from raftq.base.wire import operations as ops
 from raftq.client.ports import SECOND_US
@@ -92,8 +92,8 @@ class UserAdministration:
     async def create_user(self, name: str, password: str | None = None, *, staged: bool = False) -> User:
         """Create a user without permissions.
 
-        On an open cluster this turns access control on for good and makes the user an
-        administrator. Clients without valid credentials are then disconnected.
+        On an open cluster, creating the user "admin" turns access control on for good and makes it the
+        administrator. Clients without valid credentials are then disconnected. Other users must be `staged`.
 
         Args:
             name: 1 to 64 of A-Z a-z 0-9 _ . @ -.
@@ -102,6 +102,7 @@ class UserAdministration:
 
         Raises:
             InvalidArgument: The user exists. If neither it nor this call has a password, it is returned instead.
+                Or the cluster is open, and the user would become its administrator.
             Busy: The cluster is open and one of its nodes is down.
         """
         verifier = None if password is None else await hash_password(password)
@@ -122,19 +123,22 @@ class UserAdministration:
         """Set the `password` of `user`; users may set their own.
 
         Clients that logged in with the old password are disconnected, this one included.
+        The user's dashboard logins end.
         """
         await self._operation(ops.SET_PASSWORD(user=user, verifier=await hash_password(password)))
 
-    async def grant(self, user: str, permissions: Iterable[str], queues: str = "*") -> None:
+    async def grant(self, user: str, permissions: Iterable[str], queues: str | None = None) -> None:
         """Give permissions to a user.
 
         Args:
             user: The user's name.
             permissions: Of "send", "receive" and "manage" for queues, or "audit" and "admin".
-            queues: A queue name in which * matches any characters; all queues by default.
+            queues: A queue name in which * matches any characters. Permissions for queues need it.
                 "orders~billing" gives "receive" or "manage" on one subscription.
         """
-        await self._operation(ops.GRANT(user=user, permissions=_joined(permissions), queues=queues))
+        joined = _joined(permissions)
+        pattern = named_queues(joined.split(","), queues)
+        await self._operation(ops.GRANT(user=user, permissions=joined, queues=pattern))
 
     async def revoke(
         self, user: str, permissions: Iterable[str], queues: str = "*", *, keep_subscriptions: bool = False

@@ -12,6 +12,7 @@ Rules:
    was mirrored to another cluster, which has its own subscriptions.
 3. If the cluster cannot list the subscriptions, the last list counts. Without one the message is
    delivered, because a duplicate is better than a loss.
+4. A message whose content the node has withheld from this user is foreign in any case. It is empty.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -20,7 +21,7 @@ from typing import Final
 
 from raftq.base.batch import Batch, SinglesRun
 from raftq.base.batch.returned import addressee_of, may_have_markers
-from raftq.base.reserved_names import RETURNED_HEADER
+from raftq.base.reserved_names import RETURNED_HEADER, WITHHELD_HEADER
 from raftq.base.wire import operations as ops
 from raftq.client.message import AnyMessage, SinglesSource
 from raftq.client.ports import SECOND_US
@@ -33,6 +34,8 @@ _LIST_US: Final = 1 * SECOND_US
 _FAILED_LIST_US: Final = 10 * SECOND_US
 """The pause after a failed listing. Without it, every delivery would wait for an unavailable group."""
 _LISTS_MAX: Final = 256
+_SOME_OTHER: Final = "~"
+"""The addressee of a withheld message, which always exists (rule 4). No subscription has this name."""
 
 
 def take_markers(delivered: Sequence[AnyMessage]) -> dict[AnyMessage, str]:
@@ -45,7 +48,7 @@ def take_markers(delivered: Sequence[AnyMessage]) -> dict[AnyMessage, str]:
             if addressee := addressee_of(message.headers, queue=message.queue, time_us=time_us):
                 del message.headers[RETURNED_HEADER]
                 if addressee != source.target.subscription:
-                    addressees[message] = addressee
+                    addressees[message] = _SOME_OTHER if WITHHELD_HEADER in message.headers else addressee
     return addressees
 
 
@@ -73,6 +76,15 @@ def _contains_name(stored: Batch | SinglesRun) -> bool:
     if isinstance(stored, SinglesRun):
         return _ENCODED_MARKER in b"".join(stored.headers.values())
     return may_have_markers(stored)
+
+
+async def existing_addressees(
+    router: Router, queue: QueueInfo, addressees: Collection[str], seconds: float
+) -> frozenset[str]:
+    """Return names that include those of the addressees which exist (rules 2 to 4)."""
+    named = set(addressees) - {_SOME_OTHER}
+    listed = await existing_subscriptions(router, queue, named, seconds) if named else frozenset()
+    return listed | {_SOME_OTHER}
 
 
 async def existing_subscriptions(

@@ -44,7 +44,7 @@ from raftq.base.wire.requests import Receive, SettleItem
 from raftq.client.consuming.expected_filter import ExpectedFilter
 from raftq.client.consuming.first_deadline import check_first_deadline
 from raftq.client.consuming.flow import ConsumerDemand, PreferredGroup, ReceiveFlow
-from raftq.client.consuming.foreign import existing_subscriptions, take_markers
+from raftq.client.consuming.foreign import existing_addressees, take_markers
 from raftq.client.consuming.group_turns import FairGroupOrder
 from raftq.client.consuming.pace import is_fair
 from raftq.client.consuming.policy_cache import PolicyCache
@@ -607,7 +607,7 @@ class Receiver(Generic[AnyMessage]):
         seconds = max(seconds, self._router.allow(GROUP_RETRY_SECONDS))
         wanted = delivered
         try:
-            existing = await existing_subscriptions(self._router, self._info, addressees.values(), seconds)
+            existing = await existing_addressees(self._router, self._info, addressees.values(), seconds)
             foreign = [each for each, addressee in addressees.items() if addressee in existing]
             if foreign:
                 wanted = [each for each in delivered if addressees.get(each) not in existing]

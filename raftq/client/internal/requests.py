@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from raftq.base.levels import Rule
 from raftq.base.wire import operations as ops
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.listings import list_names, list_stats
@@ -41,6 +42,10 @@ class ControlRequests:
     async def call_in_pages(self, request: ops.Call[ops.Reply]) -> list[ops.Reply]:
         """Like `call`, for a reply that has pages."""
         return await fetch_pages(self.call, request)
+
+    async def applies(self, rule: Rule) -> bool:
+        """Return whether the cluster has the feature level of the rule."""
+        return rule.at((await self.call(ops.STATUS(after=-1)))["feature_level"])
 
     def start_retries(self) -> Callable[[RaftqError], Awaitable[None]]:
         """Return a function that backs off after an error, and raises it once the time from now on is spent."""

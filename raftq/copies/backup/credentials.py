@@ -41,6 +41,8 @@ class SavedUsers(Struct, omit_defaults=True):
     users: dict[str, Raw]
     queue_quotas: dict[str, dict[str, Any]]
     encrypted: bytes = b""
+    policies: dict[str, list[tuple[str, str]]] = {}
+    """By queue, the users and permissions that its policy grants."""
 
 
 @dataclass(frozen=True)

@@ -195,6 +195,9 @@ async def restore(
         await run.finish_users(accounts)
     elif takes_users and with_users is None and (missing := accounts.missing()):
         result.warnings.append(_USERS_LEFT_OUT.format(abridged(sorted(missing), _NAMES_SHOWN)))
+    if is_secured:
+        under_own_name = {each.name for each in targets if each.name == each.saved.name}
+        result.warnings += await users.restore_policies(cluster, saved_users, under_own_name, accounts.created)
     if is_whole and is_secured:
         result.left_out = await accounts.left_out(now)
     if not will_jump:

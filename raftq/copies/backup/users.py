@@ -8,7 +8,7 @@ place of one that is yet to be restored. So a creator is restored in two steps: 
 with a quota for just the saved queues; then the grants and the real quota, once all queues exist.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -18,6 +18,7 @@ from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRo
 from raftq.base.text.commands import joined
 from raftq.base.wire import operations as ops
 from raftq.client.administration.users import Quota
+from raftq.client.internal.serving import change_policy
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.credentials import SavedUsers
 from raftq.copies.backup.manifest import Manifest
@@ -171,6 +172,23 @@ async def restore_quotas(cluster: ClusterRequests, saved: SavedUsers, names: Map
     for name, limits in saved.queue_quotas.items():
         if name in names:
             await cluster.call(ops.SET_QUOTA(queue=names[name], **limits))
+
+
+async def restore_policies(
+    cluster: ClusterRequests, saved: SavedUsers, queues: Collection[str], users: Collection[str]
+) -> list[str]:
+    """Give the restored users what the policies of the restored queues grant. Returns warnings about the others."""
+    warnings = []
+    for queue, grants in saved.policies.items():
+        for user, permission in grants if queue in queues else ():
+            if user in users:
+                await change_policy(cluster.client, "add", queue=queue, user=user, permission=permission)
+            else:
+                warnings.append(
+                    f"the policy of {queue!r} does not grant {permission} to {user!r}, who was not restored; "
+                    "set the policy again"
+                )
+    return warnings
 
 
 async def restore_settings(cluster: ClusterRequests, manifest: Manifest, catalog: ops.Catalog) -> list[str]:

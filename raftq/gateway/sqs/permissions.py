@@ -1,7 +1,7 @@
 """Implements SQS queue policies: the attribute Policy, AddPermission and RemovePermission.
 
-A cluster without users only stores a policy. In a cluster with users, its statements become raftq grants on
-the queue, and a statement that grants cannot express is refused.
+A cluster without users only stores a policy. In a cluster with users, its statements become raftq grants that
+end with the queue, and a statement that grants cannot express is refused.
 
 A policy that was set as a whole is stored in several labels (`documents.py`). A statement from AddPermission
 is one label, `principal,principal action,action`.
@@ -19,7 +19,9 @@ from raftq.base.labels import OwnLabels
 from raftq.base.observability.logs import logger
 from raftq.base.reserved_names import SQS_LABEL_PREFIX
 from raftq.base.security.permissions import User
-from raftq.errors import AccessDenied, InvalidArgument
+from raftq.client.internal.serving import PolicyChange, change_policy
+from raftq.errors import AccessDenied
+from raftq.gateway.federation import policy_holders
 from raftq.gateway.sqs import documents
 from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, invalid, invalid_value
@@ -198,19 +200,26 @@ async def admit(call: SqsCall, name: str, text: str) -> Grants:
     return await _admit(call, name, _statements(_decode(text)) if text else [])
 
 
+async def _change(call: SqsCall, name: str, change: PolicyChange, grants: Grants) -> None:
+    for client in await policy_holders(call.client, name) if grants else ():
+        for user, permission in sorted(grants):
+            await change_policy(client, change, queue=name, user=user, permission=permission)
+
+
 async def grant(call: SqsCall, name: str, grants: Grants) -> None:
-    for user, permission in sorted(grants):
-        await call.client.grant(user, [permission], queues=name)
+    await _change(call, name, "add", grants)
 
 
 async def revoke_except(call: SqsCall, queue: SqsQueue, kept: Grants) -> None:
-    """Revoke what the queue's policy has granted, which is never a subscription. Raises: AccessDenied."""
-    unneeded = _granted(call, queue.name, _all_statements(call, queue)) - kept
-    users = await _users(call) if unneeded else {}
-    for user, permission in sorted(unneeded):
-        if user in users:
-            with suppress(InvalidArgument):  # A wider grant, which is not the policy's, allows it.
-                await call.client.revoke(user, [permission], queues=queue.name, keep_subscriptions=True)
+    """Revoke what the queue's policy has granted, but nothing that an operator has. Raises: AccessDenied.
+
+    Call it before any change of a policy. Below feature level 10 its grants were ordinary ones, which it adopts.
+    """
+    granted = _granted(call, queue.name, _all_statements(call, queue))
+    users = await _users(call) if granted else {}
+    granted = {(user, permission) for user, permission in granted if user in users}
+    await _change(call, queue.name, "adopt", granted)
+    await _change(call, queue.name, "remove", granted - kept)
 
 
 # --- Operations --------------------------------------------------------------------------------
@@ -240,6 +249,7 @@ async def add_permission(call: SqsCall, request: _AddPermissionRequest) -> None:
         grants = await _admit(call, queue.name, [_added(call, queue.name, request.label, text)])
     except SqsError as error:
         raise invalid(str(error)) from None
+    await revoke_except(call, queue, _granted(call, queue.name, _all_statements(call, queue)))
     label = SQS_LABEL_PREFIX + _PREFIX + request.label
     if any(each.get("Sid") == request.label for each in _statements(_stored(queue))) or (
         not await call.client.update_labels(queue.name, OwnLabels({label: text}), expected={label: None})

@@ -68,9 +68,11 @@ async def create_queue(call: SqsCall, request: _CreateQueueRequest) -> Json:
     _check_tags(request.tags)
     # Validate the SQS policy, and translate it into raftq grants.
     grants = await permissions.admit(call, name, values.get("Policy", ""))
+    is_new = False
     try:
         queue = await call.queue(name)
     except QueueNotFound:
+        is_new = True
         with suppress(QueueExists):
             await _create(call, request, values, is_fifo=is_fifo)
         queue = await call.queue(name)
@@ -79,6 +81,8 @@ async def create_queue(call: SqsCall, request: _CreateQueueRequest) -> Json:
     _require_same_attributes(call, queue, values)
     if is_fifo != queue.is_fifo:
         raise _exists_with_other("FifoQueue")
+    if grants and not is_new:
+        await permissions.revoke_except(call, queue, grants)
     await permissions.grant(call, name, grants)
     return {"QueueUrl": call.url(name)}
 

@@ -48,11 +48,11 @@ from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
 from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.sessions import SESSION_SECONDS, VisitorSessions
 from raftq.gateway.ui.subscription import page as subscription_page
-from raftq.gateway.ui.visit import Context, Params, SecretPage, Visit, visit_of
+from raftq.gateway.ui.visit import Context, NewSession, Params, SecretPage, Visit, visit_of
 
 # `Params` are the fields of the URL or form. A `Visit` is one request, with the visitor's user and client.
 _Handler = Callable[[Request, Params], Awaitable[Response]]
-_Action = Callable[[Visit, Params], Awaitable[str | SecretPage]]
+_Action = Callable[[Visit, Params], Awaitable[str | SecretPage | NewSession]]
 """Changes something, and returns where to go next."""
 
 _STATUS: Final[dict[type[Exception], int]] = {
@@ -301,6 +301,8 @@ class Dashboard:
                     raise error from None
                 context |= {"error": _text_of(error, is_post=True), "posted": params}
                 return self._html(request, form.template, context, _status_of(error))
+        if isinstance(result, NewSession):
+            return self._redirect(result.path, session=result.cookie)
         # A `SecretPage` is rendered at once, to keep a new secret out of URLs.
         return self._redirect(result) if isinstance(result, str) else self._html(request, *result)
 

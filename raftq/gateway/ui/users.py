@@ -9,7 +9,7 @@ from raftq.base.security.permissions import CLUSTER_PERMISSIONS, PERMISSIONS
 from raftq.errors import InvalidArgument
 from raftq.gateway.ui.forms import integer, require_confirmation
 from raftq.gateway.ui.sessions import VisitorSessions
-from raftq.gateway.ui.visit import Context, Params, SecretPage, Visit
+from raftq.gateway.ui.visit import Context, NewSession, Params, SecretPage, Visit
 
 USERS_PER_PAGE: Final = 50
 
@@ -115,8 +115,9 @@ async def account(visit: Visit, _params: Params) -> Context:
     return {}
 
 
-async def change_own_password(sessions: VisitorSessions, visit: Visit, params: Params) -> str:
+async def change_own_password(sessions: VisitorSessions, visit: Visit, params: Params) -> NewSession:
     """Change the visitor's password. It needs the current one, so a stolen session cannot take over the user."""
     name, current = visit.user.name or "", params.get("current", "")
-    await sessions.change_password(name, current=current, new=_new_password(params))
-    return "/ui/account?done=password"
+    new = _new_password(params)
+    await sessions.change_password(name, current=current, new=new)
+    return NewSession("/ui/account?done=password", await sessions.log_in(name, new))

@@ -58,6 +58,13 @@ class Visit:
         return await handler(self.call, request) or {}
 
 
+class NewSession(NamedTuple):
+    """The result of an action that has ended the visitor's session: where to go, and the next session's cookie."""
+
+    path: str
+    cookie: str
+
+
 def visit_of(
     session: VisitorSession,
     settings: Settings,

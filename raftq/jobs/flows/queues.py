@@ -20,11 +20,13 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftq import QueueSummary, Receipt
+from raftq.base import levels
 from raftq.base.env import ambient
 from raftq.base.limits import MAX_MESSAGE_BYTES
 from raftq.base.single_flight import SingleFlight
 from raftq.base.text.commands import queue_command
-from raftq.client.internal.requests import BaseClient
+from raftq.base.wire import operations as ops
+from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan
 from raftq.jobs.calls.format import Call
@@ -72,6 +74,8 @@ class FlowSender:
         self._lookups = SingleFlight[Mapping[str, Any] | None]()
         self._preparations = SingleFlight[None]()
         self._journal_id: int | None = None
+        self._may_ask = False
+        """Whether the cluster is known to tell the encryption of a queue on which the user has no grant."""
 
     async def recent_options(self, queue_name: str) -> Mapping[str, Any] | None:
         """Return a queue's options: cached if recent, else from the cluster. None if this process cannot learn them."""
@@ -130,7 +134,7 @@ class FlowSender:
         for name in dict.fromkeys(each.queue for each in calls):
             if self._queues.known(name) is None and not await self._may_send(name):
                 # Only workers need rights on these queues.
-                if self._queues.settings.wants_encryption(name) or await self._is_visibly_encrypted(name):
+                if self._queues.settings.wants_encryption(name) or await self._is_encrypted(name):
                     encrypted.add(name)
                 continue
             with suppress(AccessDenied):  # It is missing, and a worker may create it.
@@ -145,13 +149,19 @@ class FlowSender:
                     encrypted.add(name)
         return tuple(sorted(encrypted))
 
-    async def _is_visibly_encrypted(self, queue_name: str) -> bool:
-        """Return whether a queue to which the user may not send is encrypted, if another grant shows that."""
+    async def _is_encrypted(self, queue_name: str) -> bool:
+        """Return whether a queue to which the user may not send is encrypted, if the cluster tells."""
         queue = self._application.prefix + queue_name
         if await self._grant(None, queue_name).is_given():
             with suppress(AccessDenied, QueueNotFound):
                 return bool((await self._client.get_queue(queue)).config.get("encrypted"))
-        return False
+            return False
+        requests = ControlRequests(self._client)
+        self._may_ask = self._may_ask or await requests.applies(levels.MEMBER_ENCRYPTION)
+        if not self._may_ask:
+            return False
+        request = ops.MEMBER_ENCRYPTION(name=self._application.prefix + FLOWS_QUEUE, member=queue)
+        return (await requests.call(request))["encrypted"]
 
     async def _prepare(self, encrypted: Sequence[str]) -> None:
         """Create the journal first, because workers begin once the queue of flows exists."""

@@ -78,8 +78,11 @@ def test_one_command_creates_a_user_with_grants_and_a_token(tmp_path):
     with Node(data=tmp_path / "data") as node:
         url = node.url
         assert "is open" in run(create, url, {}, status=1)
-        run("user create early --staged --no-password --grant send", url, {})
+        run("user create early --staged --no-password --grant send --queues '*'", url, {})
+        assert "would become its administrator" in run("user create shop", url, {}, input=PASSWORD, status=1)
         run("user create admin", url, {}, input=PASSWORD)
+        for command in (f"{create} --grant send", "user grant early receive"):
+            assert "must name its queues" in run(command, url, status=1)
         assert "not a permission" in run(f"{create} --grant sned", url, status=1)
         assert "cannot write" in run(f"{create}/below", url, status=1)
         run(f"{create} --queues orders", url, status=2)

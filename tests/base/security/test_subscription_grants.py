@@ -31,7 +31,7 @@ VERDICTS = {
         subscribe_partition create_queue update_queue update_labels delete_queue message_details
         find_original trim cancel message_status await_messages read_key delete_key skipped_offsets
         removed_offsets offsets_at cursors commit_cursor drop_cursor open_producer wait_for_room
-        set_password wake read_keys""",
+        member_encryption set_password wake read_keys""",
 }
 """By the permission that allows an operation, and the subscription that it may name."""
 

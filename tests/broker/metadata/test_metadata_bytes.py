@@ -121,6 +121,7 @@ COMMANDS = {
     "remove_federation_cluster": commands.RemoveFederationCluster(name="a"),
     "abandon_group": commands.AbandonGroup(group=2, generation=1, highest=9, nodes=("n2", "n1")),
     "abandon_group_at_floor": commands.AbandonGroup(group=2, generation=1, highest=9, nodes=("n2",), floor=2**52),
+    "change_policy": commands.ChangePolicy(queue="orders", user="app", permission="send", change="add"),
     "raise_floor": commands.RaiseFloor(floor=2**52, queue=7),
     "put_federation_queue": commands.PutFederationQueue(name="orders", revision=1),
     "lease_backup": commands.LeaseBackup(run=7, now=1, until=9, cut_at=0),

@@ -233,7 +233,7 @@ def test_creating_a_user_without_a_password_again_reports_its_grants(world):
 
     async def create_twice(admin):
         assert not (await admin.create_user("service")).grants
-        await admin.grant("service", ["send"])
+        await admin.grant("service", ["send"], "*")
         return await admin.create_user("service")
 
     assert world.call(create_twice).grants == (("send", "*"),)

@@ -20,6 +20,8 @@ from raftq.broker.metadata import commands, encode
 from raftq.broker.server.routing.dispatcher import OperationDispatcher
 from raftq.broker.server.routing.request import Request
 from raftq.client.internal.message_walk import MessageWalker
+from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.serving import change_policy
 from raftq.client.internal.waking import MessageWaker
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.create import create
@@ -172,7 +174,9 @@ async def use_users(client):
     await client.whoami()
     await client.create_user("bob")
     await client.set_password("bob", PASSWORD)
-    await client.grant("bob", ["send"])
+    await client.grant("bob", ["send"], "*")
+    await change_policy(client, "add", queue="shared", user="bob", permission="send")
+    await ControlRequests(client).call(ops.MEMBER_ENCRYPTION(name="raftq-flows", member="shared"))
     await client.list_users()
     await client.revoke("bob", ["send"])
     token, key = (await client.create_token("bob", expires_in=60), await client.create_access_key("bob"))

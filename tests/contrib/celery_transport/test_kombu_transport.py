@@ -674,7 +674,7 @@ def test_dead_letters_are_routed_once_the_permission_is_granted(tmp_path, monkey
     monkeypatch.setattr(relay, "DENIED_SECONDS", 0.05, raising=False)
     with Node(data=tmp_path, admin_password="admin password", shared=True) as node, node.client() as admin:
         admin.create_user("shop", password="shop password")
-        admin.grant("shop", ["send", "manage"])
+        admin.grant("shop", ["send", "manage"], "*")
         for names in ("jobs*", "kombu.topology"):
             admin.grant("shop", ["receive"], queues=names)
         with Connection(node.url, userid="shop", password="shop password") as connection:
@@ -682,7 +682,7 @@ def test_dead_letters_are_routed_once_the_permission_is_granted(tmp_path, monkey
             jobs = declare(connection, "jobs", queue_arguments={"x-dead-letter-exchange": "dead"})
             connection.Producer().publish("rejected", routing_key="jobs")
             jobs.get().reject()
-            admin.grant("shop", ["receive"])
+            admin.grant("shop", ["receive"], "*")
             assert until(lambda: drain(dead)) == ["rejected"]
 
 

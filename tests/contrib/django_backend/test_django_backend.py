@@ -397,7 +397,7 @@ def test_a_user_who_cannot_create_queues_uses_one_over_tls(configured, prefix, t
         async with cluster.client() as admin:
             await admin.create_queue(f"{prefix}default", priorities=10)
             await admin.create_user("shop", password="the shop's password")
-            await admin.grant("shop", ["send", "receive"])
+            await admin.grant("shop", ["send", "receive"], "*")
 
     try:
         asyncio.run(prepare())

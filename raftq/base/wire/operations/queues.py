@@ -6,6 +6,7 @@ Each `Operation` names its request and reply types, the permission that it needs
 import struct
 from typing import Annotated, Any, NotRequired, TypedDict
 
+from raftq.base import levels
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import (
     DELAY_MICROS_MAX,
@@ -612,6 +613,13 @@ class Sources(Freshness):
 DEAD_LETTER_SOURCES = Operation("dead_letter_sources", FindSources, Sources, "receive")
 """Those of the comma-separated queues whose keys a gateway may use on this queue's messages for the
 caller."""
+
+
+FindMember = TypedDict("FindMember", {"name": QueueName, "member": Word})
+MemberEncryption = TypedDict("MemberEncryption", {"encrypted": bool})
+MEMBER_ENCRYPTION = Operation("member_encryption", FindMember, MemberEncryption, "send", needs=levels.MEMBER_ENCRYPTION)
+"""Whether `member` is an encrypted queue of the application whose queue of flows is `name`. A sender of flows needs
+no grant on the members' queues, and must not store their calls in the clear."""
 
 
 class Redrive(SelectLetters, LongCall):

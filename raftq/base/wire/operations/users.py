@@ -2,6 +2,7 @@
 
 from typing import Annotated, Final, Generic, NotRequired, TypedDict, TypeVar
 
+from raftq.base import levels
 from raftq.base.wire.operations.declaration import Empty, Field, Operation, QueueName, Word
 
 TOKEN_MICROS_MAX: Final = 100 * 366 * 86_400 * 1_000_000
@@ -48,7 +49,8 @@ class CreateUser(TypedDict):
 
 
 CREATE_USER = Operation("create_user", CreateUser, UserRow, "admin")
-"""Creates a user. Unless `staged`, the first user secures an open cluster and becomes its administrator."""
+"""Creates a user. Unless `staged`, the first user secures an open cluster and becomes its administrator, so it must
+be called `admin`, or have been staged with that permission."""
 
 DeleteUser = TypedDict("DeleteUser", {"user": Word, "missing_ok": NotRequired[bool | None]})
 DELETE_USER = Operation("delete_user", DeleteUser, Empty, "admin")
@@ -60,7 +62,7 @@ LIST_USERS = Operation("list_users", ListRequest, Users, "audit", audit="denials
 
 SetPassword = TypedDict("SetPassword", {"user": Word, "verifier": Word})
 SET_PASSWORD = Operation("set_password", SetPassword, Empty, "authenticated", audit="rate-limited", needs_password=True)
-"""Sets a user's password. Only an administrator may name another user."""
+"""Sets a user's password. That ends the user's dashboard logins. Only an administrator may name another user."""
 
 ChangeGrants = TypedDict("ChangeGrants", {"user": Word, "permissions": Word, "queues": Word})
 GRANT = Operation("grant", ChangeGrants, Empty, "admin")
@@ -75,7 +77,12 @@ class RevokeGrants(ChangeGrants):
 
 
 REVOKE = Operation("revoke", RevokeGrants, Empty, "admin")
-"""The reverse of `grant`."""
+"""The reverse of `grant`. It also removes what policies have granted."""
+
+PolicyChange = TypedDict("PolicyChange", {"name": QueueName, "user": Word, "permission": Word, "change": Word})
+CHANGE_POLICY = Operation("change_policy", PolicyChange, Empty, "admin", needs=levels.POLICY_GRANTS)
+"""Changes what the SQS policy of the queue `name` grants to a user: `send` or `receive`, until the queue is deleted.
+`change` is `add`, `remove` or `adopt`. The last moves an equal grant of the user's own to the policy."""
 
 
 class NewToken(TypedDict):

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.base.security.permissions import ADMIN, NOBODY, REGISTRY, REGISTRY_USER, User
-from raftq.base.security.records import Account, SecurityTables
+from raftq.base.security.records import Account, SecurityTables, users_of
 from raftq.base.security.scram import TOKEN_LOGIN
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.replicas.manifest import USERS_LOST
@@ -67,7 +67,8 @@ class AccessPolicy:
         machine, identity = self._context.metadata.machine, self._context.host.identity
         if machine is not None and machine.directory.security.revision != self.revision:
             self.revision = machine.directory.security.revision
-            self._users = {each.id: each.user for each in machine.directory.accounts.values()}
+            users = users_of(machine.directory)
+            self._users = {each.id: users[each.name] for each in machine.directory.accounts.values()}
             self._users[REGISTRY_USER] = _REGISTRY_ACCOUNT.user
             self.is_secured = machine.is_secured
             if self.is_secured:

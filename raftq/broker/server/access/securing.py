@@ -12,7 +12,7 @@ from raftq.base.ids import METADATA_GROUP, NodeIncarnation
 from raftq.base.limits import MIB
 from raftq.base.observability.logs import logger
 from raftq.base.observability.repeats import LogRateLimiter
-from raftq.base.security.permissions import SYSTEM_QUEUES
+from raftq.base.security.permissions import ADMIN_USER, SYSTEM_QUEUES
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata.commands import CreateSystemQueue, CreateUser
 from raftq.broker.queue.config import QueueConfig
@@ -28,7 +28,6 @@ from raftq.errors import Busy, RaftqError, StorageFull
 
 _log = logger("raftq.server")
 
-_ADMIN_USER: Final = "admin"
 _RETRY_SECONDS: Final = 0.1
 _SYSTEM_QUEUE: Final = {"retain": "log", "retain_seconds": 90 * 86_400, "retain_bytes": 256 * MIB, "protected": True}
 
@@ -99,7 +98,7 @@ class SecuritySetup:
         reset, repeats = self._context.config.reset_admin_password, LogRateLimiter()
         while reset or not self._policy.is_secured:
             try:
-                await self.create_admin(_ADMIN_USER, verifier, "reset" if reset else "first")
+                await self.create_admin(ADMIN_USER, verifier, "reset" if reset else "first")
                 break
             except RaftqError as error:
                 self.pending = str(error) if error.retriable else "another node is creating it"

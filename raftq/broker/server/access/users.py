@@ -7,14 +7,24 @@ that group's leader, which knows the time on a quorum's clocks.
 import hmac
 import re
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast, get_args
 
 from msgspec.structs import asdict, replace
 
+from raftq.base import last_release, levels
 from raftq.base.security import scram
 from raftq.base.security.expiry import deletable_until, superseded_tokens
-from raftq.base.security.permissions import User, check_revocable, check_user_name, make_grants, names_subscription
+from raftq.base.security.permissions import (
+    ADMIN,
+    ADMIN_USER,
+    User,
+    check_revocable,
+    check_user_name,
+    make_grants,
+    names_subscription,
+)
 from raftq.base.security.records import TokenRow
+from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import commands
 from raftq.broker.metadata.users import no_such_user
@@ -85,6 +95,12 @@ class UserOperations:
             # An equal verifier counts as a repetition, so the user may be an earlier one that has grants.
             account = self._policy.directory.accounts.get(name)
             return _user_map(account.user if account else User(name))
+        staged = self._policy.directory.accounts.get(name)
+        if name != ADMIN_USER and (staged is None or ADMIN not in staged.grants):
+            raise InvalidArgument(
+                f"this cluster is open, so {name!r} would become its administrator; secure it first with "
+                f"`{raftq_command('user create', ADMIN_USER)}`, or prepare this user with --staged (staged=True)"
+            )
         if not verifier:
             raise InvalidArgument("the first user is the administrator and needs a password")
         await self._securing.create_admin(name, verifier, "first")
@@ -104,12 +120,17 @@ class UserOperations:
     async def _list_users(self, call: ServerCall, fields: ops.ListRequest) -> ops.Users:
         await self._confirm(call, fields)
         accounts = self._policy.directory.accounts
-        return _page(list(accounts), fields, lambda key: _user_map(accounts[key].user), _PAGE_USERS)
+        return _page(list(accounts), fields, lambda key: _user_map(self._policy.user(accounts[key].id)), _PAGE_USERS)
 
     @serves(ops.SET_PASSWORD)
     async def _set_password(self, call: ServerCall, fields: ops.SetPassword) -> ops.Empty:
         caller = await self._confirm(call, fields)
-        await self._calls.propose(commands.SetPassword(_target(caller, fields["user"]), fields["verifier"]))
+        user = _target(caller, fields["user"])
+        if last_release.KEEPS_SESSIONS and not levels.SESSIONS_END.at(call.metadata.level):
+            for token in list(self._policy.directory.tokens.values()):
+                if token.user == user and scram.is_session_token(token.id):
+                    await self._calls.propose(commands.DeleteCredential(token.id))
+        await self._calls.propose(commands.SetPassword(user, fields["verifier"]))
         return {}
 
     @serves(ops.GRANT)
@@ -136,6 +157,16 @@ class UserOperations:
         command = commands.RevokePermissions(
             fields["user"], permissions, fields["queues"], keeps_subscriptions=keeps_any
         )
+        await self._calls.propose(command)
+        return {}
+
+    @serves(ops.CHANGE_POLICY)
+    async def _change_policy(self, call: ServerCall, fields: ops.PolicyChange) -> ops.Empty:
+        await self._confirm(call, fields)
+        change = cast("commands.PolicyChange", fields["change"])
+        if change not in get_args(commands.PolicyChange):
+            raise InvalidArgument("a change is add, remove or adopt")
+        command = commands.ChangePolicy(fields["name"], fields["user"], fields["permission"], change)
         await self._calls.propose(command)
         return {}
 

@@ -1,5 +1,6 @@
 """Serves the operations on the contents of a queue: purge or trim it, and list and redrive its dead letters."""
 
+from raftq.base.batch import Batch
 from raftq.base.endings import DEAD_LETTER_REASONS
 from raftq.base.ids import Offset
 from raftq.base.wire import control
@@ -11,6 +12,7 @@ from raftq.broker.server.admin.all_readers import cursors_of_all_readers
 from raftq.broker.server.admin.group_operations import DEAD_PAGE_BYTES
 from raftq.broker.server.admin.offsets import known_queue
 from raftq.broker.server.admin.sweep import SweepCall
+from raftq.broker.server.handlers.own_messages import cut_own, may_read_all
 from raftq.broker.server.handlers.standbys import check_in_service
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.executors import check_partitions
@@ -140,10 +142,12 @@ async def _dead_letters(call: ServerCall, fields: ops.ListLetters) -> ops.Letter
     letters: list[ops.Letter] = []
     more: list[list[int]] = []
     size = 0
+    reads_all = may_read_all(call.request, queue.name)
     for part, reply in zip(parts, await _letter_pages(call, parts), strict=True):
         seen = part["after"]
         # Once a partition has more pages, later partitions wait, to keep the order.
-        for letter in () if more else reply["letters"]:
+        for found in () if more else reply["letters"]:
+            letter = found if reads_all else _alone(found, queue.name, fields["subscription"])
             size += len(letter["batch"])
             if letters and (size > DEAD_PAGE_BYTES or len(letters) == fields["limit"]):
                 more.append([part["partition"], seen])
@@ -155,6 +159,14 @@ async def _dead_letters(call: ServerCall, fields: ops.ListLetters) -> ops.Letter
             if rest is not None:
                 more.append([part["partition"], rest])
     return {"letters": letters, "more": more}
+
+
+def _alone(letter: ops.Letter, queue: str, subscription: str) -> ops.Letter:
+    """The dead letter without the other messages of its batch. Raises: NotInstalled, ProtocolError."""
+    position = letter["position"]
+    whole = Batch(letter["batch"])
+    data = cut_own(whole, position, position + 1, queue=queue, is_other=lambda name: name != subscription)
+    return {**letter, "batch": data, "position": 0}
 
 
 async def _letter_pages(call: ServerCall, parts: list[ops.Call[ops.LetterPage]]) -> list[ops.LetterPage]:

@@ -17,6 +17,7 @@ from raftq.base import labels, levels, retry_defaults
 from raftq.base.limits import LOWEST_LIVE_LEVEL, MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES, SECOND
 from raftq.base.placement.plan import NodeState
 from raftq.base.queue_options import labels_of
+from raftq.base.reserved_names import APPLICATION_LABEL, LONG_RUNNING_QUEUE_SUFFIX
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.text.commands import queue_command, raftq_command
 from raftq.base.wire import cbor
@@ -83,6 +84,17 @@ class QueueOperations:
     async def _queue_names(self, call: ServerCall, fields: ops.GetQueueNames) -> ops.QueueNames:
         freshness = await call.catch_up()
         return {"names": await list_names(call, fields), **freshness}
+
+    @serves(ops.MEMBER_ENCRYPTION)
+    async def _member_encryption(self, call: ServerCall, fields: ops.FindMember) -> ops.MemberEncryption:
+        await call.catch_up()
+        prefix = fields["name"].removesuffix(LONG_RUNNING_QUEUE_SUFFIX)
+        member = call.metadata.queue_by_name(fields["member"])
+        if member is None or prefix == fields["name"] or not member.name.startswith(prefix):
+            return {"encrypted": False}
+        # Otherwise an application without a prefix could guess the names of the others' queues.
+        is_own = labels_of(member.config).get(APPLICATION_LABEL, prefix) == prefix
+        return {"encrypted": is_own and bool(member.config.get("encrypted"))}
 
     @serves(ops.CREATE_QUEUE, check=lambda fields: QueueConfig.from_user(fields["config"]))
     async def _create_queue(self, call: ServerCall, fields: ops.NewQueue) -> ops.Configured:

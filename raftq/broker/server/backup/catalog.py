@@ -130,7 +130,9 @@ class BackupCatalog:
             for subject, row in sorted(directory.quotas.items())
             if subject.startswith("queue:")
         }
-        document = {"users": users, "queue_quotas": quotas}
+        document: dict[str, object] = {"users": users, "queue_quotas": quotas}
+        if directory.policies:
+            document["policies"] = {name: row.grants for name, row in sorted(directory.policies.items())}
         return await self._page(lambda: [msgspec.json.encode(document)], fields)
 
     @serves(ops.RAISE_FLOOR)

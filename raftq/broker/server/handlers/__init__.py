@@ -2,7 +2,8 @@
 
 producing   `publish`, `coalesce`, `transaction`, `transaction_use`
 overload    `pacing`, `neighbours`, `overload`
-consuming   `receive`, `dispatch`, `waiting`, `forwarded`, `delivered_batches`, `matching_messages`, `leases`
+consuming   `receive`, `dispatch`, `waiting`, `forwarded`, `delivered_batches`, `matching_messages`,
+            `own_messages`, `leases`
 settling    `settle`, `lazy_acks`, `awaited`, `disconnect`
 reading     `read`, `removed`, `withheld`: a partition's log, without consuming it
 moves       `relay`: requests for partitions that are moving, or have moved, to another group

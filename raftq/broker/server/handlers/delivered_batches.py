@@ -2,11 +2,13 @@
 
 A batch is normally sent whole, as it is stored, and the client picks out the delivered offsets. Where that
 would waste bandwidth or memory, the messages are cut out into a re-encoded partial batch (an `excerpt`).
+A user with a grant on only the subscription always gets them cut out (`own_messages.py`).
 """
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain, pairwise
 from typing import Final, NamedTuple, cast
 
@@ -19,7 +21,8 @@ from raftq.broker.queue.replies import Delivery, Range
 from raftq.broker.queue.structures.spans import START
 from raftq.broker.server.context import machine_of
 from raftq.broker.server.handlers.matching_messages import Positions, plan_excerpts
-from raftq.errors import RaftqError, ReplicaDamaged
+from raftq.broker.server.handlers.own_messages import cut_own
+from raftq.errors import Busy, RaftqError, ReplicaDamaged
 from raftq.log.host import Group
 from raftq.log.raft import Command
 from raftq.log.storage.group_log import StoredBatch
@@ -119,6 +122,55 @@ def stored(
     if batches is None:
         return requests.Delivered(_as_sent(deliveries), _excerpts(group, deliveries))
     return requests.Delivered(_as_sent(deliveries), reading.LazyBatches(batches))
+
+
+def only_delivered(
+    group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, queue: str | None
+) -> requests.Delivered:
+    """As `stored`, but without a byte of any other message. `queue` is the queue's name.
+
+    The batches end early once enough is unpacked, and the client then requeues the other messages.
+
+    Raises: ReplicaDamaged; NotInstalled or ProtocolError for a batch that cannot be unpacked; Busy.
+    """
+    if deliveries and queue is None:
+        raise Busy("this node does not know the queue's name yet; retry", outcome="unknown")
+    rows: list[reading.BatchFields] = []
+    size = unpacked_size = 0
+    for delivery in deliveries:
+        partition = machine_of(group).partition_state(delivery.queue, delivery.partition)
+        subscriptions = partition.subscriptions if partition else {}
+        is_other = partial(_is_other, subscriptions, delivery.subscription)
+        for found, whole, (start, stop), unpacked in _opened_ranges(group, delivery, recent):
+            data = cut_own(whole, start, stop, queue=queue or "", is_other=is_other)
+            size += len(data)
+            unpacked_size += unpacked
+            if rows and (size > _WHOLE_BYTES_MAX or (unpacked and unpacked_size > _UNPACKED_BYTES_MAX)):
+                return requests.Delivered(_as_sent(deliveries), reading.LazyBatches(rows))
+            rows.append((delivery.partition, Offset(found.base_offset + start), found.log_time, data))
+    return requests.Delivered(_as_sent(deliveries), reading.LazyBatches(rows))
+
+
+def _is_other(subscriptions: Container[str], own: str, name: str) -> bool:
+    return name != own and name in subscriptions
+
+
+def _opened_ranges(
+    group: Group, delivery: Delivery, recent: OpenBatches
+) -> Iterator[tuple[StoredBatch, batch.Batch, Positions, int]]:
+    """Yield each delivered range by batch: the batch, its reader, the positions, and the bytes unpacked for them."""
+    last: _Open | None = None
+    for start, stop, _ in delivery.ranges:
+        if last is None or not _contains(last[0], start, stop):
+            last = recent.find(group, delivery, start, stop)
+        for found in [last[0]] if last else _read(group, delivery, start, stop):
+            unpacked = 0
+            if last is None or last[0] is not found:
+                last = found, _opened(found)
+                recent.keep(group, delivery, *last)
+                unpacked = len(last[1].data) if found.data[batch.CODEC_AT] else 0
+            base = found.base_offset
+            yield found, last[1], (max(start - base, 0), min(stop - base, found.count)), unpacked
 
 
 def _is_filtered(group: Group, delivery: Delivery) -> bool:

@@ -28,7 +28,8 @@ from raftq.broker.queue.replies import Delivery, Range, SessionOpened, Settled
 from raftq.broker.queue.state.suspects import EXPIRED
 from raftq.broker.server.buffers.responses import MemoryNeed
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.handlers.delivered_batches import OpenBatches, stored
+from raftq.broker.server.handlers.delivered_batches import OpenBatches, only_delivered, stored
+from raftq.broker.server.handlers.own_messages import may_read_all
 from raftq.broker.server.handlers.relay.leases import RelayedLeases
 from raftq.broker.server.handlers.relay.sending import RequestRelay
 from raftq.broker.server.handlers.standbys import check_in_service
@@ -150,7 +151,11 @@ class LeaseOperations:
             reads.append(Delivery(0, queue, partition, name, Micros(0), tuple(ranges)))
             messages = sum(each.stop - each.start for each in ranges)
             self._stats.counts.delivered(queue, partition, name, messages)
-        batches = stored(group, tuple(reads), self._recent, call.request.response_room).batches
+        queue_name = self._context.metadata.name_of(queue)
+        if may_read_all(call.request, queue_name):
+            batches = stored(group, tuple(reads), self._recent, call.request.response_room).batches
+        else:
+            batches = only_delivered(group, tuple(reads), self._recent, queue_name).batches
         delivered = requests.Delivered(tuple(deliveries), batches)
         leased: ops.Leased = {"leases": b"".join(rows), "delivered": b"".join(requests.encode_delivered(delivered))}
         if any(each.delivery_count > 1 for each in reply.leases):

@@ -20,9 +20,10 @@ from raftq.base.wire.refusals import missing_subscription
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Delivery
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.handlers.delivered_batches import OpenBatches, OwnEntry, just_published, stored
+from raftq.broker.server.handlers.delivered_batches import OpenBatches, OwnEntry, just_published, only_delivered, stored
 from raftq.broker.server.handlers.dispatch import NOTHING, ReceiveDispatcher
 from raftq.broker.server.handlers.forwarded import ForwardedReceives
+from raftq.broker.server.handlers.own_messages import may_read_all
 from raftq.broker.server.handlers.relay.receives import RelayedReceives
 from raftq.broker.server.handlers.relay.sending import RequestRelay
 from raftq.broker.server.handlers.standbys import check_in_service
@@ -164,11 +165,10 @@ class ReceiveHandler:
         """Encode the response to a predicted delivery; None leaves it to `_respond`."""
         if waiter.request.flush is None:
             return None
-        reply = just_published(entry, deliveries) if entry else None
+        reply = just_published(entry, deliveries) if entry and self._may_read_all(waiter) else None
         if reply is None and _are_applied(waiter.waiters.machine, deliveries):
             with suppress(RaftqError):
-                room = waiter.request.response_room
-                reply = stored(waiter.waiters.group, deliveries, self._recent, room)
+                reply = self._from_log(waiter, deliveries)
         if reply is None:
             return None
         waiter.prepared = reply
@@ -178,9 +178,9 @@ class ReceiveHandler:
         """Respond with applied deliveries, unless that was done early, and count them."""
         group, request, reply = waiter.waiters.group, waiter.request, waiter.prepared
         if not request.is_answered:
-            reply = just_published(entry, deliveries) if entry else None
+            reply = just_published(entry, deliveries) if entry and self._may_read_all(waiter) else None
             try:
-                reply = reply or stored(group, deliveries, self._recent, request.response_room)
+                reply = reply or self._from_log(waiter, deliveries)
             except RaftqError as damage:
                 request.fail(damage)
                 return
@@ -191,6 +191,16 @@ class ReceiveHandler:
         for _, queue, partition, subscription, _, ranges, _, _ in deliveries:
             messages = sum([stop - start for start, stop, _ in ranges])
             self._stats.counts.delivered(queue, partition, subscription, messages)
+
+    def _may_read_all(self, waiter: WaitingReceive) -> bool:
+        request = waiter.request
+        return not request.user_id or may_read_all(request, self._context.metadata.name_of(waiter.receive.queue))
+
+    def _from_log(self, waiter: WaitingReceive, deliveries: tuple[Delivery, ...]) -> requests.Delivered:
+        group = waiter.waiters.group
+        if self._may_read_all(waiter):
+            return stored(group, deliveries, self._recent, waiter.request.response_room)
+        return only_delivered(group, deliveries, self._recent, self._context.metadata.name_of(waiter.receive.queue))
 
     def _misses_partitions(self, receive: requests.Receive) -> bool:
         """Whether a watch states a partition count, and the queue has grown beyond it."""

@@ -15,7 +15,7 @@ from raftq.broker.queue.commands import CommandSender
 from raftq.broker.queue.commands.move import OpenGuest, encode_open_guest
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import SessionOpened
-from raftq.broker.server.handlers.delivered_batches import OpenBatches, stored
+from raftq.broker.server.handlers.delivered_batches import OpenBatches, only_delivered
 from raftq.broker.server.handlers.relay.sending import RequestRelay
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
@@ -67,7 +67,9 @@ class GuestOperations:
         missing = hosted if self._upkeep.needs(group, queue, name) else []
         delivered = []
         if received:
-            delivered = requests.encode_delivered(stored(group, received, self._recent), with_failures=True)
+            # A node asks this, for a user who may have a grant on only the subscription.
+            reply = only_delivered(group, received, self._recent, call.context.metadata.name_of(queue))
+            delivered = requests.encode_delivered(reply, with_failures=True)
         return {
             "hosted": hosted,
             "ready": [each for each in machine.ready_in(queue, name) if each in asked],
