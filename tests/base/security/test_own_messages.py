@@ -53,12 +53,10 @@ def body(name, number):
     return f"{name} {number} ".encode() * 40
 
 
-async def send_mixed(client, queue, **options):
+async def send_mixed(client, queue):
     names = ["north", "SOUTH"] * 4
     bodies = [body(name, number) for number, name in enumerate(names)]
-    await client.send_many(
-        queue, bodies, keys=[each.encode() for each in names], headers=[{"to": name} for name in names], **options
-    )
+    await client.send_many(queue, bodies, keys=bodies, headers=[{"to": name} for name in names])
     return bodies[::2]
 
 
