@@ -27,6 +27,8 @@ _log = logger("raftq.server")
 
 FILE: Final = "standby-reports"
 _NOTICE_MICROS: Final = 10 * SECOND
+_EXPECTATION_MICROS: Final = 3 * SECOND // 2
+"""A mirror repeats an expectation twice a second. One that has failed must not hold up a promotion."""
 
 
 class StandbyReports:
@@ -107,16 +109,19 @@ class _FullNotice(NamedTuple):
 
 
 class StandbyNotices:
-    """Which standbys their mirrors have lately called busy or full. Times are monotonic."""
+    """Which standbys their mirrors have lately called busy or full, or expect messages for. Times are monotonic."""
 
     def __init__(self) -> None:
         self._busy_at: dict[QueueId, int] = {}
+        self._expected_at: dict[QueueId, int] = {}
         self._full: dict[QueueId, _FullNotice] = {}
 
     def note(self, metadata: MetadataMachine, notice: StandbyNotice, now: int) -> None:
         rows = metadata.standbys
         self._busy_at = {queue: at for queue, at in self._busy_at.items() if queue in rows}
         self._busy_at |= {queue: now for queue in notice["busy"] if queue in rows}
+        self._expected_at = {queue: at for queue, at in self._expected_at.items() if queue in rows}
+        self._expected_at |= {queue: now for queue in notice.get("expected", ()) if queue in rows}
         self._full = {queue: each for queue, each in self._full.items() if queue in rows}
         for queue in notice["full"]:
             if row := rows.get(queue):
@@ -128,6 +133,10 @@ class StandbyNotices:
         if busy_at is None or now - busy_at > _NOTICE_MICROS:
             return None
         return now - busy_at
+
+    def expects_sends(self, queue: QueueId, now: int) -> bool:
+        expected_at = self._expected_at.get(queue)
+        return expected_at is not None and now - expected_at <= _EXPECTATION_MICROS
 
     def is_full(self, row: Standby, now: int) -> bool:
         notice = self._full.get(row.queue)

@@ -133,7 +133,7 @@ async def promote(
 
 
 async def _await_quiet(router: Router, seconds: float, patterns: str) -> None:
-    """Wait until no mirror copies new messages into these standbys. Raises: InvalidArgument if one goes on.
+    """Wait until no mirror copies or expects new messages for these standbys. Raises: InvalidArgument if more come.
 
     The primary would keep confirming sends that no consumer of the promoted queues gets.
     """
@@ -144,7 +144,7 @@ async def _await_quiet(router: Router, seconds: float, patterns: str) -> None:
         rows = _with_dead_letter_queues(await list_standbys(router, seconds, fresh=True), patterns)
         quiet = {row["name"]: row.get("quiet_us", _QUIET_MICROS) for row in rows}
         busy = sorted(name for name, micros in quiet.items() if micros < _QUIET_MICROS)
-        if not busy:
+        if not busy and not any(row.get("expects_sends") for row in rows):
             return
         if any(quiet[name] < waited_micros - _LAST_NOTICE_MICROS for name in busy):
             raise InvalidArgument(

@@ -2,14 +2,19 @@
 
 A promotion waits for the first to end (`client/administration/standbys.py`). Checkpoints would not show it, because
 they are rare while the mirror copies a backlog or large states, and stop when the standby is full.
+A slow sender pauses for longer than a failover can wait. So while the primary answers, the mirror also names the queues
+whose pace lets it expect another message, and a promotion waits to see whether that comes.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from raftq.base.ids import GroupId, QueueId
+from raftq.base.limits import SECOND
 from raftq.base.task_groups import race, together
 from raftq.base.wire import operations as ops
 from raftq.copies.backup.cluster import ClusterRequests
@@ -21,6 +26,11 @@ REVISIONS_AT_ONCE: Final = 2_000
 _REPEAT_SECONDS: Final = 0.5
 _REQUEST_SECONDS: Final = 1.0
 """A group or node that is down must not hold up the notices about the others."""
+_ANSWER_MICROS: Final = 1 * SECOND
+"""A primary that has been silent for longer may have failed, and its failover must not wait for slow senders."""
+_LONGEST_PAUSE_MICROS: Final = 20 * SECOND
+"""No message is expected after this long, because a promotion waits as long after the senders have stopped."""
+_ARRIVALS_KEPT: Final = 8
 
 
 class WatchedQueue(NamedTuple):
@@ -30,6 +40,22 @@ class WatchedQueue(NamedTuple):
     standby: QueueId
     copied: int
     """A number that rises whenever batches are copied."""
+
+
+class _Pace:
+    """When the primary has lately had new messages in one queue. Times are monotonic."""
+
+    def __init__(self) -> None:
+        self.arrivals: deque[int] = deque(maxlen=_ARRIVALS_KEPT)
+        self.answered_at = 0
+
+    def expects_more(self, now: int) -> bool:
+        """Whether the primary is up, and the present pause is less than twice the longest recent one."""
+        pauses = [later - earlier for earlier, later in pairwise(self.arrivals)]
+        usual = [pause for pause in pauses if pause < _LONGEST_PAUSE_MICROS]
+        if not usual or now - self.answered_at > _ANSWER_MICROS:
+            return False
+        return now - self.arrivals[-1] < min(2 * max(usual), _LONGEST_PAUSE_MICROS)
 
 
 class MirrorNotices:
@@ -47,6 +73,9 @@ class MirrorNotices:
         self._standby = standby
         self._progress = progress
         self._watched = watched
+        self._now = primary.outside.clock.monotonic
+        self._paces: dict[int, _Pace] = {}
+        """By the primary's queue id, for those that have got messages."""
         self._ends: dict[Key, int] = {}
         """The last known next offset of each of the primary's partitions."""
         self._grown: set[int] = set()
@@ -68,11 +97,19 @@ class MirrorNotices:
                 if each.source["id"] in self._grown or each.copied > copied.get(each.standby, each.copied)
             ]
             full = [each.standby for each in queues if self._progress.is_full]
+            expected = self._expected(queues)
             copied = {each.standby: each.copied for each in queues}
             self._grown.clear()
-            if busy or full:
-                request = ops.NOTE_STANDBYS(notice={"busy": busy, "full": full})
+            if busy or full or expected:
+                request = ops.NOTE_STANDBYS(notice={"busy": busy, "full": full, "expected": expected})
                 self._standby.tell_all_nodes(request, _REQUEST_SECONDS, is_new=True)
+
+    def _expected(self, queues: list[WatchedQueue]) -> list[QueueId]:
+        """The standbys whose queues will probably get another message. It forgets the queues that are gone."""
+        now = self._now()
+        standbys: dict[int, QueueId] = {each.source["id"]: each.standby for each in queues}
+        self._paces = {queue: pace for queue, pace in self._paces.items() if queue in standbys}
+        return [standbys[queue] for queue, pace in self._paces.items() if pace.expects_more(now)]
 
     async def _poll(self) -> None:
         while True:
@@ -91,8 +128,14 @@ class MirrorNotices:
                 request = ops.PARTITION_REVISIONS(group=group, partitions=list(map(list, some)))
                 reply = await self._primary.call(request, _REQUEST_SECONDS)
                 for key, (revision, end) in zip(some, reply["partitions"], strict=True):
-                    if not revision:  # The partition has left the group.
-                        continue
-                    if end > self._ends.get(key, end):
-                        self._grown.add(key[0])
-                    self._ends[key] = end
+                    if revision:  # Otherwise the partition has left the group.
+                        self._note_end(key, end)
+
+    def _note_end(self, key: Key, end: int) -> None:
+        queue, now = key[0], self._now()
+        if end > self._ends.get(key, end) and queue not in self._grown:
+            self._grown.add(queue)
+            self._paces.setdefault(queue, _Pace()).arrivals.append(now)
+        self._ends[key] = end
+        if pace := self._paces.get(queue):
+            pace.answered_at = now

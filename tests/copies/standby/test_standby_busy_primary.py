@@ -58,6 +58,37 @@ def test_a_promotion_is_refused_while_the_mirror_copies_new_sends(sites, monkeyp
     sites.run(scenario)
 
 
+def test_a_promotion_is_refused_during_the_pause_of_a_slow_sender(sites):
+    async def scenario(east, west):
+        await east.create_queue("q")
+        async with following(east, west), sending(east, "q", pause=6):
+            await asyncio.sleep(12)  # In simulated time, the third send was five seconds ago.
+            with pytest.raises(InvalidArgument, match="still copying new sends to q,"):
+                await west.cluster.promote("q")
+
+    sites.run(scenario)
+
+
+@pytest.mark.parametrize(("ending", "seconds"), [("the primary fails", 4), ("the mirror fails", 4), ("no more", 14)])
+def test_a_slow_sender_holds_up_a_promotion_only_beside_a_running_primary(sites, ending, seconds):
+    async def scenario(east, west):
+        await east.create_queue("q")
+        async with following(east, west) as mirror:
+            for _ in range(3):
+                await asyncio.sleep(6)
+                await east.send("q", b"m")
+            await asyncio.sleep(2)
+            if ending == "the primary fails":
+                sites.east.kill("e1")
+            if ending == "the mirror fails":
+                mirror.task.cancel()
+            async with asyncio.timeout(seconds):
+                await west.cluster.promote("q")
+        assert len(await drain(west, "q")) == 3
+
+    sites.run(scenario)
+
+
 def test_only_the_chosen_queues_and_their_dead_letter_queues_count(sites):
     async def scenario(east, west):
         await east.create_queue("dead")

@@ -50,6 +50,7 @@ class StandbyStatus(TypedDict):
 
     `mark` is what `mark_history` returned on the primary after that copy. `is_full` says that the mirror finds no room
     for the next copy. `quiet_us` is how long ago it last reported new messages, if that was in the last 10 seconds.
+    `expects_sends` says that it reaches the primary, and that another message is likely at the senders' recent pace.
     """
 
     name: str
@@ -67,6 +68,7 @@ class StandbyStatus(TypedDict):
     mark: NotRequired[HistoryMark]
     is_full: NotRequired[bool]
     quiet_us: NotRequired[int]
+    expects_sends: NotRequired[bool]
 
 
 class GetStandbys(TypedDict):
@@ -155,6 +157,7 @@ them. `missing` has the ids of the queues of `source` that have no standby, by t
 class StandbyNotice(TypedDict):
     busy: list[QueueId]
     full: list[QueueId]
+    expected: NotRequired[list[QueueId]]
 
 
 class NoteStandbys(TypedDict):
@@ -163,7 +166,7 @@ class NoteStandbys(TypedDict):
 
 NOTE_STANDBYS = Operation("note_standbys", NoteStandbys, Empty, "admin", audit="first read")
 """Tells this node, for 10 seconds, the ids of the standbys whose mirror has just found or copied new messages (`busy`),
-and of those for whose next checkpoint it finds no room (`full`)."""
+and of those for whose next checkpoint it finds no room (`full`). `expected` sets `expects_sends` for 1.5 seconds."""
 
 
 class PromoteQueues(TypedDict):

@@ -62,6 +62,7 @@ def _status(call: ServerCall, number: QueueId) -> ops.StandbyStatus:
     if not row.move:
         notices, now = call.context.standby_notices, call.context.now()
         status["is_full"] = notices.is_full(row, now)
+        status["expects_sends"] = notices.expects_sends(number, now)
         if (quiet_micros := notices.quiet_micros(number, now)) is not None:
             status["quiet_us"] = quiet_micros
     return status
