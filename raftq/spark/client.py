@@ -10,11 +10,8 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import Partition, ProducerId
-from raftq.base.jumps import Jumps
-from raftq.base.task_groups import together
+from raftq.base.ids import ProducerId
 from raftq.base.wire import operations as ops
-from raftq.base.wire.reading import LATEST
 from raftq.client.encryption import Keyring, Open, QueueFacts
 from raftq.client.partitions import PartitionClient
 from raftq.client.transport.queue_info import QueueInfo
@@ -30,13 +27,6 @@ class ProducerPosition(NamedTuple):
     producer: int
     next_sequence: int
     last_offset: int
-
-
-class Extent(NamedTuple):
-    """The retained offsets of a partition, and all its jumps."""
-
-    held: range
-    jumps: Jumps
 
 
 def producer_id(name: str) -> int:
@@ -55,13 +45,6 @@ class PipelineClient(PartitionClient):
     def leave_bodies_encrypted(self) -> None:
         """From now on, receive messages as they are stored, so that no key is needed."""
         self._router.keyring = _NoDecryption(None, self._outside.entropy)
-
-    async def extent(self, queue: QueueInfo, partition: int) -> Extent:
-        reply = await self.reads(queue).raw_read(Partition(partition), LATEST)
-        return Extent(range(reply.first_offset, reply.end_offset), reply.jumps)
-
-    async def extents(self, queue: QueueInfo) -> list[Extent]:
-        return await together(self.extent(queue, partition) for partition in range(len(queue.groups)))
 
     async def counter(self, queue: QueueInfo, partition: int, name: str, minimum: int = 0) -> int:
         """Atomically raise a counter to at least `minimum`, and return its value.

@@ -14,6 +14,8 @@ from raftq.past.record import utc
 from raftq.spark.timeline import Timeline
 from raftq.version import VERSION
 
+LOST_HISTORY: Final = "a restore, a promotion or a recovery has lost them"
+"""Why acknowledged messages whose offsets are in a jump are missing."""
 FINDINGS_MAX: Final = 100
 """Findings listed per audit; all are counted."""
 

@@ -2,6 +2,7 @@
 
 import json
 import re
+from unittest.mock import ANY
 
 import pytest
 from support.waiting import until
@@ -59,7 +60,7 @@ def test_a_stream_and_its_checkpoint_continue_across_moves(cluster):
         later = running.latestOffset(end, ReadAllAvailable())
         assert numbers(rows_of(running, running.partitions(end, later))) == list(range(10, 15))
         # This is also the format of release 0.2.0.
-        assert later == {name: {"id": start[name]["id"], "origin": [0], "next": [15]}}
+        assert later == {name: {"id": start[name]["id"], "origin": [0], "next": [15], "witness": [0, 14, ANY]}}
         move(cluster, name)
         cluster.fill(name, range(15, 20))
         checkpoint = json.loads(json.dumps(end))

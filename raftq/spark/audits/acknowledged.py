@@ -56,14 +56,12 @@ from raftq.spark.audits.stored import StateLoad, StoredSummary
 from raftq.spark.audits.tally import EntryId, FindingTally, violation
 from raftq.spark.ledger import LedgerRow, LedgerSummary
 from raftq.spark.logs.offset_buckets import offsets_of
-from raftq.spark.report import Finding
+from raftq.spark.report import LOST_HISTORY, Finding
 from raftq.spark.shuffle import Key, Shuffle
 
 NAME: Final = "acknowledged"
 UNKNOWN_GROUP: Final = -1
 """The group of a row that names none."""
-
-LOST_HISTORY: Final = "a restore, a promotion or a recovery has lost them"
 
 _UNRECORDED: Final = (
     "{} messages are in the log without being in the ledger, the first here: they were sent later, "

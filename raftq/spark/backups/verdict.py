@@ -12,10 +12,9 @@ from typing import Final, NamedTuple
 from raftq.base.jumps import Jumps
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.copies.backup.manifest import SavedPartition
-from raftq.spark.audits.acknowledged import LOST_HISTORY
 from raftq.spark.backups.scan import LedgerReceipt, SavedStateNeeds, ScannedPieces, SequenceRun
 from raftq.spark.backups.shares import BackupPartition
-from raftq.spark.report import FINDINGS_MAX, AuditSummary, Finding, Question
+from raftq.spark.report import FINDINGS_MAX, LOST_HISTORY, AuditSummary, Finding, Question
 
 BACKUP_AUDITS: Final = {
     "integrity": Question("is every file present, and do all checksums verify?", "files"),

@@ -90,8 +90,7 @@ def export(
         since: For a log archive, the earliest log time of a message: a datetime, ISO 8601, seconds since
             1970, or a duration before now such as "24h".
         until: For a log archive, the log time before which the export ends.
-        allow_gaps: Continue if retention removed messages since the last export, the source has lost exported
-            messages, or a log archive has a gap.
+        allow_gaps: Continue if unexported messages are gone, as by retention, or the source has lost exported ones.
         spark: The session to run on. Without one, a session is started and stopped.
         master: The Spark master of that session.
         progress: Called with a description, the work done and the total.
@@ -115,13 +114,13 @@ def export(
         _raise_first(failures, 0)
     warnings = list(recording.gaps)
     with _locked(destination, warnings.append) as root:
-        manifest = _prepare(root, recording, queues, failures, warnings)
+        manifest = _prepare(root, recording, queues, failures, warnings.append)
         progress("starting Spark", 0, None)
         with spark_tasks.executors(spark, master, "raftq export") as executors:
             if recording.connection is not None and recording.queues:
                 # Starting Spark can take longer than a short retention keeps messages.
                 recording = reopen(recording.connection, list(recording.queues))
-                manifest = _prepare(root, recording, queues, failures, warnings)
+                manifest = _prepare(root, recording, queues, failures, warnings.append)
             earlier = _partitions(root, _without_failed(recording, failures))
             before = {part for each in earlier for part in each.parts}
             warnings += check_continuity(executors, earlier, recording, failures)
@@ -244,7 +243,11 @@ def _is_empty(root: Location) -> bool:
 
 
 def _prepare(
-    root: Location, recording: Recording, named: Sequence[str], failures: Failures, warnings: list[str]
+    root: Location,
+    recording: Recording,
+    named: Sequence[str],
+    failures: Failures,
+    warn: Callable[[str], None] = lambda _: None,
 ) -> export_files.ExportManifest:
     """Enter the recording's queues in the manifest.
 
@@ -271,7 +274,8 @@ def _prepare(
             advice = "Export to a new directory, or use --allow-gaps to keep them and go on at the first new message"
             failures[name] = OffsetOutOfRange(f"{losses[0]}. {advice}", reason="lost_history")
             continue
-        warnings += losses
+        for loss in losses:
+            warn(loss)
         known.id = queue.id
         if recording.is_ordered and not recording.allow_gaps:
             with isolated(name, failures):  # It records the queue's error, and goes on.

@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from raftq.base.limits import OFFSET_MAX
+from raftq.client.blocking.bridge import loop_thread
 from raftq.client.partitions import PartitionClient
 from raftq.errors import AccessDenied, Corrupted, InvalidArgument, OffsetOutOfRange
-from raftq.spark.connection import loop_thread
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.export_files import ExportedFile, ExportedPartition

@@ -661,7 +661,9 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
         if "witness" not in known:
             return False
         partition, offset, digest = known["witness"]
-        return partition < len(queue.held) and self._poll(partial(_digest_of, queue.info, partition, offset)) == digest
+        if partition >= len(queue.held):
+            return False
+        return bool(self._poll(partial(_digest_of, queue.info, partition, offset)) == digest)
 
     def _is_same(self, queue: _QueueBounds, known: dict[str, Any], unread: StreamOffset) -> bool:
         """Whether the queue is the one in the checkpoint. If not, report a data loss.

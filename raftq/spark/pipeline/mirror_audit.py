@@ -21,7 +21,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.federation.mirrors.comparison import CopiedRun, MirrorComparison, dropped_copies
 from raftq.federation.mirrors.mirror import producer_name
 from raftq.spark import tasks as spark_tasks
-from raftq.spark.client import Extent, PipelineClient, producer_id
+from raftq.spark.client import PipelineClient, producer_id
 from raftq.spark.connection import Connection
 
 _TASK_MESSAGES: Final = 1_000_000
@@ -113,7 +113,7 @@ def audit_mirror(
     left_out = source.call(partial(_left_out, original, held))
     removed_copies = target.call(partial(_removed, copy, copied))
     for partition, offsets in held.items():
-        copies, jumps = extents[partition] if partition < len(extents) else Extent(range(0), NO_JUMPS)
+        copies, jumps = extents[partition] if partition < len(extents) else (range(0), NO_JUMPS)
         # The target's offsets are renumbered without its jumps, which would pass for removed copies.
         removed = (_without_jumps(range(*each), jumps) for each in removed_copies.get(partition, NO_OFFSETS).ranges)
         found += check_partition(
