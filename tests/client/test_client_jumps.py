@@ -260,12 +260,12 @@ def test_a_client_that_does_not_know_of_jumps_reports_a_gap(monkeypatch):
 def test_a_lost_version_or_offset_matches_nothing():
     async def scenario(world):
         await with_lost_time(world, "keyed")
-        lost = await world.client.read_key("q", b"x")
+        lost = await world.client.read_key("q", b"y")
         await world.go_back()
-        await send(world, b"x", b"y")
-        for condition in {"expected_versions": {b"x": lost.version}}, {"expected_offset": 4}:
+        await send(world, b"y")
+        for condition in {"expected_versions": {b"y": lost.version}}, {"expected_offset": 4}:
             with pytest.raises(Conflict):
-                await world.client.append("q", [b"stale"], keys=[b"x"], **condition)
+                await world.client.append("q", [b"stale"], keys=[b"y"], **condition)
 
     play(scenario)
 

@@ -285,10 +285,9 @@ class RaftqSubscription(Subscription[RaftqApplicationRecorder]):
             try:
                 with library_errors():
                     message = self._next_message()
-            except OperationalError:
-                if not self._has_been_stopped:
-                    raise
-                break  # An application may close right after it has stopped its subscriptions.
+            except OperationalError as error:
+                # An application may close right after it has stopped its subscriptions.
+                raise (StopIteration if self._has_been_stopped else error) from error.__cause__
             if message is None:
                 break
             found = events.notification_of(message)
