@@ -5,7 +5,7 @@ one event loop.
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache, partial
@@ -130,10 +130,11 @@ class JobHandler(SupervisedHandler):
             self._encryption[queue.id] = bool(queue.config.get("encrypted"))
         sender = ClusterJobs(client, settings, self._tasks)
         self._on_failure = FailureSender(client, queues, sender.store)
-        for name in work.queue_names:
-            await self._on_failure.prepare(name, self._tasks.sent_to(name))
+        self.left_out = await self._on_failure.prepare(self._tasks, work)
         self._results = ResultLog(client, queues, self._tasks.queues_with_results)
-        await self._prepare_results(self._results, queues, work.queue_names)
+        with_results = [name for name in work.queue_names if any(task.keep_result for task in self._tasks.on(name))]
+        if with_results:
+            await prepare_results(self._results, settings, with_results)
         for name in work.queue_names:
             # A unique task cannot merge its calls if another task has keys in the same queue.
             for unique, other in shared_keys(self._tasks, name, queues.known(name)):
@@ -147,23 +148,6 @@ class JobHandler(SupervisedHandler):
         await self._notes.show_prefix()
         self._flows = FlowConsumer(client, settings, self._tasks)
         self._flows.start()
-
-    async def _prepare_results(self, results: ResultLog, queues: TaskQueues, queue_names: Sequence[str]) -> None:
-        """Check the result log. Raises: RaftqError, but not while plain queues have jobs to finish with a plain log.
-
-        Senders refuse the calls whose results that log cannot take.
-        """
-        with_results = [name for name in queue_names if any(task.keep_result for task in self._tasks.on(name))]
-        if not with_results:
-            return
-        try:
-            await prepare_results(results, self._settings, with_results)
-        except InvalidArgument as error:
-            plain = [name for name in queue_names if not queues.may_be_encrypted(name)]
-            if not any(map(self._settings.has_key_for, plain)):
-                raise
-            await prepare_results(results, self._settings, plain)
-            log.warning("%s", error)
 
     async def has_other_work(self) -> bool:
         return self._flows is not None and await self._flows.has_work()

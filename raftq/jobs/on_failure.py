@@ -11,7 +11,7 @@ Rules:
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from inspect import Parameter
 from typing import Any, Final
@@ -33,7 +33,8 @@ from raftq.jobs.calls.format import Call, encode, other_parameters
 from raftq.jobs.calls.seen import argument_names
 from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues
-from raftq.jobs.core.startup import through_outage
+from raftq.jobs.core.startup import is_draining, provide_for_worker, through_outage
+from raftq.jobs.core.workload import Workload
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry
 from raftq.jobs.failure import Failure, with_failure
 from raftq.jobs.unique import SentCall
@@ -162,17 +163,31 @@ class FailureSender:
         self._queues = queues
         self._send = send
 
-    async def prepare(self, queue_name: str, tasks: Iterable[TaskDefinition]) -> None:
-        """Create the `on_failure` queues of this queue's tasks. Raises: RaftqError if a call could not be sent."""
-        for task in tasks:
-            await through_outage(partial(self._check, queue_name, task))
+    async def prepare(self, tasks: TaskRegistry, work: Workload) -> set[str]:
+        """Create the `on_failure` queues of the worker's tasks, and return the queues that it must leave out.
 
-    async def _check(self, queue_name: str, task: TaskDefinition) -> None:
-        if task.on_failure is None:
-            return
+        Their jobs wait, because a dead one would take up its slot forever (rules 2 and 4).
+
+        Raises: RaftqError if a call could not be sent.
+        """
+        left_out = set()
+        for name in work.queue_names:
+            for task in tasks.sent_to(name):
+                if task.on_failure is None:
+                    continue
+                source = await provide_for_worker(self._queues, name, work)
+                target = await provide_for_worker(self._queues, task.on_failure.queue_name, work)
+                exposure = _exposure(source, target)
+                if exposure and await is_draining(self._queues, work):
+                    log.error("this worker leaves out %r because of %s: %s", source.name, task.name, exposure)
+                    left_out.add(source.name)
+                else:
+                    await through_outage(partial(self._check, task, source, target))
+        return left_out
+
+    async def _check(self, task: TaskDefinition, source: QueueSummary, target: QueueSummary) -> None:
+        assert task.on_failure is not None
         other = task.on_failure.task
-        source = await self._queues.summary(queue_name)
-        target = await self._queues.summary(task.on_failure.queue_name)
         if problem := on_failure_problem(task.name, task.on_failure, source, target):
             raise InvalidArgument(problem)
         if other.options.key:

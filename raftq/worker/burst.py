@@ -34,7 +34,7 @@ class BurstWaiter:
 
     def __init__(
         self,
-        queues: Sequence[str],
+        queues: Callable[[], Sequence[str]],
         describe: Callable[[str], Awaitable[QueueDescription]],
         has_other_work: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
@@ -66,7 +66,7 @@ class BurstWaiter:
         try:
             if self._has_other_work is not None and await self._has_other_work():
                 return None
-            return [await self._describe(name) for name in self._queues]
+            return [await self._describe(name) for name in self._queues()]
         except InvalidArgument:
             self._missing_checks += 1
             if self._missing_checks > _MISSING_CHECKS:

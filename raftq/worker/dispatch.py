@@ -42,7 +42,7 @@ from raftq.worker.jobs import (
     runs_alone,
 )
 from raftq.worker.logs import describe, escape, log
-from raftq.worker.monitoring import AbortsAndProgress
+from raftq.worker.monitoring import AbortsAndProgress, queue_of
 from raftq.worker.recurring import ScheduleSender
 from raftq.worker.retries import queue_limit, queue_pause, with_spared_limit, worker_backoff
 from raftq.worker.shutdown import ShutdownDeadline
@@ -347,7 +347,10 @@ class JobDispatcher:
         await self._start_monitoring()
         if self._schedules is not None:
             await self._schedules.open()
+        left_out = self._policy.supervised.left_out if self._policy.supervised else ()
         for consumer in self._consumers:
+            if left_out and queue_of(consumer) in left_out:
+                continue
             await consumer.open()
             self._queues[consumer.info.name] = consumer
             log.info("consuming %r with concurrency %d", consumer.info.name, self._policy.slots)

@@ -4,7 +4,7 @@
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -112,6 +112,8 @@ class SupervisedHandler(ABC):
     allows_async_middleware = False
     monitor: JobMonitor | None = None
     """`open` sets it if the jobs can be aborted."""
+    left_out: Collection[str] = ()
+    """`open` sets it to those of the worker's queues whose jobs must wait."""
 
     def is_async_job(self, name: str) -> bool:
         """Whether the handler only returns an awaitable for this job, and so needs no thread."""

@@ -88,7 +88,7 @@ class AbortsAndProgress:
         interrupt: Callable[[BaseMessage], None],
     ) -> None:
         self._monitor = monitor
-        self._consumers = {_queue_of(consumer): consumer for consumer in consumers}
+        self._consumers = {queue_of(consumer): consumer for consumer in consumers}
         self._interrupt = interrupt
         self._loop = asyncio.get_running_loop()
         self._attempts: dict[BaseMessage, _MonitoredAttempt] = {}
@@ -167,5 +167,5 @@ class AbortsAndProgress:
         await asyncio.gather(*closing)
 
 
-def _queue_of(consumer: "Consumer[Any] | PolledParts") -> str:
+def queue_of(consumer: "Consumer[Any] | PolledParts") -> str:
     return consumer.feed.queue if isinstance(consumer, Consumer) else consumer.queue

@@ -27,7 +27,7 @@ from raftq.base.wire import operations as ops
 from raftq.client.internal.deliveries import Reconnector
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import ClientOptions
-from raftq.client.internal.state import outside_of
+from raftq.client.internal.state import keyring_of, outside_of
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
 from raftq.federation.internal.requests import call_any_part, key_ranges, on_available_parts
 from raftq.federation.internal.workers import ClusterOptions
@@ -155,7 +155,7 @@ class _TickSender:
         ticks, pause = None, 0.0
         while True:
             try:
-                window_us = await self._check_queue()
+                queue = await self._check_queue()
                 asked_at = self._clock.wall()
                 described = await self._describe()
                 self._follow_clock(described, asked_at)
@@ -163,7 +163,9 @@ class _TickSender:
                 age_us = self._clock.monotonic() - self._started_at
                 ticks = ticks or PendingTicks(self._schedule, self._now() - age_us, is_own)
                 if (tick := self._next(ticks)) <= self._now():
-                    self._check_age(tick, window_us)
+                    self._check_age(tick, queue.config["dedup_window_us"])
+                    if self._schedule.require_encryption is not None:
+                        self._schedule.require_encryption(queue)
                     await self._send(tick)
                     ticks.sent(tick)
             except RaftqError as error:
@@ -182,13 +184,15 @@ class _TickSender:
     def _now(self) -> int:
         return self._clock.wall() + self._offset_us
 
-    async def _check_queue(self) -> int:
-        """Check that the queue still suits the schedule, and return its `dedup_window` in microseconds."""
+    async def _check_queue(self) -> QueueSummary:
+        """Check that the queue still suits the schedule, and return it."""
         queue = await self._client.get_queue(self._schedule.queue)
         if self._schedule.adapt_to is not None:
             self._schedule.adapt_to(queue)
         _check_fit(self._schedule, queue)
-        return queue.config["dedup_window_us"]
+        if self._schedule.require_encryption is not None and isinstance(self._client, AsyncClient):
+            keyring_of(self._client).expect(queue.name, is_encrypted=bool(queue.config.get("encrypted")))
+        return queue
 
     def _check_age(self, tick: int, window_us: int) -> None:
         """Refuse a tick whose id may have left the dedup window because the cluster's clock has stepped back.

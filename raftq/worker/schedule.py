@@ -78,6 +78,8 @@ class Schedule:
         """Internal: a tick's time to live, from when it is due."""
         self.adapt_to: Callable[[QueueSummary], None] | None = None
         """Internal: gets the queue before each tick, and may set `priority` and `has_key_per_tick`."""
+        self.require_encryption: Callable[[QueueSummary], None] | None = None
+        """Internal: gets the queue of a due tick, and refuses a plain one in place of the client's keys."""
         self.on_sent: Callable[[int, Receipt], None] | None = None
         """Internal: gets the time and the receipt of each tick that this worker has sent."""
 

@@ -390,7 +390,11 @@ class Worker:
         subscription = self._consumer_options["subscription"]
         describe = partial(client.describe_queue, subscription=subscription)
         supervised = self._policy.supervised
-        return BurstWaiter(self._queues, describe, supervised.has_other_work if supervised else None)
+        return BurstWaiter(self._consumed_queues, describe, supervised.has_other_work if supervised else None)
+
+    def _consumed_queues(self) -> list[str]:
+        supervised = self._policy.supervised
+        return [queue for queue in self._queues if supervised is None or queue not in supervised.left_out]
 
     def _connect(self, bridge: Bridge, stack: AsyncExitStack) -> tuple[QueueClient[Any], Sequence[PolledConsumer]]:
         """Create the client, which `stack` closes, and a consumer for each queue."""

@@ -13,8 +13,7 @@ from typer.testing import CliRunner
 from raftq.cli.main import app as command_line
 from raftq.embedded import Node
 from raftq.errors import AccessDenied, InvalidArgument
-from raftq.jobs import JobFailed, Jobs, current
-from raftq.jobs.flows.exposure import ExposureCheck
+from raftq.jobs import Jobs, current
 
 pytestmark = pytest.mark.cluster
 
@@ -33,6 +32,7 @@ class Shop:
         self.admin.create_user("web", password=PASSWORD)
         self.admin.grant("web", ["send"], queues="shop.raftq-flows")
         self.charged = []
+        self.previous = []
 
     def url_of(self, user):
         return self.node.url.replace("://", f"://{user}:{PASSWORD}@")
@@ -52,8 +52,12 @@ class Shop:
                 current().report(1)
             return {"send": "sent", "report": "reported"}[action]
 
+        @jobs.task(name="repeat", queue="last", delivery_limit=1)
+        def repeat():
+            self.previous += [job.result() for job in current().previous]
+
         count = jobs.task(name="count", queue="mail", keep_result=True)(lambda: 7)
-        return SimpleNamespace(jobs=jobs, charge=charge, mail=mail, count=count)
+        return SimpleNamespace(jobs=jobs, charge=charge, mail=mail, count=count, repeat=repeat)
 
     def encryption(self):
         return {
@@ -207,11 +211,12 @@ def test_a_plain_result_log_serves_only_the_plain_flows_of_encrypted_plans(shop)
     with pytest.raises(InvalidArgument, match="raftq-results' was created without encryption"):
         flow_of(full, full.charge, ARGUMENT)
     web = shop.process(user="web", keys={"shop.raftq-flows": KEYS["shop.cards"]})
-    refused = flow_of(web, web.charge, ARGUMENT)
+    stored = flow_of(web, web.charge, ARGUMENT)
     full.jobs.worker(burst=True).run()
     assert flow.result(60) == "sent"
-    assert "raftq-results' was created without encryption" in full.jobs.get(refused.id).status().error
+    assert full.jobs.get(stored.id).result(60) == RESULT
     assert not shop.has_on_disk(ARGUMENT)
+    assert not shop.has_on_disk(RESULT)
 
 
 def test_a_sender_with_any_grant_on_the_encrypted_queue_stores_no_plain_plan(shop):
@@ -223,38 +228,35 @@ def test_a_sender_with_any_grant_on_the_encrypted_queue_stores_no_plain_plan(sho
     assert not shop.has_on_disk(ARGUMENT)
 
 
-@pytest.mark.parametrize("place", ["add", "then", "on_failure"])
-def test_a_worker_refuses_an_encrypted_member_of_a_plain_plan(shop, place):
-    shop.begin_plain()
-    web, full = shop.process(user="web"), shop.process(keys=KEYS)
-    with web.jobs.flow() as flow:
-        flow.add(web.mail)
-        getattr(flow, place)(web.charge, ARGUMENT)
-    plain = flow_of(web, web.mail)
+@pytest.mark.parametrize("keys", [KEYS, {"*": KEYS["shop.cards"]}], ids=["named", "any"])
+def test_a_stored_plain_flow_finishes_in_a_queue_that_is_encrypted_later(shop, keys):
+    old, full = shop.process(), shop.process(keys=keys)
+    with old.jobs.flow() as flow:
+        flow.add(old.charge, ARGUMENT)
+        flow.then(old.repeat)
+        flow.then(old.charge, ARGUMENT)
+    shop.admin.delete_queue("shop.cards", force=True)
     full.jobs.worker(burst=True).run()
-    with pytest.raises(JobFailed, match="raftq-flows' was created without encryption"):
-        full.jobs.get(flow.job.id).result(60)
-    assert full.jobs.get(plain.id).result(60) == "sent"
-    assert shop.charged == []
-
-
-def test_the_result_of_a_member_that_is_already_sent_stays_out_of_a_plain_journal(shop, monkeypatch):
-    shop.begin_plain()
-    shop.admin.delete_queue("shop.raftq-results", force=True)
-    web, full = shop.process(user="web"), shop.process(keys=KEYS)
-    flow = flow_of(web, web.charge, ARGUMENT)
-
-    async def unchecked(*_):
-        return None
-
-    with monkeypatch.context() as older_worker:
-        older_worker.setattr(ExposureCheck, "of_calls", unchecked)
-        with working(full.jobs, "mail"):
-            until(lambda: shop.admin.describe_queue("shop.cards").depth)
-    for _ in range(2):  # The second worker also looks at the dead flow.
-        full.jobs.worker(burst=True).run()
-    assert (shop.charged, flow.status().state) == ([ARGUMENT], "dead")
+    assert shop.admin.get_queue("shop.cards").config["encrypted"]
+    assert full.jobs.get(flow.job.id).result(60) == RESULT
+    assert shop.previous == [RESULT]
+    with pytest.raises(AccessDenied, match="does not have"):
+        flow.job.result(60)
     assert not shop.has_on_disk(RESULT)
+
+
+def test_a_step_without_the_key_does_not_take_an_encrypted_result_for_a_missing_one(shop):
+    old, full = shop.process(), shop.process(keys=KEYS)
+    with old.jobs.flow() as flow:
+        flow.add(old.mail)
+        flow.add(old.charge, ARGUMENT)
+        flow.then(old.repeat)
+    shop.admin.delete_queue("shop.cards", force=True)
+    full.jobs.worker(["mail", "cards"], burst=True).run()
+    old.jobs.worker("last", burst=True).run()
+    [failed] = shop.admin.dead_letters("shop.last")
+    assert failed.error.startswith("AccessDenied")
+    assert shop.previous == []
 
 
 def test_encrypted_flows_work_once_the_remedies_of_the_check_are_followed(shop):
@@ -280,7 +282,7 @@ def test_encrypted_flows_work_once_the_remedies_of_the_check_are_followed(shop):
     assert not shop.has_on_disk(RESULT)
 
 
-def test_a_result_log_that_is_replaced_by_a_plain_one_gets_nothing(shop, caplog):
+def test_a_result_log_that_is_replaced_by_a_plain_one_gets_nothing_in_the_clear(shop):
     shop.admin.create_queue("shop.cards", encrypted=True, priorities=10)
     full = shop.process(keys={"*": bytes(32)}, keeps_receipts=True)
     with working(full.jobs, "cards"):
@@ -288,10 +290,8 @@ def test_a_result_log_that_is_replaced_by_a_plain_one_gets_nothing(shop, caplog)
         shop.admin.delete_queue("shop.raftq-results", force=True)
         shop.admin.create_queue("shop.raftq-results", index_keys=True)
         job = full.charge.enqueue(ARGUMENT)
-        until(lambda: "wait until their results are stored" in caplog.text)
-        assert not shop.has_on_disk(RESULT)
-        shop.admin.delete_queue("shop.raftq-results", force=True)
         assert job.result(60) == RESULT
+    assert not shop.has_on_disk(RESULT)
 
 
 ANY = {"*": KEYS["shop.cards"]}
@@ -340,3 +340,78 @@ def test_a_plain_queue_that_replaces_an_encrypted_one_gets_nothing_with_the_key_
     with pytest.raises((AccessDenied, InvalidArgument), match="not encrypted"):
         full.charge.enqueue(ARGUMENT)
     assert not shop.has_on_disk(ARGUMENT)
+
+
+def add_schedule(process, queue):
+    process.jobs.task(name="tick", queue=queue, every="1d", catch_up="25h", keep_result=True)(lambda: RESULT)
+
+
+@pytest.mark.parametrize("keys", [ANY, NAMED], ids=["any", "named"])
+def test_a_plain_queue_that_a_key_fits_takes_no_tick_unless_it_is_declared_plain(shop, keys):
+    stored = shop.process(queues={"mail": {"dedup_window": "2d"}}).count.enqueue()
+    new = shop.process(keys=keys)
+    add_schedule(new, "mail")
+    with pytest.raises(InvalidArgument, match=r"schedule 'tick'.*is not encrypted.*a new queue"):
+        new.jobs.worker("mail", burst=True).run()
+    assert stored.result(60) == 7
+    assert not shop.has_on_disk(RESULT)
+
+    declared = shop.process(keys=keys, queues={"mail": {"encrypted": False}})
+    add_schedule(declared, "mail")
+    declared.jobs.worker("mail", burst=True).run()
+    assert shop.has_on_disk(RESULT)
+
+
+def test_the_results_of_a_new_queue_hold_up_no_stored_job(shop):
+    stored = shop.process().count.enqueue()
+    new = shop.process(keys=ANY)
+    add_schedule(new, "ticks")
+    worker = new.jobs.worker(burst=True)
+    worker.run()
+    assert (stored.result(60), worker.stats.succeeded) == (7, 2)
+    assert not shop.has_on_disk(RESULT)
+
+
+def declare_failure(process, *, queue, on_failure_queue, alarms):
+    def fail(card):
+        raise KeyError(card)
+
+    def alarm(card):
+        alarms.append(card)
+        return RESULT
+
+    on_failure = process.jobs.task(name="alarm", queue=on_failure_queue, keep_result=True)(alarm)
+    return process.jobs.task(name="fail", queue=queue, delivery_limit=1, on_failure=on_failure)(fail)
+
+
+def test_a_stored_job_has_its_on_failure_in_a_new_queue(shop):
+    old, new, alarms = shop.process(), shop.process(keys=ANY), []
+    old.count.enqueue()
+    declare_failure(old, queue="mail", on_failure_queue="alarms", alarms=alarms).enqueue("old")
+    declare_failure(new, queue="mail", on_failure_queue="alarms", alarms=alarms)
+    new.jobs.worker(burst=True).run()
+    assert alarms == ["old"]
+    assert not shop.has_on_disk(RESULT)
+
+
+def test_a_new_queue_with_a_plain_on_failure_waits_and_holds_up_no_stored_job(shop, caplog):
+    stored = shop.process().count.enqueue()
+    new, alarms = shop.process(keys=ANY), []
+    waiting = declare_failure(new, queue="cards", on_failure_queue="mail", alarms=alarms).enqueue(ARGUMENT)
+    new.jobs.worker(burst=True).run()
+    assert (stored.result(60), waiting.status().state, alarms) == (7, "ready", [])
+    assert "leaves out 'shop.cards'" in caplog.text
+    assert not shop.has_on_disk(ARGUMENT)
+
+
+def test_a_new_queue_with_a_plain_dead_letter_queue_holds_up_no_stored_job(shop, caplog):
+    options = {"dead_letter_queue": "shop.dead"}
+    stored = shop.process(queue_options=options).count.enqueue()
+    new = shop.process(keys=ANY, queue_options=options)
+    with pytest.raises(InvalidArgument, match="must both be encrypted"):
+        new.charge.enqueue(ARGUMENT)
+    new.jobs.worker(burst=True).run()
+    assert stored.result(60) == 7
+    cards = shop.admin.get_queue("shop.cards").config
+    assert (cards["encrypted"], cards.get("dead_letter_queue")) == (True, None)
+    assert "'shop.cards' keeps its dead letters itself" in caplog.text

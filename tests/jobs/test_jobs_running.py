@@ -479,14 +479,14 @@ def test_a_stop_abandons_a_job_whose_result_is_not_stored(create, caplog):
     until(lambda: job.status().state == "ready")
 
 
-def test_a_log_that_cannot_take_the_results_is_refused(create, client, prefix):
+def test_a_plain_log_of_results_refuses_new_encrypted_calls_and_stops_no_worker(create, client, prefix, caplog):
     client.create_queue(f"{prefix}raftq-results", index_keys=True)
     jobs = create(encryption_keys={"*": bytes(32)}, queue_options={"encrypted": True})
     task = jobs.task(keep_result=True)(echo)
     with pytest.raises(raftq.InvalidArgument, match="without encryption"):
         task.enqueue("secret")
-    with pytest.raises(raftq.InvalidArgument, match="without encryption"):
-        burst(jobs)
+    burst(jobs)
+    assert "without encryption" in caplog.text
 
 
 @pytest.mark.parametrize("declared", [{"encrypted": True}, {"ordering": "key"}, {"retain": "log"}])

@@ -13,7 +13,7 @@ def test_a_burst_waits_for_the_job_of_another_worker():
         await client.create_queue("jobs")
         await client.send("jobs", b"job")
         running_elsewhere = await client.receive("jobs", wait=5)
-        burst = BurstWaiter(["jobs"], client.describe_queue)
+        burst = BurstWaiter(lambda: ["jobs"], client.describe_queue)
         waiting = asyncio.create_task(burst.wait(is_busy=lambda: False))
         await asyncio.sleep(5)
         assert not waiting.done()
@@ -27,7 +27,7 @@ def test_a_burst_waits_for_the_job_of_another_worker():
 def test_a_burst_waits_until_its_consumer_has_created_the_subscription():
     async def scenario(client):
         await client.create_queue("jobs")
-        burst = BurstWaiter(["jobs"], partial(client.describe_queue, subscription="new"))
+        burst = BurstWaiter(lambda: ["jobs"], partial(client.describe_queue, subscription="new"))
         waiting = asyncio.create_task(burst.wait(is_busy=lambda: False))
         await asyncio.sleep(5)
         assert not waiting.done()

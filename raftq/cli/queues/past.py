@@ -4,13 +4,17 @@ Both replay the Raft log with `raftq.past`. They read it from a cluster, from da
 archive.
 """
 
+import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from typing import Annotated, Final, TypeVar
 
 import typer
 
+from raftq.base.connection_variables import KEYS_VARIABLE, read_keys
 from raftq.base.env import loop
+from raftq.base.env.entropy import RealEntropy
 from raftq.base.text.parsing import parse_timestamp
 from raftq.cli.framework.connect import advised, connected, with_client
 from raftq.cli.framework.message_names import MessageArgument, message_or_offset, read_name
@@ -18,6 +22,7 @@ from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgume
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
+from raftq.client.internal.settings import Keyring
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.names import Name, NamedPosition
 from raftq.jobs.calls.resolving import check_queue, find_past_position
@@ -86,6 +91,20 @@ def _query(
         return loop.run(main())
 
 
+def _error_opener(queue: str) -> Callable[[str], str]:
+    """Return what decrypts the queue's stored errors with the keys of the environment, or else leaves their class."""
+    keyring = Keyring(read_keys(os.environ.get(KEYS_VARIABLE, "")), RealEntropy())
+    return partial(keyring.open_error, queue)
+
+
+def _with_readable_errors(state: PartitionThen, open_error: Callable[[str], str]) -> PartitionThen:
+    standings = {
+        subscription: [each._replace(error=open_error(each.error)) for each in ranges]
+        for subscription, ranges in state.standings.items()
+    }
+    return state._replace(standings=standings)
+
+
 def at(
     name: QueueArgument,
     index: Annotated[int | None, typer.Option("--index", help="After this log entry of the queue's group.")] = None,
@@ -117,6 +136,7 @@ def at(
     """
     if (index is None) == (time is None):
         raise typer.BadParameter("give exactly one of --index and --time")
+    open_error = _error_opener(name)
     timestamp = None if time is None else parse_timestamp(time)
     found = _query(
         servers,
@@ -126,6 +146,7 @@ def at(
         ),
     )
     found = [each.only(subscription) for each in found] if subscription is not None else found
+    found = [_with_readable_errors(each, open_error) for each in found]
     if as_json:
         for each in found:
             print_json({"name": name, **each.to_map()})
@@ -230,12 +251,17 @@ def history(
     text = message_or_offset(message, offset)
     if text is None:
         raise typer.BadParameter("name a message, such as 0/17, or give its --offset")
+    open_error = _error_opener(name)
     partition, number = _position(name, read_name(text, partition), None if data else servers)
     events = _query(
         servers, data, lambda source, told: read_history(source, name, number, partition=partition, told=told)
     )
     if subscription is not None:
         events = [each for each in events if each.subscription in {None, subscription}]
+    events = [
+        each._replace(reason=each.reason and open_error(each.reason), error=each.error and open_error(each.error))
+        for each in events
+    ]
     if as_json:
         for event in events:
             print_json({"name": name, "offset": number, **event.to_map()})

@@ -35,6 +35,15 @@ def sealed_for(client: BaseClient[Any], queue: str, record: bytes) -> bytes:
     return keyring_of(client).seal_marked(queue, record)
 
 
+def opened(client: BaseClient[Any], record: bytes) -> bytes:
+    """Return a record that was read from a log, unless it is still as `sealed_for` made it. Raises: AccessDenied.
+
+    A reader without the key would otherwise skip it, and take a stored result for a missing one.
+    """
+    keyring = keyring_of(client)
+    return keyring.open_marked(record) if keyring.is_marked(record) else record
+
+
 def names_with_keys(client: BaseClient[Any]) -> set[str]:
     """Return the queues for which the client has a key, of their own or borrowed."""
     return keyring_of(client).names()

@@ -24,9 +24,9 @@ from raftq.jobs.core.findings import Finding, Kind
 
 _FOR_FLOWS: Final = (RESULTS_LOG, JOURNAL_LOG, FLOWS_QUEUE)
 _CONSEQUENCES: Final = {
-    RESULTS_LOG: "its tasks cannot keep results, be unique or be part of a flow",
-    JOURNAL_LOG: "a flow with one of its tasks fails",
-    FLOWS_QUEUE: "a flow with one of its tasks fails, and may leave its arguments in the clear",
+    RESULTS_LOG: "its tasks cannot keep results or be part of a flow",
+    JOURNAL_LOG: "a flow with one of its tasks is refused",
+    FLOWS_QUEUE: "a flow with one of its tasks is refused, or leaves its arguments in the clear",
     FAILURES_LOG: "its workers do not record where jobs have failed",
     SCHEDULES_LOG: "its workers do not record their schedules",
 }

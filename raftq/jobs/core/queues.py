@@ -283,6 +283,18 @@ class TaskQueues:
         self._remember(queue_name, queue, wanted)
         return queue
 
+    async def create_without_plain_target(self, queue_name: str) -> bool:
+        """Create an encrypted queue without its `dead_letter_queue`, if that is plain. Return whether it is."""
+        options = self._new_queue(queue_name)
+        name = options.pop("dead_letter_queue", None)
+        if not name or not options.get("encrypted"):
+            return False
+        target = await _find_queue(self._client, name, awaits_deletion=False)
+        if target is None or target.config.get("encrypted"):
+            return False
+        await provide_queue(self._client, self.settings.queue(queue_name), options)
+        return True
+
     def _remember(self, queue_name: str, queue: QueueSummary, wanted: dict[str, Any]) -> None:
         self._read_at[queue_name] = ambient.monotonic_seconds()
         self._queues[queue_name] = queue

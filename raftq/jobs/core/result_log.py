@@ -5,8 +5,8 @@ The log is indexed by key. Each job has one key, under which every write adds a 
 Rules:
 1. A worker repeats a write until it succeeds, whatever the error, and only then settles the job.
    Giving up would lose the result, and failing the job would repeat work that is done.
-2. Nothing of a job in an encrypted queue is written to a log that is not encrypted. A flow is judged by the
-   queues of its jobs (`raftq.jobs.flows.exposure`), so that a plain log serves the flows of plain tasks.
+2. Nothing of a job in an encrypted queue is written in the clear. An older, plain log gets its records under the
+   queue's key, so that a stored job can finish.
 3. An encrypted log without a key of its own takes that of the queues, but only if they all have the same.
    A choice among several could differ between processes, and leave a reader without the key.
 4. A write counts only in a log that has been checked. The client follows a name to a new queue without an
@@ -27,7 +27,7 @@ from raftq.base.text.commands import queue_command
 from raftq.client import tracing
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
-from raftq.jobs.calls.borrowed_keys import accept_as_it_is, borrow_key
+from raftq.jobs.calls.borrowed_keys import accept_as_it_is, borrow_key, opened, sealed_for
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.queues import TaskQueues, provide_log
 from raftq.jobs.core.settings import RESULTS_LOG
@@ -62,17 +62,31 @@ class ResultLog:
     async def provide(self, queue_names: Iterable[str]) -> QueueSummary:
         """Create the log if it is missing, and return it as it was last seen.
 
-        Raises: RaftqError if it cannot take these queues' results.
+        Raises: RaftqError if it cannot take results.
         """
+        return await self._provide(await self._encrypted_among(queue_names))
+
+    async def encryption_problem(self, queue_names: Iterable[str]) -> str | None:
+        """Like `provide`, but return what is wrong if the log is plain and one of these queues is not."""
+        encrypted = await self._encrypted_among(queue_names)
+        found = await self._provide(encrypted)
+        if problem := result_log_problem(found, encrypted):
+            self._log = None  # An operator may replace it.
+            return f"the log of results, {found.name!r}, {problem}"
+        return None
+
+    async def _encrypted_among(self, queue_names: Iterable[str]) -> list[str]:
         # `summary` creates a missing queue, and caches it.
         queues = [await self._queues.summary(name) for name in queue_names if name != FLOWS_QUEUE]
-        encrypted = [queue.name for queue in queues if queue.config.get("encrypted")]
+        return [queue.name for queue in queues if queue.config.get("encrypted")]
+
+    async def _provide(self, encrypted: list[str]) -> QueueSummary:
         settings = self._queues.settings
         found = self._log
         if found is None:
             look_up = partial(self._look_up, encrypted)
             found = await self._lookups.run(bool(encrypted), look_up, seconds=self._client.timeout)
-        problem = result_log_problem(found, encrypted)
+        problem = result_log_problem(found, [])
         self._log = None if problem else found  # An operator may replace a log that is refused.
         if problem:
             raise InvalidArgument(f"the log of results, {found.name!r}, {problem}")
@@ -97,13 +111,20 @@ class ResultLog:
 
     async def write(self, queue_name: str, key: str, record: bytes, shorten: Shorten, *further: Shorten) -> None:
         """Return once a majority has stored the record, or its first short form that fits. Raises: RaftqError."""
+        encrypted = await self._encrypted_among([queue_name])
+        await self.write_as(encrypted[0] if encrypted else None, key, record, shorten, *further)
+
+    async def write_as(
+        self, secret_of: str | None, key: str, record: bytes, shorten: Shorten, *further: Shorten
+    ) -> None:
+        """Like `write`. `secret_of` names the encrypted queue whose data the record has, if there is one."""
         try:
-            await self._append(queue_name, key, record)
+            await self._append(secret_of, key, record)
         except MessageTooLarge as error:
             if further:
-                await self.write(queue_name, key, shorten(error), *further)
+                await self.write_as(secret_of, key, shorten(error), *further)
             else:
-                await self._append(queue_name, key, shorten(error))
+                await self._append(secret_of, key, shorten(error))
 
     async def write_until_stored(self, queue_name: str, key: str, record: bytes, *shorten: Shorten) -> None:
         """Retry `write` with backoff until it succeeds, whatever the error (rule 1)."""
@@ -116,14 +137,17 @@ class ResultLog:
             else:
                 return
 
-    async def _append(self, queue_name: str, key: str, record: bytes) -> None:
+    async def _append(self, secret_of: str | None, key: str, record: bytes) -> None:
         try:
-            await self._append_once(queue_name, key, record)
+            await self._append_once(secret_of, key, record)
         except QueueNotFound:  # The second try creates the log again.
-            await self._append_once(queue_name, key, record)
+            await self._append_once(secret_of, key, record)
 
-    async def _append_once(self, queue_name: str, key: str, record: bytes) -> None:
-        checked = await self.provide([queue_name])
+    async def _append_once(self, secret_of: str | None, key: str, record: bytes) -> None:
+        encrypted = [secret_of] if secret_of else []
+        checked = await self._provide(encrypted)
+        if secret_of and not checked.config.get("encrypted"):  # Rule 2.
+            record = sealed_for(self._client, secret_of, record)
         send = partial(self._send, checked.name, _key_bytes(key), record)
         try:
             receipt = await tracing.nested(send)  # Its span would belong to no trace.
@@ -132,7 +156,7 @@ class ResultLog:
             raise
         if receipt.queue_id != checked.id:  # Rule 4.
             self._log = None
-            replacement = await self.provide([queue_name])
+            replacement = await self._provide(encrypted)
             if receipt.queue_id != replacement.id:
                 raise Busy(f"the log of results, {checked.name!r}, was replaced during the write")
 
@@ -156,7 +180,7 @@ class ResultLog:
             history = await self._client.read_key(self.name, _key_bytes(key))
         except QueueNotFound:  # No result has been stored yet.
             return []
-        return [message.body for message in history.messages]
+        return [opened(self._client, message.body) for message in history.messages]
 
 
 def result_log_problem(results: QueueSummary, encrypted_queues: list[str]) -> str | None:

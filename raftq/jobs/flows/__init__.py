@@ -12,7 +12,7 @@ leases    keeps received flows in flight
 runner    runs one flow as far as it can go
 requeues  delays the flows that a worker leaves to others
 sending   enqueues one step, exactly once
-exposure  finds an encrypted task in a flow whose queue or logs are plain
+exposure  finds the results that a plain log must get encrypted
 records   reads the results of a wide step in one pass
 endings   decides whether a member has succeeded
 successes checks the members, and copies successes to the journal, also those of dead flows

@@ -35,7 +35,6 @@ from raftq.jobs.calls.flows.journal import FlowJournal, now, read_results
 from raftq.jobs.calls.flows.members import FlowMember, find_in_doubt, record_found
 from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan
 from raftq.jobs.calls.flows.state import Blocked, Died, Reported, Retried, Unrecorded, Waiting
-from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.flows.endings import NO_RECORD, describe_failures, without_outcome
 from raftq.jobs.flows.leases import FlowLease, WorkerFull
@@ -148,16 +147,10 @@ class FlowRunner:
                     if journal.state.is_aborted:
                         return await self._end_aborted(step, members)
                     await self._work_on(step, members)
-            await self._refuse_exposure()  # Its result goes to the result log.
         except _FlowFailed as death:
             await journal.append(death.record)
             return await self._end_dead()
         return await self._end_succeeded()
-
-    async def _refuse_exposure(self) -> None:
-        """Fail the flow if a plain log would get an encrypted task's data. Raises: _FlowFailed."""
-        if problem := await self._services.targets.exposure.of_flow(self._plan, self._journal.log):
-            raise _FlowFailed(problem)
 
     async def _is_redriven(self) -> bool:
         """Return whether every failed member is under way again, as after a redrive of their queues."""
@@ -167,15 +160,12 @@ class FlowRunner:
             return False
         if state.death.acknowledged:  # A redrive does not reach them.
             return False
-        if await self._services.targets.exposure.of_flow(self._plan, self._journal.log):
-            return False
         return not (await self.successes.record_ended()).failed
 
     # --- One step ----------------------------------------------------------------------------
 
     async def _work_on(self, step: int, members: range) -> None:
         """Send the step, or else wait for some of it. Raises: _FlowFailed."""
-        await self._refuse_exposure()
         if self._journal.state.unsent(members):
             await self._send(step, members)
             if not self._journal.state.unsent(members) and (sent := self.successes.members()):
@@ -302,6 +292,7 @@ class FlowRunner:
     async def _end_succeeded(self) -> None:
         await self._journal.flush()
         outcome = self._own_outcome()
+        secret_of = None
         if self._plan.calls:
             last = self.successes.last or await self._read_last_result()
             outcome = replace(
@@ -316,7 +307,8 @@ class FlowRunner:
             )
             if last.state == NO_RECORD:
                 return await self._client.ack([self._lease.message])
-        await self._store(outcome)
+            secret_of = await self._services.targets.exposure.secret_of(self._plan, len(self._plan.calls) - 1, last)
+        await self._store(outcome, secret_of=secret_of)
         return await self._client.ack([self._lease.message])
 
     async def _read_last_result(self) -> JobOutcome:
@@ -386,8 +378,8 @@ class FlowRunner:
             delivery_count=message.delivery_count,
         )
 
-    async def _store(self, outcome: JobOutcome) -> None:
+    async def _store(self, outcome: JobOutcome, *, secret_of: str | None = None) -> None:
         record = outcome.encode()
-        await self._services.results.write(
-            FLOWS_QUEUE, self._journal.flow.token, record, lambda _: without_shape(record), outcome.encode_short
+        await self._services.results.write_as(
+            secret_of, self._journal.flow.token, record, lambda _: without_shape(record), outcome.encode_short
         )

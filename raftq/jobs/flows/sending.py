@@ -101,7 +101,7 @@ class TargetQueues:
 
     def __init__(self, client: BaseClient[Any], queues: TaskQueues, tasks: TaskRegistry) -> None:
         self.queues = queues
-        self.exposure = ExposureCheck(client, queues.settings, tasks)
+        self.exposure = ExposureCheck(client, queues.settings)
         self._client = client
         self.tasks = tasks
         self._stored: dict[str, int] = {}
@@ -312,8 +312,6 @@ class FlowCalls:
         """Send the `on_failure` call for the flow's current failure, at least once, as for a task."""
         planned = self._plan.on_failure
         assert planned is not None
-        if problem := await self._targets.exposure.of_calls([planned], self._plan, self._journal.log):
-            raise CannotSend(problem)
         queues = await self._targets.check([planned.queue], self._plan)
         await self._targets.count_fitting(queues[planned.queue], [planned])
         death = f"{planned.call.id}/{self._journal.state.retries}"

@@ -73,8 +73,6 @@ class FlowSuccesses:
         """Append the successes so far of a flow that no runner advances. None may follow for days."""
         self.scan.end()
         await self.journal.read()
-        if await self._targets.exposure.of_flow(self._plan, self.journal.log):
-            return
         await self.record_ended()
         if self.journal.state.death is not None:
             await self.record_unplaced(self.journal.state.in_doubt)
@@ -152,10 +150,18 @@ class FlowSuccesses:
                 bytes_left = _APPEND_BYTES
             parts[-1][member] = result
             bytes_left -= len(result)
+        secret_of = await self._secrets_in(outcomes)
         for part in parts:
             step = self._plan.step_of(min(part))
-            await self.journal.defer(Succeeded(members=list(part)), step=step, results=part)
+            await self.journal.defer(Succeeded(members=list(part)), step=step, results=part, secret_of=secret_of)
         self.last = outcomes.get(len(self._plan.calls) - 1, self.last)
+
+    async def _secrets_in(self, outcomes: Mapping[int, JobOutcome]) -> dict[int, str | None]:
+        """Return, by member, the queue whose key must encrypt its result. An encrypted journal needs none."""
+        if self.journal.log.config.get("encrypted"):
+            return {}
+        exposure = self._targets.exposure
+        return {member: await exposure.secret_of(self._plan, member, each) for member, each in outcomes.items()}
 
 
 async def save_dead_flows(

@@ -26,6 +26,7 @@ from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.state import outside_of
 from raftq.errors import Conflict, InvalidArgument
+from raftq.jobs.calls.borrowed_keys import opened, sealed_for
 from raftq.jobs.calls.decoding import check_value_count
 from raftq.jobs.calls.flows.plan import CALLS_MAX
 from raftq.jobs.calls.flows.state import FlowState, JournalRecord, Sent, Succeeded
@@ -95,11 +96,24 @@ class FlowJournal:
         self.state.apply(record, now(self.client))
 
     async def defer(
-        self, record: Sent | Succeeded, *, step: int = 0, results: Mapping[int, bytes] | None = None
+        self,
+        record: Sent | Succeeded,
+        *,
+        step: int = 0,
+        results: Mapping[int, bytes] | None = None,
+        secret_of: Mapping[int, str | None] | None = None,
     ) -> None:
-        """Add a record to the next append (rule 3), with the results of a step's jobs by member number."""
+        """Add a record to the next append (rule 3), with the results of a step's jobs by member number.
+
+        `secret_of` names, by member, an encrypted queue. A plain journal gets the result under that queue's key.
+        """
         key = _results_key(self.flow.token, step)
-        rows = [_Row(key, b"%d\n%s" % pair) for pair in (results or {}).items()]
+        rows = []
+        for member, result in (results or {}).items():
+            body = b"%d\n%s" % (member, result)
+            if secret_of and (queue := secret_of[member]):
+                body = sealed_for(self.client, queue, body)
+            rows.append(_Row(key, body))
         rows.append(self._row_of(record))
         if sum(len(row.body) for row in self._deferred + rows) > _DEFERRED_BYTES_MAX:
             await self.flush()
@@ -156,7 +170,7 @@ async def read_results(
     last = history.messages[-1] if history.messages else None
     results = {}
     for message in history.messages:
-        member, _, result = message.body.partition(b"\n")
+        member, _, result = opened(client, message.body).partition(b"\n")
         with suppress(ValueError):  # Another program has written it.
             results[int(member)] = result
     last_stored = None if last is None else (last.offset, stored_at(last))
