@@ -13,6 +13,7 @@ from threading import Thread
 import pytest
 from support.replication import replicated
 
+import raftq
 from raftq.base.text.parsing import parse_timestamp
 from raftq.embedded import Cluster
 from raftq.errors import InvalidArgument
@@ -154,6 +155,21 @@ def test_a_long_replay_says_so_beside_the_answer(cluster, run, monkeypatch):
             result = run("queue", *question, *where)
             assert result.stderr == "replaying the log\n"
             assert "replaying" not in result.stdout
+
+
+@pytest.mark.parametrize("has_key", [False, True])
+def test_errors_are_decrypted_with_the_key_and_else_show_their_class(cluster, run, has_key):
+    where, _, _ = cluster
+    name = f"cards-{has_key}"
+    with raftq.Client(where[1], encryption_keys={name: bytes(32)}) as client:
+        client.create_queue(name, encrypted=True)
+        client.send(name, b"card")
+        client.receive(name, wait=20)[0].nack(reject=True, reason="KeyError: card-4111")
+    keys = {"RAFTQ_ENCRYPTION_KEYS": f"{name}={bytes(32).hex()}" if has_key else ""}
+    for command in ("history", name, "0/0"), ("at", name, "--time", time.time()):
+        shown = run("queue", *command, *where, env=keys)
+        assert ("KeyError: card-4111" if has_key else "KeyError: [encrypted]") in shown.stdout, shown.output
+        assert "[encrypted:" not in shown.stdout
 
 
 def test_names_need_the_metadata(cluster, run):

@@ -240,6 +240,23 @@ def test_bad_parameters_get_an_error_page(site):
     assert {return_path({"next": path}) for path in ("//x.invalid", "/ui/\r\n", "")} == {"/ui"}
 
 
+def test_a_history_decrypts_errors_only_for_those_who_may_receive(site):
+    name, key = uuid4().hex, bytes(32)
+    with raftq.Client(site.url, encryption_keys={name: key}, **LOGIN) as client:
+        client.create_queue(name, encrypted=True)
+        client.send(name, b"card")
+        client.receive(name, wait=20)[0].nack(reject=True, reason="KeyError: card-4111")
+    endpoint = site.gateway(client_options=LOGIN, encryption_keys={name: [key]})
+    site.admin.create_user(name)
+    site.admin.grant(name, ["send"], queues=name)
+    site.admin.grant(name, ["audit"], queues="*")
+    path = f"/ui/queues/{name}/history?offset=0"
+    assert "KeyError: card-4111" in Visitor(endpoint).log_in(**LOGIN).get(path).text
+    audited = Visitor(endpoint).log_in(password=site.admin.create_token(name).secret).get(path).text
+    assert "KeyError: [encrypted]" in audited
+    assert "card-4111" not in audited
+
+
 def test_a_dead_task_is_named_beside_its_error(site):
     site.admin.create_queue("named")
     site.admin.send("named", b'{"task":"shop.<i>mail","args":[]}')

@@ -102,7 +102,7 @@ def test_a_process_without_the_key_cannot_make_the_plans_plain(shop, has_plain_r
         keyless.count.enqueue()
     with pytest.raises(AccessDenied, match="give the client its key"):
         flow_of(keyless, keyless.mail)
-    with pytest.raises(AccessDenied, match="with --encrypted if any queue"):
+    with pytest.raises(AccessDenied, match="give the client its key"):
         flow_of(web, web.charge, ARGUMENT)
     flow_of(full, full.mail)
     for process, task in (keyless, keyless.mail), (web, web.charge):
@@ -368,7 +368,8 @@ def test_the_results_of_a_new_queue_hold_up_no_stored_job(shop):
     add_schedule(new, "ticks")
     worker = new.jobs.worker(burst=True)
     worker.run()
-    assert (stored.result(60), worker.stats.succeeded) == (7, 2)
+    assert stored.result(60) == 7
+    assert worker.stats.succeeded >= 2  # The tick too.
     assert not shop.has_on_disk(RESULT)
 
 

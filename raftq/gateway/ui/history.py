@@ -7,7 +7,8 @@ import asyncio
 from typing import Any, Final
 
 from raftq.base.bare_offsets import only_partition
-from raftq.client.internal.settings import parse_url
+from raftq.base.env.entropy import RealEntropy
+from raftq.client.internal.settings import Keyring, ScopedKeys, parse_url
 from raftq.errors import AccessDenied, Busy, Timeout
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui.forms import integer
@@ -50,7 +51,16 @@ class ReplayLimiter:
             async with self._slots:
                 replay = self._replay(visit.token, params["name"], partition, offset)
                 events = await asyncio.to_thread(asyncio.run, replay)
+            self._open_errors(visit, params["name"], events)
         return context | {"partition": partition, "offset": offset, "events": events}
+
+    def _open_errors(self, visit: Visit, queue: str, events: list[dict[str, Any]]) -> None:
+        """Decrypt the errors for a visitor who may read the bodies. An auditor alone sees their class."""
+        keys = self._settings.encryption_keys if visit.user.may("receive", queue) else {}
+        keyring = Keyring(ScopedKeys(keys), RealEntropy())
+        for event in events:
+            for name in event.keys() & {"reason", "error"}:
+                event[name] = keyring.open_error(queue, event[name])
 
     async def _replay(self, token: str, queue: str, partition: int, offset: int) -> list[dict[str, Any]]:
         options = self._settings.client_options

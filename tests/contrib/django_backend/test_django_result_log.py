@@ -133,3 +133,14 @@ def test_a_site_without_the_key_creates_an_encrypted_log_beside_another(configur
         work.enqueue("plain")
         until(lambda: results in [queue.name for queue in client.list_queues()])
     assert client.get_queue(results).config["encrypted"]
+
+
+def test_a_plain_log_gets_the_results_of_a_new_encrypted_queue_encrypted(configured, work, client, prefix):
+    log = f"{prefix}raftq-results"
+    client.create_queue(log, index_keys=True)
+    with configured(results=True, encryption_keys={"*": bytes(32)}), working():
+        result = work.enqueue("card-4111")
+        until(lambda: seen(result) == ("SUCCESSFUL", "card-4111"))
+    stored = client.read_key(log, f"django:{result.id}".encode()).messages
+    assert stored
+    assert not any(b"card-4111" in each.body for each in stored)
