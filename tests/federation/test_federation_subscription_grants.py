@@ -9,6 +9,7 @@ from federation_world import numbered, simulated, take_all
 import raftq
 from raftq.base.placement.federation import subscription_note_prefix
 from raftq.base.wire import operations as ops
+from raftq.client.internal.serving import change_policy
 
 ADMIN, BILLING = ({"user": name, "password": f"{name}-password"} for name in ("admin", "billing"))
 
@@ -89,3 +90,22 @@ async def test_after_a_move_a_subscriber_requeues_only_its_own_messages(world, c
         await direct._call(request)
         left = (await direct.describe_queue("q")).subscriptions
         assert (left["billing"].ready, left["default"].in_flight) == (1, 1)
+
+
+@simulated
+async def test_a_policy_ends_with_a_federated_queue_also_in_the_home_cluster(world, client):
+    async def may_send(cluster):
+        async with world.direct(cluster, **BILLING) as direct:
+            return (await direct.whoami()).may("send", "q")
+
+    clusters = "home", "a", "b"
+    await client.create_queue("q", clusters=["a", "b"])
+    await client.close()
+    await secure(world)
+    for name in clusters:
+        async with world.direct(name, **ADMIN) as direct:
+            await change_policy(direct, "add", queue="q", user="billing", permission="send")
+        assert await may_send(name)
+    async with world.client(**ADMIN) as admin:
+        await admin.delete_queue("q")
+    assert not any([await may_send(name) for name in clusters])

@@ -15,7 +15,7 @@ from raftq.client.lifetime import announce_outages
 from raftq.client.results import Listing, QueueSummary
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.routing import Router
-from raftq.errors import RaftqError
+from raftq.errors import Busy, RaftqError
 
 __all__ = ["BaseClient", "ControlRequests", "announce_outages"]
 
@@ -45,7 +45,10 @@ class ControlRequests:
 
     async def applies(self, rule: Rule) -> bool:
         """Return whether the cluster has the feature level of the rule."""
-        return rule.at((await self.call(ops.STATUS(after=-1)))["feature_level"])
+        back_off = self.start_retries()
+        while (level := (await self.call(ops.STATUS(after=-1)))["feature_level"]) is None:
+            await back_off(Busy("the node does not know the cluster's feature level yet"))
+        return rule.at(level)
 
     def start_retries(self) -> Callable[[RaftqError], Awaitable[None]]:
         """Return a function that backs off after an error, and raises it once the time from now on is spent."""

@@ -182,12 +182,12 @@ async def restore(
     elif is_whole and new_cluster:
         await cluster.call(ops.RAISE_FLOOR())  # For the queues that were created after the backup.
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
-    counts = Counter(each.creator for each in manifest.queues if each.creator)
-    accounts = users.UserRestore(cluster, saved_users, present, counts, may_create=restores_users)
+    accounts = users.UserRestore(cluster, saved_users, present, _queue_counts(manifest), may_create=restores_users)
     await accounts.resume(now)
     await run.create(targets, accounts if is_secured and manifest.is_secured else None)
+    new_names = {each.saved.name: each.name for each in targets}
     if with_users is not False and is_secured:
-        await users.restore_quotas(cluster, saved_users, {each.saved.name: each.name for each in targets})
+        await users.restore_quotas(cluster, saved_users, new_names)
     await run.fill(targets, accounts, keeps_dead_letter_queue=keeps_dead_letter_queue)
     if is_whole:
         result.settings = await users.restore_settings(cluster, manifest, catalog)
@@ -195,9 +195,7 @@ async def restore(
         await run.finish_users(accounts)
     elif takes_users and with_users is None and (missing := accounts.missing()):
         result.warnings.append(_USERS_LEFT_OUT.format(abridged(sorted(missing), _NAMES_SHOWN)))
-    if is_secured:
-        under_own_name = {each.name for each in targets if each.name == each.saved.name}
-        result.warnings += await users.restore_policies(cluster, saved_users, under_own_name, accounts.created)
+    result.warnings += await accounts.restore_policies(new_names if is_secured else {})
     if is_whole and is_secured:
         result.left_out = await accounts.left_out(now)
     if not will_jump:
@@ -206,6 +204,11 @@ async def restore(
         result.left_out, store=str(repository.store), new_cluster=new_cluster, credentials=manifest.credentials
     )
     return result
+
+
+def _queue_counts(manifest: Manifest) -> Counter[str]:
+    """How many of the backup's queues each user has created."""
+    return Counter(each.creator for each in manifest.queues if each.creator)
 
 
 def _new_names(manifest: Manifest, names: Mapping[str, str] | None) -> Mapping[str, str]:

@@ -8,7 +8,7 @@ place of one that is yet to be restored. So a creator is restored in two steps: 
 with a quota for just the saved queues; then the grants and the real quota, once all queues exist.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -61,6 +61,7 @@ class UserRestore:
         self._cluster = cluster
         self._encoded = saved.users
         self._saved = {name: msgspec.json.decode(data, type=_SavedUser) for name, data in saved.users.items()}
+        self._policies = saved.policies
         self._present = present
         self._queue_counts = queue_counts
         self._may_create = may_create
@@ -118,6 +119,25 @@ class UserRestore:
             await self._create(name, bytes(self._encoded[name]))
             self.created.append(name)
 
+    async def restore_policies(self, names: Mapping[str, str]) -> list[str]:
+        """Give the created users what the restored queues' policies grant, and return warnings about other users.
+
+        `names` maps the queues' saved names to their new ones. A copy under another name is shared with nobody.
+        """
+        warnings = []
+        for queue, grants in self._policies.items():
+            if names.get(queue) != queue:
+                continue
+            for user, permission in grants:
+                if user in self.created:
+                    await change_policy(self._cluster.client, "add", queue=queue, user=user, permission=permission)
+                else:
+                    warnings.append(
+                        f"the policy of {queue!r} does not grant {permission} to {user!r}, who was not restored; "
+                        "set the policy again"
+                    )
+        return warnings
+
     def missing(self) -> list[str]:
         """The saved users that the cluster lacks."""
         return [name for name in self._saved if name not in self._present]
@@ -172,23 +192,6 @@ async def restore_quotas(cluster: ClusterRequests, saved: SavedUsers, names: Map
     for name, limits in saved.queue_quotas.items():
         if name in names:
             await cluster.call(ops.SET_QUOTA(queue=names[name], **limits))
-
-
-async def restore_policies(
-    cluster: ClusterRequests, saved: SavedUsers, queues: Collection[str], users: Collection[str]
-) -> list[str]:
-    """Give the restored users what the policies of the restored queues grant. Returns warnings about the others."""
-    warnings = []
-    for queue, grants in saved.policies.items():
-        for user, permission in grants if queue in queues else ():
-            if user in users:
-                await change_policy(cluster.client, "add", queue=queue, user=user, permission=permission)
-            else:
-                warnings.append(
-                    f"the policy of {queue!r} does not grant {permission} to {user!r}, who was not restored; "
-                    "set the policy again"
-                )
-    return warnings
 
 
 async def restore_settings(cluster: ClusterRequests, manifest: Manifest, catalog: ops.Catalog) -> list[str]:

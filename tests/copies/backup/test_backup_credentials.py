@@ -5,6 +5,7 @@ import pytest
 from support.backup_world import new_repository
 from support.secured_world import PASSWORD, SecuredWorld
 
+from raftq.client.internal.serving import change_policy
 from raftq.copies.backup import credentials
 from raftq.copies.backup.create import create
 from raftq.copies.backup.prune import prune
@@ -96,3 +97,21 @@ def test_only_the_users_need_the_passphrase(world):
         new.call(lambda client: client.send("q", b"m"), "bob")
         new.call(lambda client: client.send("q", b"m"), token=world.token.secret)
         assert new.call(lambda client: client.signing_key(world.key.id, **SCOPE)) == signing_key
+
+
+@pytest.mark.parametrize("level", [9, 10])
+def test_a_restore_brings_back_what_a_policy_grants(world, level):
+    async def back_up(client):
+        await change_policy(client, "add", queue="q", user="bob", permission="receive")
+        return await create(client, repository)
+
+    def may_receive():
+        return new.call(lambda client: client.whoami(), "bob").may("receive", "q")
+
+    repository = new_repository()
+    manifest = world.call(back_up)
+    with SecuredWorld("n1", seed=2, max_feature_level=level) as new:
+        new.call(lambda client: restore(client, repository, manifest))
+        assert may_receive()
+        new.call(lambda client: client.delete_queue("q", force=True))
+        assert may_receive() == (level == 9)
