@@ -20,6 +20,7 @@ from raftq.base.security.allow_open import SWITCH
 from raftq.base.task_groups import together
 from raftq.broker.server.access.policy import MARKER
 from raftq.broker.server.replicas.manifest import USERS_LOST
+from raftq.embedded.launcher import local_data
 from raftq.errors import AuthenticationFailed, InvalidArgument, RaftqError
 
 if TYPE_CHECKING:
@@ -27,6 +28,10 @@ if TYPE_CHECKING:
 
 PROBE_SECONDS: Final = 3.0
 """How long a cluster may take to say whether it has users."""
+_IN_USE: Final = (
+    "That cuts off the nodes and clients that lack these settings; to keep a cluster serving meanwhile, "
+    "follow docs/guide/secure-running.md. "
+)
 
 
 async def is_exposed(address: Address) -> bool:
@@ -57,8 +62,8 @@ async def _has_users(connect: Callable[[], "AsyncClient"]) -> bool | None:
         return None
 
 
-def refusal(*, open_clients: Address | None, open_peers: Address | None) -> InvalidArgument:
-    """Return the error for these unprotected ports, of which at least one is given."""
+def refusal(directory: Path, *, open_clients: Address | None, open_peers: Address | None) -> InvalidArgument:
+    """Return the error for these unprotected ports of the node in `directory`. At least one is given."""
     risks, steps = [], []
     if open_clients is not None:
         risks.append(f"for clients on {open_clients} without users")
@@ -71,5 +76,6 @@ def refusal(*, open_clients: Address | None, open_peers: Address | None) -> Inva
         )
     return InvalidArgument(
         f"this node would listen {', and '.join(risks)}, so anyone on the network could read and delete every "
-        f"queue. To secure it, {'; '.join(steps)}. On a network that you trust, start it with {SWITCH}"
+        f"queue. To secure it, {'; '.join(steps)}. {_IN_USE if local_data.members(directory) else ''}"
+        f"On a network that you trust, start it with {SWITCH}"
     )

@@ -246,7 +246,7 @@ class LoopRuntime:
             open_clients = listen if needs_users and not await self._expects_users() else None
             open_peers = await self._open_peer_address()
             if open_clients or open_peers:
-                raise exposure.refusal(open_clients=open_clients, open_peers=open_peers)
+                raise exposure.refusal(self._options.data, open_clients=open_clients, open_peers=open_peers)
         self._config = replace(self._config, requires_login=needs_users)
         self._is_exposure_checked = True
 
@@ -278,7 +278,7 @@ class LoopRuntime:
         """Check the address that will be bound, because the start may read a stored one that the check could not."""
         is_accepted = self._options.allow_open or self._is_peer_port_secured
         if not is_accepted and await self._is_exposed(address, self._peer_argument):
-            raise exposure.refusal(open_clients=None, open_peers=address)
+            raise exposure.refusal(self._options.data, open_clients=None, open_peers=address)
 
     async def _open_peer_address(self) -> Address | None:
         """Return where the peer port would accept plain text from beyond loopback, if it would."""

@@ -104,6 +104,15 @@ def test_a_stored_peer_address_counts(tmp_path):
     assert contents(tmp_path) == before
 
 
+def test_only_a_node_with_data_is_told_how_to_keep_serving(tmp_path):
+    with pytest.raises(InvalidArgument) as empty:
+        Node(data=tmp_path, listen=f"{NOT_OURS}:0").open()
+    assert "secure-running" not in str(empty.value)
+    Node(data=tmp_path).open().stop()
+    with pytest.raises(InvalidArgument, match=r"cuts off the nodes and clients.*docs/guide/secure-running\.md"):
+        Node(data=tmp_path, listen=f"{NOT_OURS}:0").open()
+
+
 def test_the_variable_allows_it_unless_the_argument_forbids_it(tmp_path, monkeypatch):
     monkeypatch.setenv("RAFTQ_ALLOW_OPEN", "1")
     with pytest.raises(InvalidArgument, match="without users"):
