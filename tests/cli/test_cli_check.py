@@ -19,6 +19,7 @@ from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.checks.assess import RULES
 from raftq.checks.remedies import Remedies
 from raftq.client.administration import users
+from raftq.embedded.readiness import not_ready
 from raftq.errors import AuthenticationFailed, StorageFull
 
 
@@ -158,6 +159,18 @@ def test_a_node_with_a_quarantined_replica_is_emptied_and_replaced(start, risk):
     site.apply(advised if risk == "replica_behind" else site.remedy(risk))
     site.run(10)
     assert site.found() == []
+
+
+def test_a_metadata_replica_that_lost_state_is_not_said_to_recover_by_itself(start):
+    site = start()
+    follower = site.follower(0)
+    site.group(follower, 0).raft.may_vote = False
+    [risk] = site.check()["risks"]
+    [reason] = not_ready(site.nodes[follower])
+    assert "--rejoin" in risk["text"]
+    assert site.remedy("replica_behind") == [["cluster", "replace", follower]]
+    assert "--rejoin" in reason
+    assert reason.endswith(f"raftq cluster replace {follower}")
 
 
 def test_a_metadata_replica_with_a_hanging_disk_does_not_count(start):

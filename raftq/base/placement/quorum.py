@@ -13,7 +13,14 @@ REPLACEMENT_WAITS: Final = "is empty and waits for `raftq cluster replace`"
 NO_RESPONSE: Final = "did not respond"
 STARTING: Final = "has not started its replica yet"
 QUARANTINED: Final = "has a quarantined replica"
+LOST_STATE: Final = "has a replica that lost durable state"
 _TRANSIENT: Final = (NO_RESPONSE, STARTING)
+
+REJOIN_ADVICE: Final = (
+    "A replica of group 0 is not replaced by itself. While that group has a leader, stop the node, "
+    "run `raftq cluster recover --data DIR --rejoin`, and start it. Unless it has --seeds, then run:"
+)
+"""The remedy for `LOST_STATE` in the metadata group. The command that replaces the node follows it."""
 
 
 class Quorum(NamedTuple):

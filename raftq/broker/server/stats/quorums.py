@@ -9,7 +9,7 @@ nothing that it acknowledged, and can write its log.
 from collections.abc import Mapping
 
 from raftq.base.ids import ReplicaId
-from raftq.base.placement.quorum import DOWN, NO_RESPONSE, QUARANTINED, REPLACEMENT_WAITS, STARTING, Quorum
+from raftq.base.placement.quorum import DOWN, LOST_STATE, NO_RESPONSE, QUARANTINED, REPLACEMENT_WAITS, STARTING, Quorum
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Group
 
@@ -57,7 +57,7 @@ class QuorumReport:
         if row["replica"] != replica:
             return "has lost its replica"
         if not row["may_vote"]:
-            return "has a replica that lost durable state"
+            return LOST_STATE
         return None if row["is_writable"] else "cannot write its log"
 
 

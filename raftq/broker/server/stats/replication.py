@@ -1,6 +1,8 @@
 """Assesses the health of this node's replicas, for its metrics and its readiness check."""
 
 from raftq.base.ids import METADATA_GROUP
+from raftq.base.placement.quorum import REJOIN_ADVICE
+from raftq.base.text.commands import raftq_command
 from raftq.broker.server.context import NodeContext
 from raftq.log.host import Group
 from raftq.log.host.moves import committed_membership
@@ -22,6 +24,9 @@ def replica_problem(context: NodeContext, group: Group) -> str | None:
     """Why this node's replica is not a working voter, as a phrase that follows "group N"."""
     if group.quarantined is not None:
         return f"is quarantined here: {group.quarantined}"
+    if not group.raft.may_vote and group.group == METADATA_GROUP:
+        replace = raftq_command("cluster replace", context.config.name)
+        return f"cannot vote here: the replica lost durable state. {REJOIN_ADVICE} {replace}"
     if not group.raft.may_vote:
         return "cannot vote here: the replica lost durable state and has not been replaced yet"
     if group.leader_node is None:
