@@ -358,6 +358,7 @@ async def assert_waits_alone(site, host):
     await asyncio.sleep(12)
     [reason] = not_ready(site.servers[host])
     assert "waits for its seeds" in reason
+    assert (await status_of(site, host))["problem"] == reason
     assert not any(group.leading for group in site.servers[host].host.groups.values())
 
 
@@ -434,6 +435,35 @@ def test_crashes_and_lost_volumes_while_a_single_node_grows(seed):
         await assert_intact(site)
 
     play(scenario, hosts=(), seed=seed)
+
+
+def test_a_single_node_serves_throughout_a_growth_that_starts_the_new_seeds_first():
+    async def scenario(site):
+        site.list_seeds(THREE)
+        site.start("n2")
+        await until_joined(site, "n1", "n2")
+        assert not_ready(site.servers["n1"]) == []
+        site.start("n3")
+        await replicated(site)
+        site.kill("n1")
+        await ready(site, "n2", "n3")
+        site.start("n1")
+        await assert_intact(site)
+
+    play(scenario, ["n1"])
+
+
+def test_a_new_seed_is_not_told_to_recover_a_single_node_that_waits(caplog):
+    async def scenario(site):
+        await begin_alone(site)
+        site.list_seeds(FIVE)
+        site.start("n1", "n2")
+        await assert_waits_alone(site, "n1")
+        assert "waits for its seeds" in not_ready(site.servers["n2"])[0]
+
+    play(scenario, hosts=())
+    assert "waiting for the other seeds" in caplog.text
+    assert "cluster recover" not in caplog.text
 
 
 def test_a_growing_cluster_is_not_ready_while_it_confirms_on_one_disk():

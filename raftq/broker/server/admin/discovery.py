@@ -100,7 +100,9 @@ class SeedDiscovery:
         if identity.state == "active" and len(identity.members) == 1:
             self._seconds = _START_SECONDS
             await self._check_no_other_cluster()
-            self._context.host.hold_elections(is_held=bool(self._seeds))
+            if self._seeds:
+                self._context.host.hold_elections(is_held=True)
+                _log.warning("waiting for the other seeds", reason=alone_text(self._context.config))
 
     async def run(self) -> None:
         """Poll the seeds until this node is a member, has a link, and reaches the metadata leader."""
@@ -237,10 +239,7 @@ class SeedDiscovery:
         if found:
             best = max(found, key=lambda seed: _has_leader(found[seed]))
             if not _has_leader(found[best]) and self._context.host.identity.state == "empty":
-                raise NoQuorum(
-                    "its metadata group has no leader; bring back a majority of the nodes with "
-                    "their data, or see `raftq cluster recover`"
-                )
+                raise NoQuorum(_no_leader_text(found[best]))
             return best
         for result in results:
             if isinstance(result, (AuthenticationFailed, AccessDenied, ClusterMismatch, TlsError)):
@@ -301,6 +300,15 @@ def _other_password_text(name: str, seed: str) -> str:
 
 def _has_leader(status: ops.Status) -> bool:
     return any(each["group"] == METADATA_GROUP and each["leader"] for each in status["groups"])
+
+
+def _no_leader_text(status: ops.Status) -> str:
+    if len(status["nodes"]) == 1:  # No node is lost, so a recovery would be the wrong advice.
+        return status["problem"] or f"node {status['node']!r} has not elected itself yet"
+    return (
+        "its metadata group has no leader; bring back a majority of the nodes with "
+        "their data, or see `raftq cluster recover`"
+    )
 
 
 def _groups_that_need(name: str, impact: ops.Impact) -> list[int]:

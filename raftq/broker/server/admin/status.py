@@ -13,6 +13,7 @@ from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Group as GroupRecord
 from raftq.broker.metadata import MetadataMachine
+from raftq.broker.server.admin.discovery import alone_text
 from raftq.broker.server.admin.paging import DEAD_GROUP_QUEUES, PAGE_GROUPS
 from raftq.broker.server.admin.partition_moves import move_map
 from raftq.broker.server.admin.queue_names import count_visible
@@ -280,7 +281,7 @@ class StatusOperations:
             ],
             "cut_links": cut_links,
             "slow": self._stats.slowness(),
-            "problem": context.host.bootstrap_state.problem or _disk_problem(self._context),
+            "problem": context.host.bootstrap_state.problem or _own_problem(context),
             "nodes": [self._node(each, loads[each.name], supported[each.name]) for each in identity.members],
             "groups": [group_status(each) for each in context.host.groups.values() if each.group in page],
             "placement": [self._placement(each) for each in records if each.group in page],
@@ -356,7 +357,9 @@ def _cut_text(link: ops.CutLink) -> str:
     )
 
 
-def _disk_problem(context: NodeContext) -> str | None:
+def _own_problem(context: NodeContext) -> str | None:
+    if context.host.is_holding_elections:
+        return alone_text(context.config)
     if any(group.log.is_full for group in context.host.groups.values()):
         return full_text(context.host.identity.name)
     return None
