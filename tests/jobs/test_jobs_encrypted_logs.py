@@ -219,6 +219,21 @@ def test_a_plain_result_log_serves_only_the_plain_flows_of_encrypted_plans(shop)
     assert not shop.has_on_disk(RESULT)
 
 
+@pytest.mark.parametrize("place", ["add", "then", "on_failure"])
+def test_a_sender_without_a_grant_on_the_encrypted_queue_stores_no_plain_plan(shop, place):
+    def start():
+        with web.jobs.flow() as flow:
+            flow.add(web.mail)
+            getattr(flow, place)(web.charge, ARGUMENT)
+
+    shop.begin_plain()
+    web = shop.process(user="web")
+    with pytest.raises(InvalidArgument, match="without encryption"):
+        start()
+    flow_of(web, web.mail)
+    assert not shop.has_on_disk(ARGUMENT)
+
+
 def test_a_sender_with_any_grant_on_the_encrypted_queue_stores_no_plain_plan(shop):
     shop.begin_plain()
     shop.admin.grant("web", ["receive"], queues="shop.cards")
