@@ -7,7 +7,8 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from kept_audits import violations
 from support.archive_workload import save_both
 from support.archive_world import archive, work
-from support.server_offline import exported
+from support.recovery_world import Disaster
+from support.server_offline import exported, save
 from support.server_world import SHORT_LOGS, ServerCluster
 from support.small_segments import SMALL
 from support.stopped_cluster import Offline
@@ -18,9 +19,21 @@ from raftq.sim.backups.store import MemoryStore
 from raftq.spark.run import audit
 
 
-def jump(world):
+def jump(world, files=None):
+    """Restart the node as a restored one, with these files in place of its own."""
     world.run(1)
     world.kill("n1")
+    if files:
+        disk = world.machines["n1"].disk
+        disk.lose_all()
+        for path, data in files.items():
+            directory = path.rpartition("/")[0]
+            disk.make_directory(directory)
+            file = disk.open(path, create=True)
+            file.write(0, (data,))
+            file.sync_now()
+            file.close()
+            disk.sync_directory(directory)
     Offline(world, "n1").run(lambda environment: floors.mark_restored([environment]))
     world.start()
     world.leader(1)
@@ -68,3 +81,37 @@ def test_no_audit_counts_a_jump(tmp_path, tuning):
         assert sum(each.stored for each in report.balance if each.queue_name == "jobs") == 50
         offsets = [offset for offset, *_ in exported(source, "log")]
         assert (len(offsets), offsets[2], offsets[3] > FIRST_FLOOR) == (12, 2, True)
+
+
+def test_the_audits_pass_after_a_group_was_abandoned(tmp_path):
+    with Disaster(3, replication_factor=1) as world:
+        [node] = world.hosts(world.groups_of_q[0])
+        world.send()
+        world.lose(node)
+        world.replace(node)
+        world.call(world.client.cluster.abandon(all_lost=True))
+        world.check_works(without=[b"0"])
+        world.run(2)
+        save(world, tmp_path)
+    report = audit(tmp_path, engine="in-process")
+    assert violations(report) == []
+    assert 0 < max(each.stored for each in report.balance) < 100
+    assert max(offset for offset, *_ in exported(tmp_path)) > FIRST_FLOOR
+
+
+def test_a_lost_receipt_stays_missing_after_its_index_is_truncated(tmp_path):
+    data, ledger = tmp_path / "data", tmp_path / "ledger"
+    with ServerCluster("n1", groups=1, tuning=SMALL) as world:
+        work(world, 3, partitions=1, audit_retention=0)
+        disk = world.machines["n1"].disk
+        world.kill("n1")
+        files = {path: disk.contents(path) for path in disk.paths()}
+        world.start()
+        world.carry_out(lambda client: client.send("jobs", b"lost"), ledger=ledger)
+        jump(world, files)
+        work(world, 80, size=4_000)
+        world.run(60)
+        assert world.carry_out(lambda client: client.describe_queue("jobs")).partitions[0].released > FIRST_FLOOR
+        save(world, data)
+    found = violations(audit(data, ledger=ledger, engine="in-process"))
+    assert [(each.audit, each.offset) for each in found] == [("acknowledged", 3)]
