@@ -14,6 +14,10 @@ from raftq.contrib import eventsourcing as module
 from raftq.contrib.eventsourcing.recorders import RaftqSubscription
 
 
+class Late(Aggregate):
+    INITIAL_VERSION = 100
+
+
 def events(*versions):
     return [StoredEvent("order", version, "topic", b"") for version in versions]
 
@@ -90,6 +94,29 @@ def test_a_seek_takes_few_reads_across_a_jump(open_store, raftq_cluster, monkeyp
         assert store.select_events("order", gt=gt, limit=4) == events(*range(gt + 1, gt + 5))
         assert store.select_events("order", lte=gt, desc=True, limit=2) == events(gt, gt - 1)
         assert len(reads) < 25
+
+
+def test_an_aggregate_from_the_lost_time_is_not_saved(raftq_cluster):
+    def change(shop, aggregate):
+        aggregate.trigger_event(Aggregate.Event)
+        shop.save(aggregate)
+
+    with Application({"PERSISTENCE_MODULE": module.__name__, "RAFTQ_URL": raftq_cluster.url}) as shop:
+        changed, created, erased, unchanged = (Aggregate() for _ in range(4))
+        shop.save(changed, erased, unchanged)
+        go_back = back_up(raftq_cluster.url)
+        change(shop, changed)
+        shop.save(created)
+        go_back()
+        for aggregate in changed, created:
+            with pytest.raises(IntegrityError, match="has lost; load it again"):
+                change(shop, aggregate)
+        assert created.id not in shop.repository
+        shop.recorder.client.delete_key(shop.recorder.log, str(erased.id).encode())
+        for aggregate in shop.repository.get(changed.id), erased, unchanged:
+            change(shop, aggregate)
+        assert [shop.repository.get(each.id).version for each in (changed, unchanged)] == [2, 2]
+        shop.save(Late())
 
 
 def test_a_follower_with_its_own_database(raftq_cluster):

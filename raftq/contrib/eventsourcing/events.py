@@ -13,7 +13,9 @@ ascending. After a message without the mark, the history counts as unordered unt
 from typing import TypeVar
 from uuid import UUID
 
+from eventsourcing.domain import CanInitAggregate, CanMutateAggregate
 from eventsourcing.persistence import DataError, Notification, StoredEvent
+from eventsourcing.utils import TopicError, resolve_topic
 
 from raftq.client.internal.messages import BaseMessage
 
@@ -34,6 +36,15 @@ def headers_of(event: StoredEvent, highest: int, *, is_ascending: bool) -> dict[
     if is_ascending:
         headers["asc"] = True
     return headers
+
+
+def needs_predecessor(event: StoredEvent) -> bool:
+    """Whether the library applies this event only to the version before it. A creation can have any version."""
+    try:
+        kind = resolve_topic(event.topic)
+    except TopicError:
+        return False
+    return isinstance(kind, type) and issubclass(kind, CanMutateAggregate) and not issubclass(kind, CanInitAggregate)
 
 
 def queue_id_of(message: BaseMessage) -> int:

@@ -133,6 +133,17 @@ def _commit(client: Client, writes: list[_CheckedAppend]) -> list[int]:
     return [receipt.offset for receipt in receipts]
 
 
+def _without_predecessor(stored: Sequence[StoredEvent], writes: list[_CheckedAppend]) -> dict[bytes, KeyHead]:
+    """The heads of the aggregates whose first new event needs a version that is not stored."""
+    first_events = {events.key_of(event.originator_id): event for event in reversed(stored)}
+    heads = {key: writes[0].before[key] for key in first_events}
+    return {
+        key: heads[key]
+        for key, event in first_events.items()
+        if event.originator_version > (heads[key].highest or 0) + 1 and events.needs_predecessor(event)
+    }
+
+
 class RaftqAggregateRecorder(AggregateRecorder):
     """Stores the events or snapshots of aggregates."""
 
@@ -213,6 +224,30 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int]:
         offsets = _insert(self.client, partial(self._prepare, stored_events, **kwargs))
         return [offset + 1 for offset in offsets[: len(stored_events)]]
+
+    def _prepare(self, stored: Sequence[StoredEvent], *, may_recall: bool, **_kwargs: Any) -> list[_CheckedAppend]:
+        """Also refuse an event whose predecessor was lost in a restore. Its aggregate could never be loaded again."""
+        writes = super()._prepare(stored, may_recall=may_recall)
+        detached = _without_predecessor(stored, writes)
+        if detached and may_recall:  # Another process may have saved the versions in between.
+            writes = super()._prepare(stored, may_recall=False)
+            detached = _without_predecessor(stored, writes)
+        if detached:
+            self._check_not_lost(detached)
+        return writes
+
+    def _check_not_lost(self, detached: dict[bytes, KeyHead]) -> None:
+        """Raise IntegrityError if the log has gone back, unless a deletion explains the missing events."""
+        log = self.client.describe_queue(self.log)
+        if not log.partitions[0].jumps:
+            return
+        for key, head in detached.items():
+            may_be_deleted = head.highest is None and (head.token is not None or log.config.get("forget_keys"))
+            if not may_be_deleted:
+                raise IntegrityError(
+                    f"{key.decode()!r} is saved from a version that a restore, a promotion or a recovery has lost; "
+                    "load it again, and restart an application that caches aggregates"
+                )
 
     def _checked_head(self, key: bytes, new: list[int], *, may_recall: bool) -> KeyHead:
         """Check as the base class does. A deleted history only warns, because a snapshot may replace its events."""
