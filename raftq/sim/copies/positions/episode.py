@@ -1,5 +1,6 @@
 """Takes a cluster back several times while its programs go on. A restored or promoted copy takes its place."""
 
+import itertools
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
@@ -76,9 +77,8 @@ class StoredPositions:
             self._clients.append(AsyncClient(self._site.url, outside=outside))
 
     async def _stop_programs(self) -> None:
-        for indexers in self._indexers.values():
-            for indexer in indexers:
-                await indexer.close()
+        for indexer in itertools.chain(*self._indexers.values()):
+            await indexer.close()
         while self._clients:
             await self._clients.pop().close()
         self._site.kill(*_HOSTS)
@@ -113,6 +113,11 @@ class StoredPositions:
             await self._programs.create_one(shop)
         await self._programs.use_all_names(shop)
         await self._work()
+        for indexer in itertools.chain(*self._indexers.values()):
+            if self._happens(0.3):
+                await indexer.take_one()
+        if self._happens(0.3):
+            await self._back_up()  # A later one must not share its lost messages.
 
     async def _go_on(self) -> None:
         """Let one program take what the lost time had, before the other uses what it remembers."""
@@ -145,9 +150,8 @@ class StoredPositions:
         await self._spend_lost_time()
         await self._primary.restore_directories(copy, is_marked=False)
         self._programs.forget_lost()
-        for indexers in self._indexers.values():
-            for indexer in indexers:
-                await indexer.forget_lost()
+        for indexer in itertools.chain(*self._indexers.values()):
+            await indexer.forget_lost()
 
     async def group_recovery(self) -> None:
         async with self._primary.group_recovery():
@@ -186,7 +190,7 @@ class StoredPositions:
         await self._switch_to(site)
 
     async def promotion(self) -> None:
-        """A standby gets two checkpoints, and is promoted after the primary has gone on alone."""
+        """A standby gets two checkpoints, perhaps around a jump. It is promoted after the primary has gone on alone."""
 
         async def copy(primary: AsyncClient, standby: AsyncClient) -> None:
             async with primary, standby:
@@ -196,6 +200,9 @@ class StoredPositions:
         await site.until("a new cluster", site.is_settled)
         mirror = OperatorCommand(MIRROR, self._site, site)
         await mirror.run(copy)
+        if self._happens(0.4):
+            await self.restored_directories()
+            await self._go_on()
         await self._work()
         await mirror.run(copy)
         moment = self._record.present

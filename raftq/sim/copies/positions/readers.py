@@ -57,6 +57,7 @@ class PartitionIndexer:
         self._era: int | None = None
         """The partition's era at the last reading."""
         self._seen: set[bytes] = set()
+        self._has_fetched_ahead = follows
         self._last: bytes | None = None
         """The last body that it has read since its last error."""
 
@@ -92,8 +93,22 @@ class PartitionIndexer:
             await self.close()
             self._position = self._era = self._last = None
             self._seen.clear()
-        elif self._follows:
-            await self.close()  # It may have fetched lost messages.
+        elif self._has_fetched_ahead:
+            await self.close()
+
+    async def take_one(self) -> None:
+        """Stop after one message, so that the reader keeps others that it has fetched."""
+        if self._reader is None or self._name not in self._record.present:
+            return
+        if self._era != self._partition.eras[-1] or not self._unread:
+            return
+        message = await anext(aiter(self._reader))
+        self._last = bytes(message.body)
+        if self._last != self._unread[0]:
+            self._findings.report("reader skips", f"{self._last!r} comes in place of {self._unread[0]!r}")
+        self._seen.add(self._last)
+        self._position = self._reader.positions[self._number]
+        self._has_fetched_ahead = True
 
     async def catch_up(self, client: AsyncClient) -> None:
         queue = self._record.present.get(self._name)
@@ -112,6 +127,7 @@ class PartitionIndexer:
         self._check(reading)
         self._position = self._reader.positions[self._number]
         self._era = self._partition.eras[-1]
+        self._has_fetched_ahead = self._follows
         if not self._keeps_reader:
             await self.close()
 
