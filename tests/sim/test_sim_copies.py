@@ -155,9 +155,9 @@ def test_the_dead_letter_of_a_resent_message_is_found(monkeypatch):
         return None, SentMessages()
 
     monkeypatch.setattr(originals, "begin_run", forget_earlier_runs)
-    assert_is_found("resent twice", CopyRun.failback)
+    assert_is_found("resent twice", CopyRun.failback, first_seed=4)
 
 
 def test_a_mirror_that_needs_the_primarys_uptime_is_found(monkeypatch):
     monkeypatch.setattr(MirrorRun, "_has_marks", lambda _: False)
-    assert_is_found(("needless stop", "standby outlives queue"), CopyRun.stopped_mirror)
+    assert_is_found(("needless stop", "standby outlives queue"), CopyRun.stopped_mirror, first_seed=24)

@@ -36,31 +36,31 @@ def assert_are_found(rules, way, first_seed=1):
 
 def test_a_client_that_trusts_an_old_queue_id_is_found(monkeypatch):
     monkeypatch.setattr(Router, "is_checked", lambda *_: True)
-    assert_are_found(["wrong queue"], StoredPositions.forgotten_command, first_seed=4)
+    assert_are_found(["wrong queue"], StoredPositions.forgotten_command, first_seed=7)
 
 
 def test_offsets_that_a_restore_reuses_are_found(monkeypatch):
     monkeypatch.setattr(Partition, "jump_to", lambda *_: None)
     rules = ["wrong cancellation", "reader skips", "stale write"]
-    assert_are_found(rules, StoredPositions.restored_backup)
+    assert_are_found(rules, StoredPositions.restored_backup, first_seed=4)
 
 
 def test_fencing_tokens_that_go_back_are_found(monkeypatch):
     monkeypatch.setattr(floors, "mark_restored", lambda _: [])
-    assert_are_found(["token goes back"], StoredPositions.restored_directories, first_seed=4)
+    assert_are_found(["token goes back"], StoredPositions.restored_directories, first_seed=9)
 
 
 def test_two_restores_with_the_same_floor_are_found(monkeypatch):
     for module in (catalog, partition_moves):
         monkeypatch.setattr(module, "floor_at", lambda _: FIRST_FLOOR)
-    assert_are_found(["position reused"], StoredPositions.restored_backup)
+    assert_are_found(["position reused"], StoredPositions.restored_backup, first_seed=3)
 
 
 def test_a_reader_that_is_not_told_of_its_loss_is_found(monkeypatch):
     monkeypatch.setattr(Jump, "has_lost", lambda *_: False)
-    assert_are_found(["loss not raised once"], StoredPositions.promotion, first_seed=6)
+    assert_are_found(["loss not raised once"], StoredPositions.promotion, first_seed=3)
 
 
 def test_an_error_at_the_end_of_the_surviving_history_is_found(monkeypatch):
     monkeypatch.setattr(Jump, "has_lost", lambda jump, position: jump.start <= position < jump.stop)
-    assert_are_found(["needless error"], StoredPositions.promotion, first_seed=2)
+    assert_are_found(["needless error"], StoredPositions.promotion, first_seed=5)
