@@ -344,7 +344,8 @@ class FederationAdministration:
         if closed:
             raise QueueNotEmpty(
                 f"cluster {name!r} is draining, and has closed its parts of {abridged(closed, _NAMES_SHOWN)} to sends; "
-                f"repeat `{raftq_command('federation drain', name)}` when they are consumed"
+                f"repeat `{raftq_command('federation drain', name)}` when they are consumed, and any dead "
+                "letters are redriven or purged"
             )
         return moved
 

@@ -609,7 +609,7 @@ async def test_a_drain_moves_a_queue_and_closes_its_dead_letter_queue(world, cli
     first, second = await client.receive("q", max_messages=2)
     await first.nack(reject=True)
     await client.remove_cluster("c")
-    with pytest.raises(raftq.QueueNotEmpty, match="closed its parts of dead to sends"):
+    with pytest.raises(raftq.QueueNotEmpty, match=r"closed its parts of dead to sends.*redriven or purged"):
         await client.drain_cluster("a")
     assert bodies(await take_all(client, "dead")) == [b"0"]
     await client.remove_cluster("a")

@@ -314,7 +314,7 @@ def move(
     if copied.closed:
         text = (
             f"closed {queue} to sends on {', '.join(copied.closed)}, which still holds messages; new ones go to {to}. "
-            "Repeat this command when they are consumed"
+            "Repeat this command when they are consumed, and any dead letters are redriven or purged"
         )
     else:
         text = f"moved {queue} to {to}, with {counted(copied, 'message', grouped=True)}, and all its state"
