@@ -36,7 +36,7 @@ ANSWERS_TO_COMMANDS = {
     *("embedded/recovery.py", "broker/server/replicas/recover.py", "broker/server/replicas/survivors.py"),
     *("broker/server/admin/abandon.py", "broker/server/admin/move_checks.py", "broker/server/admin/queues.py"),
     *("broker/server/controller/lost_groups.py", "broker/server/metadata_view.py"),
-    "base/wire/operations/backups.py",
+    *("base/wire/operations/backups.py", "base/security/permissions.py", "broker/server/access/users.py"),
 }
 """These name the flags of other commands, to the client or the offline tool that has asked."""
 
