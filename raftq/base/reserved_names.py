@@ -110,7 +110,7 @@ UPSTREAM_CURSOR_PREFIX: Final = _declare(ReservedName(
 ))
 ORIGIN_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-origin-", is_prefix=True, owner="federation.copying.origin",
-    meaning="The cluster and id that this queue had before it moved follow. Mirrors recognize it by them.",
+    meaning="The cluster and id that this queue first had follow. Mirrors know it by them after a move or a restore.",
 ))
 LAYOUT_CURSOR_PREFIX: Final = _declare(ReservedName(
     "cursor", "raftq-slot-", is_prefix=True, owner="federation.clusters.slot_markers",

@@ -5,9 +5,12 @@ import asyncio
 import pytest
 from federation_interruptions import copy_of_disk
 from federation_world import bodies, numbered, simulate, take_all, until
+from support.backup_world import new_repository
 
 from raftq import OffsetOutOfRange
 from raftq.broker.server.replicas import floors
+from raftq.copies.backup.create import create
+from raftq.copies.backup.restore import restore
 from raftq.federation.mirrors.mirror import Mirror
 from raftq.sim.operators.recovering import offline
 
@@ -75,6 +78,30 @@ def test_a_mirror_in_the_surviving_history_goes_on_and_counts_no_jump(options):
             assert await stored(b) == numbered(7)
 
     simulate(scenario, members="ab")
+
+
+@pytest.mark.parametrize("options", KINDS)
+@pytest.mark.parametrize("lost", [0, 2])
+def test_a_mirror_goes_on_from_a_backup_that_was_restored_in_another_cluster(lost, options):
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b, world.direct("c") as restored:
+            await a.create_queue("q", **options)
+            await a.send_many("q", numbered(5))
+            await Mirror(a, b, "q").run(once=True)
+            repository = new_repository()
+            await create(a, repository)
+            await a.send_many("q", numbered(5 + lost, 5))
+            await Mirror(a, b, "q").run(once=True)
+            await asyncio.sleep(10)
+            await restore(restored, repository, repository.manifest())
+            await restored.send_many("q", numbered(102, 100))
+            if lost:
+                with pytest.raises(OffsetOutOfRange, match=r"has lost messages.*--allow-gaps"):
+                    await Mirror(restored, b, "q").run(once=True)
+            await Mirror(restored, b, "q", allow_gaps=bool(lost)).run(once=True)
+            assert await stored(b) == numbered(5 + lost) + numbered(102, 100)
+
+    simulate(scenario, members="abc")
 
 
 def test_both_queues_may_begin_with_a_jump():

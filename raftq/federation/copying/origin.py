@@ -1,7 +1,8 @@
-"""Gives a queue a stable identity, by which a mirror recognizes its source after a move to another cluster.
+"""Gives a queue a stable identity, by which a mirror recognizes its source under another cluster id or queue id.
 
-The identity is the cluster and the id that the queue had before its first move. It is kept in the name of a
-cursor, because cursors move with a queue and are no part of its configuration.
+A move, a restore, a promotion and a recovery change those. The identity is the pair that the queue had when it was
+first moved or mirrored. It is kept in the name of a cursor, because cursors go with a queue and are no part of its
+configuration.
 """
 
 from raftq.base.reserved_names import ORIGIN_CURSOR_PREFIX
@@ -19,6 +20,6 @@ async def origin(client: PartitionClient, queue: QueueInfo) -> str:
 
 
 async def record_origin(client: PartitionClient, queue: QueueInfo) -> None:
-    """Store the queue's identity in a cursor, before the queue moves."""
+    """Store the queue's identity in a cursor, before the queue moves or is mirrored."""
     name = ORIGIN_CURSOR_PREFIX + (await origin(client, queue)).replace("/", "-")
     await client.call(ops.COMMIT_CURSOR(name=queue.name, cursor=name, partition=0, offset=0))

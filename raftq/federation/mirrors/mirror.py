@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.batch import read_header
 from raftq.base.limits import MAX_MESSAGE_BYTES
 from raftq.base.redaction import printable
@@ -27,7 +28,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotEmpty, QueueNotFound, RaftqError, SequenceGap
 from raftq.federation.copying.cancellations import has_delayed
 from raftq.federation.copying.continuity import Continuity
-from raftq.federation.copying.origin import origin
+from raftq.federation.copying.origin import origin, record_origin
 from raftq.federation.copying.partition import RepublishingCopy, open_copies
 from raftq.federation.copying.publish_options import OptionHistory, PublishOptions
 from raftq.federation.live_level import require_live_level
@@ -435,6 +436,7 @@ class Mirror:
         first_pass = FirstPass((source, queue), (target, other))
         present = await target.extents(other)
         producer = await producer_name(source, queue)
+        await self._keep_origin(queue)
         is_log = queue.config.get("retain") == "log"
 
         def new_copy(partition: int) -> RepublishingCopy:
@@ -476,6 +478,15 @@ class Mirror:
         self._stored = {copy.partition: copy.position for copy in copies}
         self._opened = queue, other
         return _MirrorSession(queue, other, copies, hold, lineage, first_pass)
+
+    async def _keep_origin(self, queue: QueueInfo) -> None:
+        """Let this mirror recognize a restored, promoted or recovered source, whose jump then shows what it has lost.
+
+        Without jumps, such a source must stay a stranger: it reuses offsets. A refusal is no reason not to copy.
+        """
+        with suppress(RaftqError):
+            if levels.JUMPS.at((await self._source.status())["feature_level"] or 0):
+                await record_origin(self._source, queue)
 
     async def _check_backlog(self, partitions: set[int]) -> None:
         """Refuse to begin behind unfinished messages that a log keeps beyond its retention. No reader gets those."""
