@@ -1,8 +1,8 @@
 """Finds an application's plain auxiliary logs beside an encrypted queue, for the pre-deploy check (`--check`).
 
-Such a log goes on serving plain tasks. It is a problem if the application has flows: a sender that
-cannot see the encrypted queue stores its arguments in a plain plan before any worker can refuse it. Otherwise the
-encrypted tasks only lack a feature.
+Such a log goes on serving plain tasks. It is a problem if the application has flows: senders refuse those with an
+encrypted task, and below feature level 10, one that cannot see its queue stores the arguments in a plain plan.
+Otherwise the encrypted tasks only lack a feature.
 """
 
 from collections.abc import Iterable, Mapping

@@ -6,7 +6,7 @@ log in which workers record each flow's progress and results.
 Rules:
 
 1. Both store arguments and results, so `raftq.jobs.calls.log_encryption` decides whether a new one is encrypted.
-2. Nothing of a job in an encrypted queue goes to either of them if it is not encrypted.
+2. A new flow with a job in an encrypted queue is refused if either of them is not encrypted.
 3. A sender without a key does not create the application's first encrypted log. Its flow is refused anyway, and
    all later logs would be encrypted, which stops the plain tasks' processes that have no key.
 """
