@@ -16,6 +16,7 @@ from typing import Final
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.reader import Reader
 from raftq.client.message import Message
+from raftq.client.options import Start
 from raftq.errors import OffsetOutOfRange, QueueNotFound
 from raftq.sim.copies.positions.record import PositionRecord, RecordedPartition
 from raftq.sim.copies.record import Findings
@@ -118,7 +119,7 @@ class PartitionIndexer:
             return
         if self._reader is None:
             self._serial = queue.serial
-            start = "earliest" if self._position is None else self._position
+            start: Start = "earliest" if self._position is None else self._position
             self._reader = client.reader(
                 self._name, partition=self._number, start=start, follow=self._follows, reconnect=self._follows
             )
