@@ -154,13 +154,15 @@ def test_dedicated_and_colocated_queues_keep_their_placement(sites):
     sites.run(scenario)
 
 
-def test_a_promotion_warns_python_callers_of_stored_positions(sites, caplog):
+@pytest.mark.parametrize("level", [9, 10])
+def test_a_promotion_warns_python_callers_of_stored_positions_only_without_a_jump(level, caplog):
     async def scenario(east, west):
         await east.create_queue("jobs")
         await by_promotion(east, west)
 
-    sites.run(scenario)
-    assert "positions (partition and offset)" in caplog.text
+    with Sites(max_feature_level=level) as sites:
+        sites.run(scenario)
+    assert ("positions (partition and offset)" in caplog.text) == (level == 9)
 
 
 async def follow_without_mails(east, west):
