@@ -350,6 +350,7 @@ def test_users_are_managed(site, name):
     admin, path = site.visitor, f"/ui/users/{name}"
     assert admin.post("/ui/users", user=name, password="first password", repeated="").status == 400
     admin.do("/ui/users", user=name, password="first password")
+    assert "must name its queues" in admin.post(f"{path}/grant", send="on", queues="").text
     admin.do(f"{path}/grant", send="on", receive="on", audit="on", queues="shop-*")
     admin.do(f"{path}/revoke", permission="receive", queues="shop-*")
     assert f"{name} audit send shop-*" in admin.read("/ui/users")

@@ -599,6 +599,7 @@ class Administration(ChosenMessages):
 
         Raises:
             InvalidArgument: An argument is invalid, or the subscription exists and has never had this filter.
+            AccessDenied: It had a filter and was deleted, and the user may only receive from it.
             QueueNotFound: The queue does not exist.
             NoQuorum: The subscription is new, and one of the queue's groups is down.
         """

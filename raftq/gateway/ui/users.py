@@ -70,7 +70,7 @@ async def grant(visit: Visit, params: Params) -> str:
     if not chosen:
         raise InvalidArgument("choose at least one permission")
     if of_queues := [each for each in chosen if each not in CLUSTER_PERMISSIONS]:
-        await visit.client.grant(params["name"], of_queues, queues)
+        await visit.client.grant(params["name"], of_queues, queues or None)
     if of_cluster := [each for each in chosen if each in CLUSTER_PERMISSIONS]:
         await visit.client.grant(params["name"], of_cluster)
     return user_url(params["name"], "granted")

@@ -261,3 +261,25 @@ def test_a_subscriber_creates_its_subscription_with_a_filter(world):
     world.call(lambda admin: admin.send_many("orders-filtered", [b"b", b"a"], headers=headers))
     received = world.call(lambda it: it.receive("orders-filtered", subscription="billing"), "receive")
     assert [each.body for each in received] == [b"a"]
+
+
+@pytest.mark.parametrize("node", NAMES)
+def test_a_subscriber_does_not_bring_back_a_subscription_that_had_a_filter(world, node):
+    name, own = f"orders-ended-{node}", {"to": "a"}
+    world.login().create(name)
+    world.call(lambda admin: admin.subscribe(name, "billing", filter=own))
+    for declared in (None, own):
+        world.call(lambda it, declared=declared: it.subscribe(name, "billing", filter=declared), "receive")
+    world.call(lambda admin: admin.unsubscribe(name, "billing"))
+
+    user = world.login("receive", node)
+    for chosen in ({"start": "earliest"}, {"start": "latest", "filter": '{"to":["b"]}'}):
+        with pytest.raises(AccessDenied, match=f"had a filter.*queue subscribe {name} billing"):
+            user.control(do="subscribe", name=name, subscription="billing", **chosen)
+    assert list(world.call(lambda admin: admin.describe_queue(name)).subscriptions) == ["default"]
+
+    world.add_user(f"owner-{node}", receive=f"{name}~billing", manage=f"{name}~billing")
+    world.add_user(f"reader-{node}", receive=name)
+    for allowed in (f"owner-{node}", f"reader-{node}"):
+        world.call(lambda it: it.subscribe(name, "billing"), allowed)
+        world.call(lambda admin: admin.unsubscribe(name, "billing"))

@@ -251,8 +251,8 @@ class ChangeSubscription(TypedDict):
 CHANGE_SUBSCRIPTION = Operation("change_subscription", ChangeSubscription, Subscription, "node", "group leader")
 """Coordinates a change of a subscription, in the group of partition 0. `expire` deletes the subscription if it
 is idle in every group, `complete` creates it only if some partition has it, and `recover` only finishes an
-interrupted change. `is_implicit` marks the creation by a receive, which is
-refused for a name that has had a filter."""
+interrupted change. `is_implicit` marks the creation by a receive, or by a user who may only receive from that
+subscription. It is refused for a name that has had a filter."""
 
 
 class OfCopies(InGroup):

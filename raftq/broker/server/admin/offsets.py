@@ -14,6 +14,7 @@ from raftq.base.jumps import Jumps
 from raftq.base.placement.federation import subscription_note_prefix
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.reserved_names import node_only_prefix
+from raftq.base.text.commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.operations.queues import check_filtered
@@ -22,6 +23,7 @@ from raftq.broker.metadata import Queue
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.broker.server.admin.paging import PAGE_CURSOR_PARTITIONS
+from raftq.broker.server.handlers.own_messages import may_read_all
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.executors import check_partitions
 from raftq.broker.server.routing.fan_out import by_group, each_partition
@@ -32,7 +34,15 @@ from raftq.broker.server.subscriptions.coordinator import change_subscription, c
 from raftq.broker.server.subscriptions.existing import renew_if_complete
 from raftq.broker.server.subscriptions.filtered import canonical_filter
 from raftq.broker.server.subscriptions.policy_changes import first_policy
-from raftq.errors import Busy, InvalidArgument, NoQuorum, OffsetOutOfRange, QueueNotFound, UnsupportedVersion
+from raftq.errors import (
+    AccessDenied,
+    Busy,
+    InvalidArgument,
+    NoQuorum,
+    OffsetOutOfRange,
+    QueueNotFound,
+    UnsupportedVersion,
+)
 
 PAGE_REMOVED_RANGES = ops.REMOVED_OFFSETS.page_bytes // RANGE_BYTES
 
@@ -114,7 +124,25 @@ async def _create_subscription(
     elif isinstance(start, int):
         replies = await call.cluster.gather([ops.GROUP_DESCRIBE(**p) for p in by_group(queue)])
         _check_start(queue, spec.name, start, [row for each in replies for row in each["partitions"]])
-    return await change_subscription(call.context, call.cluster, queue.queue, "create", spec, starts)
+    user = call.request.principal
+    # Otherwise a partner could bring its deleted subscription back with a filter of its own choice, or none.
+    is_limited = not (may_read_all(call.request, queue.name) or user.may("manage", queue.name, spec.name))
+    try:
+        return await change_subscription(
+            call.context, call.cluster, queue.queue, "create", spec, starts, is_implicit=is_limited
+        )
+    except InvalidArgument as error:
+        if is_limited and error.reason == "no_subscription":
+            raise _filter_denied(user.name, queue.name, spec.name) from None
+        raise
+
+
+def _filter_denied(user: str | None, queue: str, subscription: str) -> AccessDenied:
+    command = raftq_command("queue subscribe", queue, subscription)
+    return AccessDenied(
+        f"the subscription {subscription!r} of queue {queue!r} had a filter, and user {user!r} lacks the manage "
+        f"permission to create it again; an administrator can run `{command}` with its `--filter`"
+    )
 
 
 @serves(ops.UNSUBSCRIBE)

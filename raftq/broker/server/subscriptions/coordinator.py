@@ -18,6 +18,7 @@ Rules:
    bring back one that was deleted, with messages that it has acknowledged.
 4. The receive of a client of 0.9.0 creates a subscription, but not one whose name has had a filter. Its consumer
    would get every message. The metadata records the name first, since partitions can be lost (`filter_label.py`).
+   The same holds for a user who may only receive from that subscription.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -63,7 +64,7 @@ async def change_subscription(
     """Have the queue's coordinator run a change. This is the one way to create or delete a subscription.
 
     `starts` has the start of a new subscription in each partition; by default, the earliest message.
-    `is_implicit` says that no client has asked for the change by name.
+    `is_implicit` says that nobody who may choose its filter has asked for the change (rule 4).
 
     Raises: RaftqError.
     """
