@@ -152,7 +152,7 @@ def test_rare_attempts(tables):
         "hidden": [(1, 0, 1, 2, "expired", None), (1, 2, 3, 4, "expired", None)],
         "fifo": [(1, 4, 4, 4, "acked", None)],
         "overdue": [(1, 0, 1, 3, "dead", "slow")],
-        "secret": [(1, 0, 0, 0, "dead", "no")],
+        "secret": [(1, 0, 0, 0, "dead", "[encrypted]")],
     }
     assert {row["key"] for row in tables["attempts"] if row["queue_name"] != "jobs"} == {b"k"}
 

@@ -18,6 +18,7 @@ import pyarrow.compute as pc
 
 from raftq.base.batch import PUBLISH, Batch, Buffer, read_stamp
 from raftq.base.endings import FILTERED
+from raftq.base.failures import without_ciphertext
 from raftq.base.limits import MIB
 from raftq.broker.queue.commands import Configure, Release, layout
 from raftq.broker.queue.commands.commit import Commit
@@ -446,6 +447,9 @@ def _event_table(group: int, changes: list[tuple[object, ...]]) -> pa.Table:
         return EVENTS.empty_table()
     names = (*MessageChange._fields, "index", "log_time")
     fields = dict(zip(names, zip(*changes, strict=True), strict=True))
+    # Each ciphertext is unique, so no error of an encrypted queue would count as a common one.
+    shown = {reason: without_ciphertext(reason) for reason in set(fields["reason"])}
+    fields["reason"] = tuple(map(shown.get, fields["reason"]))
     kinds = pa.array(fields["kind"], pa.string()).dictionary_encode()
     renamed = [events.RENAMED.get(kind, kind) for kind in kinds.dictionary.to_pylist()]
     columns = fields | {
