@@ -6,6 +6,7 @@ Embedding changes nothing global in the process: no logging setup, signal handle
     runtime, thread, process       run a node on the caller's loop, a thread or a child process
     address, seeds, tls            a node's addresses and certificates
     exposure, shared_security      refuse an open node on a network, and a shared one with other settings
+    stored_identity                what a data directory says of its node, before the start
     cluster_link                   the client with which a node reaches another cluster of its federation
     wording                        names the arguments of `Node` in errors and logs
     real_environment               its real clock, disk, network and randomness

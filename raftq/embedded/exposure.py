@@ -20,7 +20,7 @@ from raftq.base.security.allow_open import SWITCH
 from raftq.base.task_groups import together
 from raftq.broker.server.access.policy import MARKER
 from raftq.broker.server.replicas.manifest import USERS_LOST
-from raftq.embedded.launcher import local_data
+from raftq.embedded import stored_identity
 from raftq.errors import AuthenticationFailed, InvalidArgument, RaftqError
 
 if TYPE_CHECKING:
@@ -76,6 +76,6 @@ def refusal(directory: Path, *, open_clients: Address | None, open_peers: Addres
         )
     return InvalidArgument(
         f"this node would listen {', and '.join(risks)}, so anyone on the network could read and delete every "
-        f"queue. To secure it, {'; '.join(steps)}. {_IN_USE if local_data.members(directory) else ''}"
+        f"queue. To secure it, {'; '.join(steps)}. {_IN_USE if stored_identity.members(directory) else ''}"
         f"On a network that you trust, start it with {SWITCH}"
     )

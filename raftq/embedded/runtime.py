@@ -43,7 +43,7 @@ from raftq.broker.server import Node as ServerNode
 from raftq.broker.server.given_settings import GivenSettings
 from raftq.client.transport import own_loop
 from raftq.client.transport.url import parse_url
-from raftq.embedded import exposure
+from raftq.embedded import exposure, stored_identity
 from raftq.embedded.address import (
     format_address,
     free_addresses,
@@ -54,7 +54,6 @@ from raftq.embedded.address import (
     with_peer_advertise,
 )
 from raftq.embedded.cluster_link import dial
-from raftq.embedded.launcher import local_data
 from raftq.embedded.monitor import ReadinessLog
 from raftq.embedded.questions import answer
 from raftq.embedded.readiness import not_ready
@@ -286,7 +285,7 @@ class LoopRuntime:
             return None
         config = self._config
         listed = next(Address(each.host, each.port) for each in config.members if each.name == config.name)
-        stored = local_data.members(self._options.data).get(config.name)
+        stored = stored_identity.members(self._options.data).get(config.name)
         # As `NodeContext.peer_listen`, which is known only once the data directory has been written.
         unless_given = config.new_peer_address or stored or listed
         candidates = [config.peer_listen or unless_given]

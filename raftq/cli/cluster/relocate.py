@@ -13,9 +13,8 @@ from raftq.cli.framework.options import DIRECTORY, JsonOption, YesOption
 from raftq.cli.framework.output import print_json, print_text
 from raftq.cli.framework.tables import print_table
 from raftq.cli.servers.node_settings import parse_cluster
-from raftq.embedded import relocation
+from raftq.embedded import relocation, stored_identity
 from raftq.embedded.address import Address, format_address, parse_address
-from raftq.embedded.launcher import local_data
 from raftq.embedded.launcher.process_data import directories_of_node
 from raftq.embedded.relocation import Identity
 from raftq.errors import InvalidArgument
@@ -46,7 +45,7 @@ def relocate(
     ```
     """
     directories = directories_of_node(data)  # One for each of its processes.
-    members = _with_processes(parse_cluster(cluster), local_data.members(directories[0]))
+    members = _with_processes(parse_cluster(cluster), stored_identity.members(directories[0]))
     # Check the node's other processes first, so that a refusal leaves all of them as they were.
     for directory in directories[1:]:
         relocation.relocate(directory, members, lambda _before, _after: False)

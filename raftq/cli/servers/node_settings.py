@@ -13,8 +13,8 @@ import msgspec
 from raftq.base.env.network import is_wildcard, own_host
 from raftq.base.text.parsing import decode_text, normalize_choice, parse_choice, parse_path
 from raftq.base.text.units import parse_duration_with_unit
+from raftq.embedded import stored_identity
 from raftq.embedded.address import format_address, parse_address, parse_advertised
-from raftq.embedded.launcher import local_data
 from raftq.errors import InvalidArgument
 
 LOG_LEVELS: Final = ("DEBUG", "INFO", "WARNING", "ERROR")
@@ -76,7 +76,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
 
         Raises: InvalidArgument.
         """
-        if known := local_data.members(Path(self.data)):
+        if known := stored_identity.members(Path(self.data)):
             if self.name not in known:
                 raise InvalidArgument(
                     f"{self.data} belongs to a cluster of the nodes {', '.join(known)}, which "
@@ -118,7 +118,7 @@ class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True, fro
             return None, self.peer_listen
         members = self.members()
         own, given = members[self.name], self.peer_advertise or self.peer_listen
-        if local_data.members(Path(self.data)):
+        if stored_identity.members(Path(self.data)):
             host, port = parse_address(self.peer_listen or own)
             if given and (self.peer_advertise or (port and not is_wildcard(host))):
                 return None, self.peer_listen or format_address(parse_advertised(given, "--peer-advertise", port))

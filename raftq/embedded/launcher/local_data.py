@@ -8,16 +8,11 @@ import os
 import socket
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
-
-import cbor2
+from typing import NamedTuple
 
 from raftq.embedded.address import Address
+from raftq.embedded.stored_identity import IDENTITY_FILE, listed_members, read_fields
 from raftq.errors import Corrupted, InvalidArgument
-from raftq.log.storage import small_file
-
-_IDENTITY: Final = "node"
-"""The file that names a data directory's node and cluster (see docs/operating/local-cluster.md)."""
 
 
 class StoredCluster(NamedTuple):
@@ -31,62 +26,17 @@ class StoredCluster(NamedTuple):
     """Whether the cluster was recovered from quorum loss, so that a minority may be all there is."""
 
 
-class StoredNode(NamedTuple):
-    """The identity in a data directory."""
-
-    name: str
-    incarnation: int
-    is_active: bool
-    members: dict[str, Address]
-    removed: tuple[int, ...]
-    """The incarnations (data directories' random ids) removed from the cluster, as far as this node knows."""
-
-
-def stored_node(directory: Path) -> StoredNode | None:
-    """The identity in a data directory. None if it has none, or that cannot be read."""
-    with suppress(OSError, ValueError, KeyError, TypeError, Corrupted):
-        fields = _identity(directory / _IDENTITY)
-        return StoredNode(
-            name=fields["name"],
-            incarnation=fields["incarnation"],
-            is_active=fields["state"] == "active",
-            members=_members(fields),
-            removed=tuple(fields.get("removed", ())),
-        )
-    return None
-
-
-def members(directory: Path) -> dict[str, Address]:
-    """The cluster members that a node's data directory records.
-
-    Empty if it has joined no cluster or cannot be read. The node itself reports read errors.
-    """
-    stored = stored_node(directory)
-    return stored.members if stored else {}
-
-
-def _identity(path: Path) -> dict[str, Any]:
-    fields: dict[str, Any] = cbor2.loads(small_file.decode(small_file.corrected(path.read_bytes()), str(path)))
-    return fields
-
-
-def _members(identity: dict[str, Any]) -> dict[str, Address]:
-    """Return the members that an identity lists. A node in the state "empty" has joined no cluster yet."""
-    rows = identity["members"] if identity["state"] != "empty" else ()
-    return {str(row[0]): Address(row[1], row[2]) for row in rows}
-
-
 def read_cluster(data: Path) -> StoredCluster:
     """Read the identity of every node below `data`."""
     present: list[str] = []
     members: dict[str, Address] = {}
     clusters: dict[str, object] = {}
     former: list[object] = []
-    for path in sorted(data.glob(f"n[0-9]/{_IDENTITY}")):
+    for path in sorted(data.glob(f"n[0-9]/{IDENTITY_FILE}")):
         present.append(path.parent.name)
         with suppress(OSError, ValueError, KeyError, TypeError, Corrupted):
-            fields = _identity(path)
-            if not (known := _members(fields)):
+            fields = read_fields(path)
+            if not (known := listed_members(fields)):
                 present.pop()
             else:
                 members = known

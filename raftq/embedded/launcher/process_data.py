@@ -8,6 +8,7 @@ from pathlib import Path
 
 from raftq.base.process_names import directory_name, process_name, process_of_directory
 from raftq.base.text.commands import raftq_command
+from raftq.embedded import stored_identity
 from raftq.embedded.launcher import local_data
 from raftq.errors import InvalidArgument
 
@@ -27,7 +28,7 @@ def stored_processes(data: Path) -> dict[int, Path]:
 def member_processes(data: Path) -> dict[int, Path]:
     """Return those of `stored_processes` that may still be members of the cluster."""
     stored = stored_processes(data)
-    identities = {number: local_data.stored_node(path) for number, path in stored.items()}
+    identities = {number: stored_identity.stored_node(path) for number, path in stored.items()}
     readable = [identity for identity in identities.values() if identity is not None]
     # A process that was down during its removal does not know of it, but the others may.
     removed = {incarnation for identity in readable for incarnation in identity.removed}
@@ -62,7 +63,7 @@ def retire_surplus(data: Path, name: str, count: int) -> None:
     if members := sorted(surplus.keys() & member_processes(data).keys()):
         raise InvalidArgument(_too_few_text(data, name, members, count))
     for path in surplus.values():
-        if identity := local_data.stored_node(path):
+        if identity := stored_identity.stored_node(path):
             local_data.check_is_free(path)
             path.rename(data / f"removed-{path.name}-{identity.incarnation:016x}")
 

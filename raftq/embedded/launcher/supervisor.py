@@ -37,7 +37,7 @@ from raftq.base.env.signals import SHUTDOWN_SECONDS
 from raftq.base.installation import require_own_files
 from raftq.base.observability.logs import logger
 from raftq.base.task_groups import cancel_all
-from raftq.embedded.launcher import local_data
+from raftq.embedded import stored_identity
 from raftq.errors import UnsupportedVersion
 
 _log = logger("raftq.server")
@@ -87,12 +87,12 @@ class SupervisedProcess:
 
     def is_member(self) -> bool:
         """Whether its data directory belongs to a cluster."""
-        stored = local_data.stored_node(self.directory)
+        stored = stored_identity.stored_node(self.directory)
         return stored is not None and stored.is_active
 
     def is_removed(self) -> bool:
         """Whether its data directory records that it was removed from the cluster."""
-        stored = local_data.stored_node(self.directory)
+        stored = stored_identity.stored_node(self.directory)
         return stored is not None and stored.incarnation in stored.removed
 
 
