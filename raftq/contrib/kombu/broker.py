@@ -43,6 +43,12 @@ class Broker:
         visibility = parse_duration(options.get("visibility_timeout", 30), "visibility_timeout")
         if visibility <= 0:
             raise InvalidArgument("visibility_timeout must be more than 0 seconds")
+        if options.get("encryption_keys") or options.get("queue_options", {}).get("encrypted"):
+            # Ignoring a key would store tasks in the clear.
+            raise InvalidArgument(
+                "the Celery transport does not encrypt; remove encryption_keys and encrypted from its options, "
+                "and use raftq.jobs for tasks with secret arguments"
+            )
         self._visibility = min(visibility, 86_400)
         given = {name: options[name] for name in _CLIENT_OPTIONS if name in options}
         self._client = AsyncClient(url, **given)

@@ -59,6 +59,12 @@ def drain(queue):
     return [message.payload for message in iter(lambda: queue.get(no_ack=True), None)]
 
 
+@pytest.mark.parametrize("options", [{"encryption_keys": {"*": bytes(32)}}, {"queue_options": {"encrypted": True}}])
+def test_a_wish_for_encryption_is_refused(connect, options):
+    with pytest.raises(raftq.InvalidArgument, match="does not encrypt"):
+        connect(**options).connect()
+
+
 def test_the_encryption_keys_of_commands_are_ignored(connect, prefix, monkeypatch):
     monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"{prefix}cards={'ab' * 32}")
     connection = connect()
