@@ -150,6 +150,7 @@ class FederationAdministration:
                 {
                     "name": queue.name,
                     "clusters": sorted(queue.layout.parts),
+                    "closed": sorted(queue.layout.parts.keys() - queue.layout.slots),
                     "prefer": queue.layout.prefer,
                     "move": await self._move_row(queue),
                 }

@@ -29,6 +29,7 @@ def test_a_closed_part_is_consumed_and_then_deleted(options, to):
         closed = "a" if to == "b" else "b"
         for _ in range(2):
             assert (await client.move_queue("q", to)).closed == (closed,)
+        assert [each["closed"] for each in (await client.status())["queues"]] == [[closed]]
         receipts = await client.send_many("q", numbered(40, 20), keys=numbered(20))
         assert {each.cluster for each in receipts} == {to}
         assert sorted(map(int, bodies(await take_all(client)))) == list(range(40))

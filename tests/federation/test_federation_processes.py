@@ -83,7 +83,9 @@ def test_the_commands_move_a_queue_away_from_the_home_cluster_and_remove_that(tm
             async with raftq.AsyncFederatedClient(a.url) as client:
                 await client.send_many("q", numbered(2))
                 assert "holds messages" in await command(a.url, "federation remove a", 1)
+                assert "(closed)" not in await command(a.url, "federation status")
                 await command(a.url, "federation move q --to b")
+                assert "a (closed), b" in await command(a.url, "federation status")
                 assert sorted(bodies(await take_all(client))) == numbered(2)
             assert (await command(a.url, "federation drain a --json"))["draining"]
             assert "draining" in await command(a.url, "federation status")

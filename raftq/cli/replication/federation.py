@@ -32,7 +32,7 @@ from raftq.cli.queues.queue_options import CREATE_FLAGS, given
 from raftq.client.transport.url import parse_url
 from raftq.federation.adopting import Adoption, conflict_text, warnings_of
 from raftq.federation.client import AsyncFederatedClient
-from raftq.federation.clusters.health import FederationStatus, ShardRow
+from raftq.federation.clusters.health import FederationStatus, QueueRow, ShardRow
 from raftq.federation.rebuilding import RebuiltQueue
 
 Result = TypeVar("Result")
@@ -159,12 +159,14 @@ def _print_status(found: FederationStatus) -> None:
     for conflict in found["conflicts"]:
         print_note(conflict_text(conflict))
     moving = "{source} to {target}: {phase}".format_map
-    rows = [
-        (q["name"], ", ".join(q["clusters"]), q["prefer"], q["move"] and moving(q["move"])) for q in found["queues"]
-    ]
+    rows = [(q["name"], _parts_text(q), q["prefer"], q["move"] and moving(q["move"])) for q in found["queues"]]
     if rows:
         print_text("")
         print_table(("queue", "clusters", "prefer", "move"), rows)
+
+
+def _parts_text(queue: QueueRow) -> str:
+    return ", ".join(f"{name} (closed)" if name in queue["closed"] else name for name in queue["clusters"])
 
 
 def _print_shards(shards: list[ShardRow]) -> None:

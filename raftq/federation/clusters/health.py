@@ -74,10 +74,14 @@ class ClusterRow(TypedDict):
 
 
 class QueueRow(TypedDict):
-    """Where a federated queue is. `move` has the keys `source`, `target` and `phase`."""
+    """Where a federated queue is. `move` has the keys `source`, `target` and `phase`.
+
+    `closed` names those of the `clusters` whose part takes no federated sends.
+    """
 
     name: str
     clusters: list[str]
+    closed: list[str]
     prefer: str | None
     move: dict[str, str] | None
 
