@@ -68,6 +68,7 @@ class JobsDeployment(Deployment):
 
     has_progress = True
     has_flows = True
+    refuses_plain_result_log = True
 
     tasks: TaskRegistry
     plan: WorkerPlan  # The queues that it consumes, and the schedules that it sends.

@@ -43,7 +43,7 @@ def assess(deployment: Deployment, facts: DeploymentFacts) -> CheckReport:
         findings += _queue(name, deployment, facts, queues)
     with_results = _queues_with_results(deployment, facts)
     if with_results:
-        findings += _result_log(settings, with_results, queues)
+        findings += _result_log(deployment, with_results, queues)
     findings += _schedules(deployment, facts, queues)
     if takes_flows(deployment, facts):  # A flow is a workflow of jobs.
         findings += _flows(settings, queues)
@@ -132,7 +132,8 @@ def _queues_with_results(deployment: Deployment, facts: DeploymentFacts) -> list
     ]
 
 
-def _result_log(settings: Settings, sources: list[str], queues: _Queues) -> Iterator[Finding]:
+def _result_log(deployment: Deployment, sources: list[str], queues: _Queues) -> Iterator[Finding]:
+    settings = deployment.settings
     known = [queues[name] for name in sources if name in queues]
     encrypted = [queue.name for queue in known if queue.config.get("encrypted")]
     name = settings.queue(RESULTS_LOG)
@@ -143,7 +144,7 @@ def _result_log(settings: Settings, sources: list[str], queues: _Queues) -> Iter
         )
         options = settings.new_results_log(has_encrypted_sibling=is_needed)
         results = _as_created(name, options, 0)
-    if problem := result_log_problem(results, encrypted):
+    if problem := result_log_problem(results, encrypted if deployment.refuses_plain_result_log else []):
         yield Finding("problem", "unfit_queue", name, f"the log of results, {name!r}, {problem}")
     yield from result_log_findings(results, settings)
     yield from _encryption(results, settings, key_sources=settings.queues_with_keys)

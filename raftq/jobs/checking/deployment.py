@@ -59,6 +59,8 @@ class Deployment(ABC):
     """Whether its tasks can report progress."""
     has_flows: ClassVar[bool] = False
     """Whether its workers run flows, and its tasks can have typed results."""
+    refuses_plain_result_log: ClassVar[bool] = False
+    """Whether its senders refuse an encrypted task whose result would go to a plain log, rather than encrypt it."""
 
     settings: Settings
     work: Workload

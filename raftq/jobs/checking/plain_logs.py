@@ -50,6 +50,8 @@ def plain_log_findings(
         log = queues.get(prefix + name)
         if log is None or log.config.get("encrypted"):
             continue
+        if name == RESULTS_LOG and not deployment.refuses_plain_result_log:
+            continue
         is_problem = has_flows and name in _FOR_FLOWS and log.name not in unfit
         kind: Kind = "problem" if is_problem else "note"
         text = f"{log.name!r} is not encrypted, but the queue {encrypted!r} is, so {consequence}"

@@ -86,3 +86,13 @@ def test_a_federation_is_checked_as_far_as_its_home_tells(configured, raftq_clus
     assert [each["name"] for each in report["unchecked"]] == ["grant", "jobs"]
     with configured(**options, tasks={book.module_path: {"key": "{account}"}}):
         check(fails=True)
+
+
+def test_a_plain_result_log_suits_an_encrypted_queue(configured, client, prefix):
+    log = f"{prefix}raftq-results"
+    client.create_queue(log, index_keys=True)
+    with configured(results=True, encryption_keys={"*": bytes(32)}):
+        book.enqueue(1)
+        report = check(fails=False)
+    assert client.get_queue(f"{prefix}default").config["encrypted"]
+    assert [each for each in report["notes"] if (each["name"], each["queue"]) == ("encryption", log)] == []
