@@ -17,12 +17,6 @@ from raftq.base.reserved_names import NO_HANDLER_ERROR_PREFIX
 
 OVERDUE: Final = "handled for more than "
 """Is in the error of an attempt that has reached its `max_handling_time`."""
-UNKNOWN_TASK: Final = NO_HANDLER_ERROR_PREFIX
-"""Begins the error of a job that waits for a worker that knows its task. Waiting uses up no attempt."""
-HANDLER_DIED: Final = "the handler's process "
-"""Begins the error of an attempt whose process ended while its worker lived on."""
-WORKER_DIED: Final = "its worker died during its last attempt"
-"""The error with which the next worker rejects a job, without running it, when crashes have used up its attempts."""
 _GIVEN_UP: Final = ": given up, and its on_failure is enqueued"
 """Ends the error of a job that only waits for its expiry. A run now would follow its own `on_failure`."""
 
@@ -30,10 +24,6 @@ CLASS_NAME_MAX: Final = 60
 SEALED_BYTES_MAX: Final = (MAX_REASON_BYTES - CLASS_NAME_MAX - len(f": [encrypted:]{_GIVEN_UP}")) // 4 * 3
 """A sealed text of this size fits a nack, with the longest class and the mark. One that is cut cannot be read."""
 
-_OWN_ERROR: Final = re.compile(
-    rf"(?:TimeoutError: |ProcessDied: )?(?:{OVERDUE}[0-9.e+-]+ s|{WORKER_DIED}"
-    rf"|{HANDLER_DIED}(?:exited with status \d+|was killed by (?:SIG[A-Z0-9]+|signal \d+)))"
-)
 _ENCRYPTED: Final = re.compile(r"(?:(\w+): )?\[encrypted:((?:[\w-]{4})*(?:[\w-]{2}==|[\w-]{3}=)?)\]", re.ASCII)
 
 
@@ -64,12 +54,7 @@ def with_mark_of(error: str, text: str) -> str:
 
 def only_marks(error: str) -> str:
     """Return no more of an error than a job's sender needs to tell why the job waits."""
-    return with_mark_of(error, UNKNOWN_TASK if error.startswith(UNKNOWN_TASK) else "")
-
-
-def is_own_error(error: str) -> bool:
-    """Whether this is one of raftq's texts for a crash or a timeout, which have nothing of the message."""
-    return _OWN_ERROR.fullmatch(without_given_up(error)) is not None
+    return with_mark_of(error, NO_HANDLER_ERROR_PREFIX if error.startswith(NO_HANDLER_ERROR_PREFIX) else "")
 
 
 class EncryptedError(NamedTuple):

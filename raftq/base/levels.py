@@ -233,7 +233,7 @@ POLICY_GRANTS: Final = Rule(10, "grants that end with their queue", is_plural=Tr
 """The metadata keeps the grants of a queue's policy apart from a user's own, and drops them with the queue."""
 SESSIONS_END: Final = Rule(10, "ending a dashboard login with its password")
 """Setting a password deletes the tokens that the dashboard has created for the user's logins."""
-MEMBER_ENCRYPTION: Final = Rule(10, "checking the encryption of a flow's queues")
+MEMBER_ENCRYPTION: Final = Rule(10, "asking which queues are encrypted")
 """A node tells a flow's sender which of its application's queues are encrypted. No state changes."""
 HISTORY_MARKS: Final = Rule(10, "marking the history for a standby")
 """The metadata records a mark after each cut, and a standby stores the mark of its checkpoint."""

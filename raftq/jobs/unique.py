@@ -32,10 +32,10 @@ from msgspec.structs import replace
 
 from raftq import MessageStatus, QueueSummary, Receipt
 from raftq.base.env import ambient
-from raftq.base.failures import UNKNOWN_TASK
 from raftq.base.limits import SECOND
 from raftq.base.partial_effects import after_effect
 from raftq.base.task_groups import together
+from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.stored import StoredBodies
 from raftq.errors import AccessDenied, Conflict, InvalidArgument, QueueNotFound, RaftqError

@@ -15,10 +15,11 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq import Consumer
 from raftq.base.env import ambient
-from raftq.base.failures import OVERDUE, WORKER_DIED, as_given_up
+from raftq.base.failures import OVERDUE, as_given_up
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import cancel_all
 from raftq.base.text.parsing import duration_us
+from raftq.base.worker_errors import WORKER_DIED
 from raftq.client import tracing
 from raftq.client.internal.deliveries import MessageScheduler
 from raftq.client.internal.messages import BaseMessage, NackOptions, check_nack

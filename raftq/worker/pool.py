@@ -29,7 +29,7 @@ from typing import Any, Final, Protocol
 
 from raftq.base.backoff import Backoff
 from raftq.base.env.service_output import count_dropped_by_child
-from raftq.base.failures import HANDLER_DIED
+from raftq.base.worker_errors import HANDLER_DIED
 from raftq.client.internal.deliveries import DeliveryWatch
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import InvalidArgument, StaleReceipt, UnsupportedVersion

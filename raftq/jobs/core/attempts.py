@@ -10,8 +10,8 @@ from typing import Final
 
 from raftq import BlockingMessage
 from raftq.base.env import ambient
-from raftq.base.failures import UNKNOWN_TASK
 from raftq.base.limits import SECOND
+from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.client.internal.messages import BaseMessage, NackOptions
 from raftq.jobs.calls.format import Call, MalformedTask, decode, is_tick
 from raftq.jobs.core.task_options import TaskOptions

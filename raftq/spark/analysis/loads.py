@@ -10,8 +10,8 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.base.failures import WORKER_DIED
 from raftq.base.limits import SECOND
+from raftq.base.worker_errors import WORKER_DIED
 from raftq.spark.analysis import aggregates, columns, rollups
 from raftq.spark.analysis.aggregates import Crasher, ErrorGroup, KeyLoad, Stretch
 from raftq.spark.analysis.columns import integers, with_columns

@@ -26,7 +26,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raftq.base.endings import CANCELLED, COUNTED_AS_ACKED, OVERFLOW, TTL_EXPIRED, WITHDRAWALS
-from raftq.base.failures import HANDLER_DIED, OVERDUE
+from raftq.base.failures import OVERDUE
+from raftq.base.worker_errors import HANDLER_DIED
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.spark.analysis import columns
 from raftq.spark.analysis.columns import coalesce, is_among, micros, only_where

@@ -15,6 +15,7 @@ from metadata_driver import (
 from raftq.base.limits import MAX_NODES
 from raftq.broker.metadata import CreateGroup, EnsureGroups, RegisterNode, ReplicaCreated, ReplicaLost, encode
 from raftq.broker.metadata.commands import MAX_GROUPS
+from raftq.broker.metadata.work import ReplicaWork
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 
 
@@ -205,7 +206,7 @@ def test_a_lost_replica_is_recorded_and_cannot_come_back():
     work = machine.work_for_node("n2", INCARNATIONS["n2"])
     nodes = machine.group(1).nodes
     assert [nodes[lost_id], nodes[new_id], len(nodes)] == ["n2", "n2", 4]
-    assert (work.create, work.keep, work.run) == (((1, new_id, nodes, True, 0),), (), ())
+    assert (work.create, work.keep, work.run) == ((ReplicaWork(1, new_id, nodes, joins=True),), (), ())
     assert sorted(machine.nodes_of(1)) == ["n1", "n2", "n3"]
 
 
@@ -237,12 +238,12 @@ def test_a_group_that_lost_the_lesser_part_before_it_was_active_begins_without_i
 def test_a_node_is_told_to_make_then_keep_then_run_its_replica():
     machine = new_machine()
     apply(machine, CreateGroup(nodes=("n2", "n1")))
-    expected = ((1, 5, {4: "n2", 5: "n1"}, False, 0),)
+    expected = (ReplicaWork(1, 5, {4: "n2", 5: "n1"}, joins=False),)
     assert machine.work_for_node("n1", 101) == (expected, (), ())
     apply(machine, created(1, 5, 101))
     assert machine.work_for_node("n1", 101) == ((), expected, ())
     apply(machine, created(1, 4, 2**64 - 1))
-    expected = ((1, 5, {4: "n2", 5: "n1"}, True, 0),)
+    expected = (ReplicaWork(1, 5, {4: "n2", 5: "n1"}, joins=True),)
     assert machine.work_for_node("n1", 101) == ((), (), expected)
     assert machine.work_for_node("n3", 103) == ((), (), ())
 

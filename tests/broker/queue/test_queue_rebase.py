@@ -10,7 +10,8 @@ from queue_random import KINDS, RandomRun
 from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, copy_of
 
 import raftq.broker.queue
-from raftq.base.limits import UNNAMED_PRODUCER_EXPIRES_MICROS
+from raftq.base import levels
+from raftq.base.limits import FEATURE_LEVEL, UNNAMED_PRODUCER_EXPIRES_MICROS
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.moving.rebase import rebase
 from raftq.broker.queue.snapshots import encoding
@@ -141,6 +142,8 @@ def run_from(start, seed, monkeypatch):
     monkeypatch.setattr(queue_world, "NOON", start)
     monkeypatch.setattr(queue_world, "check_invariants", lambda _: None)
     monkeypatch.setattr(queue_world, "check_digest", lambda _: None)
+    # From that rule on, a session's id includes its time, and the histories of attempts keep such ids.
+    monkeypatch.setattr(levels, "JUMPS", levels.Rule(FEATURE_LEVEL + 1, "jumps"))
     run = RandomRun(seed)
     run.commit = run.replace_partition = run.nack  # Their batches have the same time in every run.
     run.world.apply(encode_activate_level())

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 from support.secured_world import SecuredWorld
 
-from raftq.base import failures
+from raftq.base import failures, worker_errors
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.reserved_names import DEAD_ERROR_HEADER
 from raftq.client.encryption import ScopedKeys
@@ -88,10 +88,10 @@ def shown_errors(world, name, **options):
                 (f"{CARD}: a first word is no class", False, "[encrypted]"),
                 (f"Declined: {CARD}", False, "Declined: [encrypted]"),
                 (f"NotLoadedError: {CARD}", False, "NotLoadedError: [encrypted]"),
-                (failures.UNKNOWN_TASK + CARD, False, "UnknownTask: [encrypted]"),
+                (worker_errors.UNKNOWN_TASK + CARD, False, "UnknownTask: [encrypted]"),
                 (failures.as_given_up(CARD), False, failures.as_given_up("[encrypted]")),
-                (failures.HANDLER_DIED + CARD, False, "[encrypted]"),
-                (failures.WORKER_DIED, True, failures.WORKER_DIED),
+                (worker_errors.HANDLER_DIED + CARD, False, "[encrypted]"),
+                (worker_errors.WORKER_DIED, True, worker_errors.WORKER_DIED),
                 (f"{failures.OVERDUE}0.5 s", False, f"{failures.OVERDUE}0.5 s"),
                 ("", False, ""),
             ]
@@ -168,7 +168,7 @@ def test_a_diagnosis_counts_encrypted_errors_by_their_class(world):
     ("text", "for_senders"),
     [
         (f"ValueError: {CARD}", ""),
-        (failures.UNKNOWN_TASK + CARD, failures.UNKNOWN_TASK),
+        (worker_errors.UNKNOWN_TASK + CARD, worker_errors.UNKNOWN_TASK),
         (failures.as_given_up(CARD), failures.as_given_up("")),
     ],
 )

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Final
 
-from raftq.base.failures import UNKNOWN_TASK
+from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.spark.analysis import figures
 from raftq.spark.analysis.aggregates import Bucket, CloseUp
 from raftq.spark.analysis.causes import load
