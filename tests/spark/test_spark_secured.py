@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from raftq import AccessDenied
+from raftq import AccessDenied, InvalidArgument
 from raftq.embedded import Cluster
 
 
@@ -43,6 +43,35 @@ def test_jobs_log_in_and_usage_adds_up(spark, tmp_path):
     assert sum(row["sent"] for row in days) == 4
     assert all(row["day"] % 86_400 == 0 for row in days)
     assert list(open_recording(tmp_path / "data").queues) == ["orders"]
+
+
+def test_a_replay_from_a_secured_cluster_into_an_open_one_takes_the_switch(spark, tmp_path, monkeypatch):
+    from typer.testing import CliRunner
+
+    from raftq.cli.main import app
+    from raftq.spark.connection import Connection
+    from raftq.spark.pipeline.replay import replay
+
+    monkeypatch.delenv("RAFTQ_ALLOW_OPEN", raising=False)
+    backups = tmp_path / "backups"
+    with (
+        Cluster(1, data=tmp_path / "secured", groups=1, admin_password="secret") as secured,
+        Cluster(1, data=tmp_path / "open", groups=1) as opened,
+    ):
+        with secured.client() as admin:
+            admin.create_queue("orders", partitions=1)
+            admin.send("orders", b"x")
+        login = {"RAFTQ_USER": "admin", "RAFTQ_PASSWORD": "secret"}
+        result = CliRunner().invoke(app, ["backup", "create", str(backups), "--url", secured.url], env=login)
+        assert result.exit_code == 0, result.output
+        live = Connection.resolve(secured.url, user="admin", password="secret")
+        for source, consumers in (live, None), (live, 1), (backups, None):
+            with pytest.raises(InvalidArgument, match="--allow-open"):
+                replay(source, opened.url, queues=["orders"], consumers=consumers, spark=spark)
+        with opened.client() as client:
+            assert client.list_queues() == []
+        assert replay(backups, live, queues=["orders"], prefix="copy-", speed="max", spark=spark).verified
+        assert replay(live, opened.url, queues=["orders"], speed="max", allow_open=True, spark=spark).verified
 
 
 @pytest.mark.soak

@@ -1,7 +1,7 @@
 """The one switch that permits a place without authentication, and the check for data that would go to one.
 
-Nodes and gateways read the switch before they listen beyond loopback. Restores, standbys, mirrors and moves
-read it before they copy from a secured cluster, which is one with users, to an open one.
+Nodes and gateways read the switch before they listen beyond loopback. Restores, standbys, mirrors, moves and
+replays read it before they copy from a secured cluster, which is one with users, to an open one.
 """
 
 import os

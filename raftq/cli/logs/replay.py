@@ -8,7 +8,7 @@ import typer
 
 from raftq.base.text.plurals import counted
 from raftq.cli.framework import spark_jobs
-from raftq.cli.framework.options import FILE, JsonOption, TimeoutOption, choice
+from raftq.cli.framework.options import FILE, AllowOpenOption, JsonOption, TimeoutOption, choice
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
@@ -77,6 +77,7 @@ def replay(
     timing: Timing = "log-time",
     verify: Annotated[bool, typer.Option(help="Read the target back and compare.")] = True,
     allow_gaps: spark_jobs.AllowGapsOption = False,
+    allow_open: AllowOpenOption = False,
     plot: Plot = None,
     tasks: Tasks = None,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
@@ -123,6 +124,7 @@ def replay(
             timing=timing,
             verify=verify,
             allow_gaps=allow_gaps,
+            allow_open=allow_open,
             tasks=tasks,
             master=master,
             progress=spark_jobs.steps(progress),

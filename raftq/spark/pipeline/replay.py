@@ -21,6 +21,7 @@ from pyspark.sql import SparkSession
 from raftq.base.filters import encode_filter
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import DELIVERY_OPTIONS, STORED, options_of
+from raftq.base.security.allow_open import check_not_weaker, is_open_allowed
 from raftq.base.text.parsing import parse_choice
 from raftq.base.text.plurals import abridged
 from raftq.client.administration.older_clusters import with_known_options
@@ -28,6 +29,7 @@ from raftq.client.partitions import PartitionClient
 from raftq.client.results import SubscriptionCounts
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
+from raftq.federation.weaker_place import is_secured
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.connection import Connection
@@ -73,6 +75,7 @@ class _ReplaySettings:
     column: str
     prefix: str
     verify: bool
+    allow_open: bool
     tasks: int | None
     spark: SparkSession | None
     master: str
@@ -105,6 +108,7 @@ def replay(
     timing: str = "log_time",
     verify: bool = True,
     allow_gaps: bool = False,
+    allow_open: bool | None = None,
     tasks: int | None = None,
     spark: SparkSession | None = None,
     master: str = spark_tasks.DEFAULT_MASTER,
@@ -135,6 +139,7 @@ def replay(
         verify: Read the target back, compare, and check that its consumers can get the messages.
             The result is in the report's `verified`.
         allow_gaps: Continue if offsets are missing inside the source, or a log archive has a gap.
+        allow_open: Also replay a secured cluster or its backup into an open one. The default is RAFTQ_ALLOW_OPEN.
         tasks: The most Spark tasks to use; by default one for each executor core.
         spark: The session to run on. Without one, a session is started and stopped.
         master: The Spark master of that session.
@@ -160,6 +165,7 @@ def replay(
         connection=_connection(to),
         prefix=prefix.replace(RUN, secrets.token_hex(_RUN_ID_BYTES)),
         verify=verify,
+        allow_open=is_open_allowed(allow_open),
         tasks=tasks,
         spark=spark,
         master=master,
@@ -380,10 +386,16 @@ def _existing_queues(recording: Recording, settings: _ReplaySettings, *, refuses
     """The queues that the target already has, by source name.
 
     Raises: QueueNotFound; InvalidArgument if one cannot take the messages, or with `refuses_source` is
-    the source itself.
+    the source itself, or if the target is open and the source secured.
     """
 
     async def look(client: PartitionClient) -> dict[str, QueueInfo]:
+        check_not_weaker(
+            is_source_secured=recording.is_secured,
+            is_target_secured=await is_secured(client),
+            target="the target",
+            allow_open=settings.allow_open,
+        )
         cluster = await client.cluster_id()
         existing = {}
         for name, queue in recording.queues.items():

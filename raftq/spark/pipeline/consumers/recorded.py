@@ -23,6 +23,7 @@ from pyspark.sql import functions as sql
 from raftq.base.endings import CANCELLED
 from raftq.base.text.plurals import counted
 from raftq.errors import InvalidArgument
+from raftq.federation.weaker_place import is_secured
 from raftq.spark.analysis.history import History, read_history
 from raftq.spark.connection import Connection
 from raftq.spark.logs.nodes import open_nodes
@@ -81,7 +82,7 @@ def open_logs(source: Source, queues: Sequence[str], *, allow_gaps: bool, span: 
         with ExitStack() as log_leases:
             nodes = open_nodes(connection, log_leases)
             recording = log_files.recording_of(nodes, queues, str(connection))
-            yield replace(recording, allow_gaps=allow_gaps)
+            yield replace(recording, allow_gaps=allow_gaps, is_secured=connection.call(is_secured))
         return
     recording = open_recording(source, queues, allow_gaps=allow_gaps, span=span)
     if not recording.has_deliveries:

@@ -84,4 +84,4 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
         queues[name] = RecordedQueue(
             f"{manifest.cluster}/{queue.id}", len(queue.partitions), queue.config, {}, repeats, absent=absent
         )
-    return Recording(where, queues, splits, has_deliveries=False)
+    return Recording(where, queues, splits, has_deliveries=False, is_secured=manifest.is_secured)

@@ -93,6 +93,8 @@ class Recording:
     """What a recording of logs lacks: an archive's gaps, if they are allowed, and other queues of the same names."""
     has_deliveries: bool = True
     """Whether its source also records what consumers did, as a log does and a copy of messages does not."""
+    is_secured: bool = False
+    """Whether it is known to be from a cluster with users, as a live cluster or a backup tells."""
 
     @property
     def messages(self) -> int | None:

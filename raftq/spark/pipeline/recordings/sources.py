@@ -14,6 +14,7 @@ from raftq.base.task_groups import together
 from raftq.client.partitions import PartitionClient
 from raftq.copies.stores.opening import is_s3, open_s3
 from raftq.errors import InvalidArgument
+from raftq.federation.weaker_place import is_secured
 from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.connection import Connection
 from raftq.spark.logs.skipped import of_jumps
@@ -118,7 +119,7 @@ async def _open_cluster(
                 absent={partition: each for partition, each in enumerate(absent) if each},
             )
             splits += [LivePartition(info, at, bounds[at], absent[at]) for at in partitions]
-    return Recording(str(connection), queues, splits, connection)
+    return Recording(str(connection), queues, splits, connection, is_secured=await is_secured(client))
 
 
 async def _discarded(client: PartitionClient, name: str, jumps: Sequence[Jumps]) -> dict[int, tuple[int, int]]:
