@@ -11,7 +11,7 @@ from typing import Final
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.placement.hosts import host_of, is_loopback
 from raftq.base.placement.plan import can_lose_one, metadata_voter_count
-from raftq.base.placement.quorum import LOST_STATE, QUARANTINED, REJOIN_ADVICE, Quorum
+from raftq.base.placement.quorum import QUARANTINED, Quorum
 from raftq.base.process_names import further_processes, split_process_name
 from raftq.base.text.plurals import abridged, counted
 from raftq.checks.facts import BEHIND, Facts, Missing, known
@@ -120,8 +120,6 @@ def replica_behind(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
         if why == QUARANTINED:
             advice = "Restart it with an empty data directory, keep the old one, and run:"
             yield Risk(f"{text} {advice}", remedies.raftq("cluster replace", node))
-        elif why == LOST_STATE and any(quorum.group == METADATA_GROUP for quorum in quorums):
-            yield Risk(f"{text} {REJOIN_ADVICE}", remedies.raftq("cluster replace", node))
         else:
             advice = "It recovers by itself if its disk and network work. Wait for that:"
             yield Risk(f"{text} {advice}", remedies.raftq(_WAIT))

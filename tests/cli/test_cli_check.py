@@ -161,16 +161,18 @@ def test_a_node_with_a_quarantined_replica_is_emptied_and_replaced(start, risk):
     assert site.found() == []
 
 
-def test_a_metadata_replica_that_lost_state_is_not_said_to_recover_by_itself(start):
+def test_a_metadata_replica_that_lost_state_is_said_to_recover_by_itself_and_does(start):
     site = start()
     follower = site.follower(0)
+    site.nodes[follower].replicas.is_busy = True  # The replacement waits meanwhile.
     site.group(follower, 0).raft.may_vote = False
     [risk] = site.check()["risks"]
     [reason] = not_ready(site.nodes[follower])
-    assert "--rejoin" in risk["text"]
-    assert site.remedy("replica_behind") == [["cluster", "replace", follower]]
-    assert "--rejoin" in reason
-    assert reason.endswith(f"raftq cluster replace {follower}")
+    assert "recovers by itself" in risk["text"]
+    assert reason.endswith("has not been replaced yet")
+    site.nodes[follower].replicas.is_busy = False
+    site.run(5)
+    assert site.found() == not_ready(site.nodes[follower]) == []
 
 
 def test_a_metadata_replica_with_a_hanging_disk_does_not_count(start):

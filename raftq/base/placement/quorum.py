@@ -16,12 +16,6 @@ QUARANTINED: Final = "has a quarantined replica"
 LOST_STATE: Final = "has a replica that lost durable state"
 _TRANSIENT: Final = (NO_RESPONSE, STARTING)
 
-REJOIN_ADVICE: Final = (
-    "A replica of group 0 is not replaced by itself. While that group has a leader, stop the node, "
-    "run `raftq cluster recover --data DIR --rejoin`, and start it. Unless it has --seeds, then run:"
-)
-"""The remedy for `LOST_STATE` in the metadata group. The command that replaces the node follows it."""
-
 
 class Quorum(NamedTuple):
     """The voters of one group."""

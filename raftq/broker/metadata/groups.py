@@ -13,7 +13,7 @@ was created: its member list cannot change earlier, because the directories were
 
 The metadata group, group 0, tells nodes which replicas to create, so it cannot instruct a node that has lost its
 replica of group 0. New replicas of group 0 therefore count as created from the start: the node creates the
-directory when it joins, and never runs without it.
+directory when it joins, or reports its replica and passes the directory on to the successor.
 
 Dedicated groups are created with their queue, one per partition, and are never removed. After the
 queue is deleted, the next dedicated queue reuses them.

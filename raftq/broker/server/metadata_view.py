@@ -48,6 +48,7 @@ class MetadataView:
 
     def __init__(self) -> None:
         self._machine: MetadataMachine | None = None
+        self._successor: MetadataMachine | None = None
         self._version = -1
         self._restores = -1
         self._changes: dict[str, PreviousRows[Any, Any]] = {}
@@ -72,9 +73,10 @@ class MetadataView:
         """For the same queues, the groups before any move. A transaction that began there still uses them there."""
 
     def attach(self, machine: MetadataMachine) -> None:
-        self._machine = machine
-        self._version = self._restores = -1
-        self.refresh()
+        """Follow a new replica's machine once it has caught up. Earlier, that would bring back deleted users."""
+        self._successor = machine
+        if self._machine is None:
+            self.refresh()
 
     @property
     def machine(self) -> MetadataMachine | None:
@@ -88,6 +90,9 @@ class MetadataView:
 
     def refresh(self) -> bool:
         """Follow the changes of the metadata since the last call; returns whether there were any."""
+        if self._successor is not None and self._successor.version >= self._version:
+            self._machine, self._successor = self._successor, None
+            self._restores = -1
         machine = self._machine
         if machine is None:
             return False

@@ -556,7 +556,7 @@ class SimCluster:
         return self.damage(node, corrupt_state, choose) or LAST_COPY
 
     def watch_end(self, node: str, choose: random.Random) -> LogEnd | None:
-        groups = [group for group in self.queue_groups() if node in self.replicas(group)]
+        groups = [group for group in sorted(self.monitor.redundancy.memberships) if node in self.replicas(group)]
         if not groups:
             return None
         group, machine = choose.choice(groups), self._machines[node]

@@ -1,22 +1,29 @@
 """One sick node heals or steps aside by itself, and says so if it waits for space."""
 
 import random
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
+from itertools import count
 
 import pytest
 from any_node import begun, publish_somewhere
+from support.recovery_world import Disaster
 from support.replacing import has_replaced
+from support.secured_world import SecuredWorld
 from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
 
 from raftq.base.limits import KIB
 from raftq.broker.server.controller.starvation import LASTING_MICROS
 from raftq.broker.server.replicas.manifest import move_aside, moved_aside
+from raftq.broker.server.replicas.store import ReplicaStore
 from raftq.embedded.readiness import not_ready
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.segment import is_segment
 from raftq.log.storage.sizes import Sizes
-from raftq.sim.environment.disk import UNLIMITED_BYTES
+from raftq.sim.environment.disk import UNLIMITED_BYTES, SimulatedCrash
 from raftq.sim.environment.throttle import CpuThrottle
+from raftq.sim.faults.corruption import stored_units
 
 SMALL = Tuning(
     sizes=Sizes(segment_bytes_first=16 * KIB, segment_bytes_max=64 * KIB, reserve_bytes=64 * KIB, pressed_bytes=0)
@@ -45,17 +52,17 @@ def lead(world, name):
             world.until(lambda number=number: world.group(name, number).leading)
 
 
-def files_of(disk):
-    return [path for path in disk.paths() if path.startswith("group-1/")]
+def files_of(disk, group=1):
+    return [path for path in disk.paths() if path.startswith(f"group-{group}/")]
 
 
-def segments_of(disk):
-    return [path for path in files_of(disk) if is_segment(path.partition("/")[2])]
+def segments_of(disk, group=1):
+    return [path for path in files_of(disk, group) if is_segment(path.partition("/")[2])]
 
 
-def cut_tail(disk):
-    newest = max(path for path in segments_of(disk) if any(disk.contents(path)))
-    disk.truncate(newest, max(len(disk.contents(newest).rstrip(b"\0")) - 4 * KIB, 0))
+def cut_tail(disk, group=1, size=4 * KIB):
+    newest = max(path for path in segments_of(disk, group) if any(disk.contents(path)))
+    disk.truncate(newest, max(len(disk.contents(newest).rstrip(b"\0")) - size, 0))
 
 
 def lose_newest_segment(disk):
@@ -258,6 +265,166 @@ def test_a_full_disk_alone_leaves_a_node_ready_for_consumers():
         world.until(lambda: world.group("n3", 1).log.is_full)
         world.run(3)
         assert not_ready(world.nodes["n3"]) == []
+
+
+# --- The metadata group ---------------------------------------------------------------------------
+
+
+def cut_all_tails(disk):
+    cut_tail(disk, 0, KIB)
+    cut_tail(disk, 1)
+
+
+def ruin_metadata(disk):
+    """Without its first unit, and with nothing but its segments, the log does not know its members."""
+    first = min(segments_of(disk, 0))
+    unit = next(iter(stored_units(disk, first)))
+    disk.flip_bit(first, unit.header.position + 20)
+    for path in sorted(set(files_of(disk, 0)) - set(segments_of(disk, 0))):
+        disk.lose_file(path)
+
+
+def until_replaced(world, name, old):
+    """Until the node is ready, and a successor of its replica `old` of group 0 votes in that one's place."""
+
+    def is_replaced():
+        if not has_replaced(world, name, 0, [old]):
+            return False
+        record = world.nodes[name].metadata.machine.group(0)
+        return not record.leaving and world.group(name, 0).raft.membership.voters == tuple(sorted(record.nodes))
+
+    world.until(is_replaced, 60)
+    until_healed(world, name)
+
+
+@pytest.mark.parametrize("tuning", [SMALL, TRUNCATING], ids=["whole", "truncated"])
+@pytest.mark.parametrize("level", [9, 10])
+def test_a_node_whose_logs_all_lose_their_tails_heals_in_place_again_and_again(tuning, level):
+    with ServerCluster(groups=1, tuning=tuning, max_feature_level=level) as world:
+        queue = filled(world)
+        for name in ("n3", "n2", "n3"):
+            old = world.kill(name).host.groups[0].replica
+            disk = world.machines[name].disk
+            disk.capacity_bytes = disk.used_bytes * 5 // 4
+            cut_all_tails(disk)
+            world.start(name)
+            assert not world.group(name, 0).raft.may_vote
+            until_replaced(world, name, old)
+            assert moved_aside(disk) == []
+            world.run(3)
+        successor = world.kill("n3").host.groups[0].replica
+        world.start("n3")
+        until_healed(world, "n3")
+        assert world.group("n3", 0).replica == successor
+        assert_serves_all(world, "n3", queue)
+        world.connect("n3").create("later", partitions=1)
+
+
+def test_a_metadata_replica_beyond_repair_is_replaced_and_the_queue_groups_stay():
+    with ServerCluster(groups=1, tuning=SMALL) as world:
+        queue = filled(world)
+        old, kept = (group.replica for group in world.kill("n3").host.groups.values())
+        ruin_metadata(disk := world.machines["n3"].disk)
+        world.start("n3")
+        assert world.group("n3", 0).quarantined
+        until_replaced(world, "n3", old)
+        assert world.group("n3", 1).replica == kept
+        assert moved_aside(disk) == []
+        assert_serves_all(world, "n3", queue)
+
+
+def test_a_metadata_replica_is_replaced_in_a_secured_cluster():
+    with SecuredWorld(groups=1, tuning=SMALL) as world:
+        old = world.kill("n3").host.groups[0].replica
+        ruin_metadata(world.machines["n3"].disk)
+        world.start("n3")
+        until_replaced(world, "n3", old)
+        assert world.call(lambda client: client.whoami(), node="n3").name == "admin"
+
+
+def test_the_metadata_replica_that_a_forced_recovery_has_made_is_replaced_like_any_other():
+    with Disaster(3) as world:
+        world.send()
+        world.run(1)
+        world.lose("n2", "n3")
+        world.follow_runbook(["n2", "n3"])
+        world.run(20)
+        old = world.group("n1", 0).replica
+        world.kill("n1")
+        cut_tail(world.machines["n1"].disk, 0, KIB)
+        world.start("n1")
+        until_replaced(world, "n1", old)
+        assert world.nodes["n1"].replicas.recovered() == {}
+        world.check_works()
+
+
+def test_a_majority_of_metadata_replicas_that_lost_state_waits_for_the_operator():
+    with ServerCluster(groups=1, tuning=SMALL) as world:
+        begun(world, partitions=1)
+        world.run(3)
+        old = {name: world.kill(name).host.groups[0].replica for name in ("n2", "n3")}
+        for name in old:
+            cut_tail(world.machines[name].disk, 0, KIB)
+        world.start(*old)
+        world.run(20)
+        assert {name: world.group(name, 0).replica for name in old} == old
+        assert not any(world.group(name, 0).leading for name in NAMES)
+        assert not any(world.group(name, 0).raft.may_vote for name in old)
+
+
+def test_a_node_keeps_its_view_of_the_metadata_while_a_new_replica_catches_up():
+    with ServerCluster(groups=1, tuning=SMALL) as world:
+        begun(world, partitions=1)
+        lead(world, "n1")
+        node = world.nodes["n3"]
+        versions = [node.metadata.machine.version]
+        # The second time, the log is moved aside and the successor starts empty.
+        for directories in (0, 1):
+            replica = world.group("n3", 0)
+            replica.raft.may_vote = False
+
+            def has_left(old=replica.replica):
+                versions.append(node.metadata.machine.version)
+                return old not in node.metadata.machine.group(0).nodes
+
+            node.events.metadata_changed.listen(has_left)
+            world.until(has_left, 20)
+            until_replaced(world, "n3", replica.replica)
+            assert len(moved_aside(world.machines["n3"].disk)) == directories
+        assert versions == sorted(versions)
+        assert node.metadata.machine is world.group("n3", 0).machine
+
+
+@pytest.mark.parametrize("is_usable", [True, False], ids=["inherited", "moved aside"])
+@pytest.mark.parametrize("is_power_lost", [False, True], ids=["killed", "power lost"])
+def test_a_node_heals_after_a_crash_at_any_step_of_the_succession(is_usable, is_power_lost, monkeypatch):
+    if not is_usable:
+        monkeypatch.setattr(ReplicaStore, "_prepare_for_heir", lambda *_: False)
+    with ServerCluster(groups=1, tuning=SMALL) as world:
+        begun(world, partitions=1)
+        machine = world.machines["n3"]
+        for step in count(1):
+            lead(world, "n1")
+            world.kill("n3")
+            world.start("n3")  # A process passes a log on only once.
+            node, replica = world.nodes["n3"], world.group("n3", 0)
+            replica.raft.may_vote = False
+            world.until(lambda node=node: 0 not in node.host.groups)
+            machine.disk.crash_at = machine.disk.operations + step
+            with suppress(SimulatedCrash):
+                world.until(partial(has_replaced, world, "n3", 0, [replica.replica]))
+            machine.disk.crash_at = 0
+            if 0 in node.host.groups:
+                break
+            world.kill("n3")
+            if is_power_lost:
+                machine.power_loss()
+            world.start("n3")
+            restarted = world.group("n3", 0)
+            assert restarted.replica != replica.replica or not restarted.raft.may_vote
+            until_replaced(world, "n3", replica.replica)
+        assert step > 10
+        assert world.failures == []
 
 
 # --- Starved leaders ------------------------------------------------------------------------------

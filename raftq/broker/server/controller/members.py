@@ -60,14 +60,21 @@ class MembershipController:
                 route(group, known.nodes, up)
 
     def _follow_nodes(self, machine: MetadataMachine) -> None:
-        host, now = self._context.host, self._context.now()
+        host = self._context.host
         if member_lists.is_unversioned(machine):
             member_lists.adopt(host, *_members(machine))
         elif (identity := self.current(machine)) is not host.identity:
             host.change_members(identity)
         # `roster_version` is the metadata version of the stored members; 0 until they first change.
-        is_leaderless = host.identity.roster_version and not host.groups[METADATA_GROUP].leader_node
-        if (is_leaderless or host.links.may_be_behind()) and now >= self._query_at:
+        group = host.groups.get(METADATA_GROUP)
+        is_leaderless = host.identity.roster_version and not (group and group.leader_node)
+        if is_leaderless or host.links.may_be_behind():
+            self.query_peers()
+
+    def query_peers(self) -> None:
+        """Request the member list from all linked nodes, at most twice a second."""
+        host, now = self._context.host, self._context.now()
+        if now >= self._query_at:
             self._query_at = now + SECOND // 2
             for node in host.links.up():
                 self._calls.send(ops.MEMBERS(), self._members_received, node=node)

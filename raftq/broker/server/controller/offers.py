@@ -74,8 +74,8 @@ class RecoveryOffers:
 
     def _is_current(self) -> bool:
         """Whether this node's metadata are recent enough to say that an offer is still open."""
-        group = self._context.host.groups[METADATA_GROUP]
-        return group.lag.progress(group) is None
+        group = self._context.host.groups.get(METADATA_GROUP)
+        return group is not None and group.lag.progress(group) is None
 
     def _searched(self, groups: list[GroupId]) -> tuple[list[GroupId], ReplicaFindings]:
         """The groups that have new findings, and those findings. Starts a search when one is due."""

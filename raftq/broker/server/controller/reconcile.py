@@ -48,6 +48,7 @@ from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.controller.cluster import ClusterController
 from raftq.broker.server.controller.feature_level import activation, applied_level
 from raftq.broker.server.controller.members import MembershipController
+from raftq.broker.server.controller.metadata_successor import MetadataSuccessor
 from raftq.broker.server.controller.moves import advance_metadata_group, advance_move
 from raftq.broker.server.controller.new_groups import first_groups
 from raftq.broker.server.controller.offers import RecoveryOffers
@@ -93,6 +94,7 @@ class Reconciler:
         self._calls = calls
         self._replicas = replicas
         self._members = members
+        self._successor = MetadataSuccessor(context, calls, replicas, members)
         self._controller = controller
         self._offers = offers  # Offers the replicas of a forced recovery to group 0.
         self._restarts = restarts  # Builds the first commands of a lost group that restarts empty.
@@ -189,7 +191,8 @@ class Reconciler:
                 self._require_level()
                 self._register(machine)
                 if not self._replicas.is_busy:
-                    is_changing = self._offers.advance(machine, self._report)
+                    is_changing = self._successor.advance()
+                    is_changing |= self._offers.advance(machine, self._report)
                     is_changing |= self._replicas.drop_moved(machine)
                     is_changing |= self._reconcile_replicas(machine)
                 self._reconcile_cluster(machine)

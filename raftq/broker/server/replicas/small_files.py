@@ -52,7 +52,7 @@ def correct_small_files(disk: Disk) -> None:
 
 
 def restore_first_members(disk: Disk, identity: Identity) -> None:
-    """Write group 0's file `members` again if it is damaged. No new replica can take the place of that one.
+    """Write group 0's file `members` again if it is damaged. The group may have no other replica.
 
     The founders have the lowest replica ids. Any other replica began without members, and has them from its log.
     """

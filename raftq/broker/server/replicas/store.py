@@ -13,7 +13,7 @@ assigns the node a new id. No configuration has that id, so it neither campaigns
 
 The new replica *inherits* the log of one that lost durable state, so the disk needs no space for a second copy.
 Votes and acknowledgements belong to the old id, which never runs again. The leader compares the log
-with its own, as that of any learner.
+with its own, as that of any learner. The same holds for group 0 (`controller/metadata_successor.py`).
 
 The local metadata may lag and still request a replica that was activated or replaced long ago, so
 created replicas are also recorded outside their directories (`manifest.py`). Any other obsolete
@@ -214,6 +214,8 @@ class ReplicaStore:
 
     def open_metadata(self, identity: Identity) -> None:
         """Run group 0's replica. Raises: ClusterMismatch if its directory is gone."""
+        if self._is_emptying_metadata():
+            self._empty_metadata()
         if not self.exists(METADATA_GROUP):
             raise ClusterMismatch(
                 "the directory group-0 of this active node is gone, so it cannot vote "
@@ -223,7 +225,6 @@ class ReplicaStore:
             )
         restore_first_members(self._context.environment.disk, identity)
         machine = MetadataMachine(identity.first_cluster, identity.first_members())
-        self._context.metadata.attach(machine)
         replica = identity.metadata_replica()
         nodes = identity.metadata_replicas()
         # A starting node's disk has repeated any failed read for a while already.
@@ -234,7 +235,55 @@ class ReplicaStore:
             has_peers=len(nodes) > 1,
         )
         self._new_metadata_log = None
+        self._context.metadata.attach(machine)
         self._run(METADATA_GROUP, replica, nodes, machine, log)
+
+    def give_up_metadata(self) -> None:
+        """Stop group 0's replica, and bar its id from voting. Raises: OSError."""
+        if not self._has_lost_state(METADATA_GROUP):
+            self.mark_state_lost(METADATA_GROUP)
+        # Its log may still be preparing a file, so the successor starts in a later call.
+        self._context.host.remove_group(METADATA_GROUP)
+
+    def run_metadata_successor(self, replica: ReplicaId) -> None:
+        """Run group 0 under a new id, after `give_up_metadata`. Safe to repeat. Raises: OSError."""
+        host = self._context.host
+        if host.identity.metadata_replica() != replica:
+            # A log that loses state at every opening would be passed on for ever.
+            is_spent = host.identity.metadata_replica() in self._heirs
+            if is_spent or self._is_emptying_metadata() or not self._prepare_for_heir(METADATA_GROUP):
+                self._empty_metadata()
+            if entry := self._manifest.get(METADATA_GROUP):
+                self._save_entry(METADATA_GROUP, entry._replace(replica=replica, former=()))
+            host.change_members(replace(host.identity, replica=replica))
+        # The new id is stored before the mark goes. After a crash in between, the old one would vote again.
+        self._remove_mark(METADATA_GROUP)
+        self._heirs.add(replica)
+        self.open_metadata(host.identity)
+
+    def _is_emptying_metadata(self) -> bool:
+        entry = self._manifest.get(METADATA_GROUP)
+        return entry is not None and not entry.is_finished
+
+    def _empty_metadata(self) -> None:
+        """Move group 0's marked directory aside, and put an empty log with the same mark in its place.
+
+        The unfinished row in the manifest tells the next start to resume this.
+        """
+        environment, identity = self._context.environment, self._context.host.identity
+        entry = self._manifest.get(METADATA_GROUP, NOTHING)
+        entry = entry._replace(replica=identity.metadata_replica(), is_finished=False)
+        self._save_entry(METADATA_GROUP, entry)
+        if self._has_lost_state(METADATA_GROUP):
+            manifest.move_aside(environment.disk, METADATA_GROUP, entry.incarnation or identity.incarnation)
+            _log.warning("directory moved aside", group=METADATA_GROUP, replica=entry.replica)
+        manifest.clear(environment.disk, group_directory(METADATA_GROUP))
+        entry = entry._replace(incarnation=environment.entropy.bits(64))
+        self._save_entry(METADATA_GROUP, entry)
+        self._create_log(METADATA_GROUP, Membership(()))
+        self.mark_state_lost(METADATA_GROUP)
+        self._save_entry(METADATA_GROUP, entry._replace(is_finished=True))
+        self._heirs.discard(entry.replica)
 
     # --- Queue groups -------------------------------------------------------------------------
 
@@ -287,20 +336,29 @@ class ReplicaStore:
 
     def _inherit(self, work: ReplicaWork) -> bool:
         """Give the predecessor's log to the new replica; False if it is of no use. Raises: OSError."""
-        disk, group = self._context.environment.disk, work.group
-        try:
-            with closing(self._open(group, is_inherited=True)) as log:
-                if log.contradictions:
-                    return False
-        except UnreadableLogError:
+        group = work.group
+        if not self._prepare_for_heir(group):
             return False
         # The new id is stored before the mark goes. After a crash in between, the old one would vote again.
         self._save_entry(group, self._manifest[group]._replace(replica=work.replica))
-        disk.remove(amnesia_path(group))
-        disk.sync_directory(group_directory(group))
+        self._remove_mark(group)
         self._heirs.add(work.replica)
         _log.info("replica inherits its predecessor's log", group=group, replica=work.replica)
         return True
+
+    def _prepare_for_heir(self, group: GroupId) -> bool:
+        """Clear the log's own signs of lost state; False if it is of no use. Raises: OSError."""
+        try:
+            with closing(self._open(group, is_inherited=True)) as log:
+                return not log.contradictions
+        except UnreadableLogError:
+            return False
+
+    def _remove_mark(self, group: GroupId) -> None:
+        disk = self._context.environment.disk
+        if self._has_lost_state(group):
+            disk.remove(amnesia_path(group))
+        disk.sync_directory(group_directory(group))
 
     def is_plain(self, work: ReplicaWork) -> bool:
         """Whether `create` would only write an empty log, as `create_later` does."""

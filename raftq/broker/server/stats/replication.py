@@ -1,8 +1,6 @@
 """Assesses the health of this node's replicas, for its metrics and its readiness check."""
 
 from raftq.base.ids import METADATA_GROUP
-from raftq.base.placement.quorum import REJOIN_ADVICE
-from raftq.base.text.commands import raftq_command
 from raftq.broker.server.context import NodeContext
 from raftq.log.host import Group
 from raftq.log.host.moves import committed_membership
@@ -24,9 +22,6 @@ def replica_problem(context: NodeContext, group: Group) -> str | None:
     """Why this node's replica is not a working voter, as a phrase that follows "group N"."""
     if group.quarantined is not None:
         return f"is quarantined here: {group.quarantined}"
-    if not group.raft.may_vote and group.group == METADATA_GROUP:
-        replace = raftq_command("cluster replace", context.config.name)
-        return f"cannot vote here: the replica lost durable state. {REJOIN_ADVICE} {replace}"
     if not group.raft.may_vote:
         return "cannot vote here: the replica lost durable state and has not been replaced yet"
     if group.leader_node is None:
@@ -48,7 +43,8 @@ def _awaits_promotion(context: NodeContext, group: Group) -> bool:
         return False
     is_replacing = any(each.node == name and each.state == "lost" for each in record.leaving)
     if group.group == METADATA_GROUP:
-        return is_replacing  # Nodes beyond its three or five voters stay learners.
+        # Nodes beyond its three or five voters stay learners.
+        return is_replacing or group.replica not in record.nodes
     if is_replacing or name in record.joining:
         committed = committed_membership(group)
         return committed is None or group.replica not in committed.voters

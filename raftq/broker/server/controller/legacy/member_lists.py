@@ -43,4 +43,5 @@ def learn(host: Host, reply: ops.Members) -> None:
     incarnations = {str(node): NodeIncarnation(each) for node, each in reply["incarnations"]}
     if replicas and adopt(host, replicas, incarnations):
         _log.info("members learned from a peer", replicas=replicas)
-        route(host.groups[METADATA_GROUP], replicas, host.links.up())
+        if group := host.groups.get(METADATA_GROUP):
+            route(group, replicas, host.links.up())
