@@ -152,7 +152,7 @@ TREATMENTS: Final[dict[str, Treatment | Callable[[Comparison], Iterator[str]]]] 
             *("election_timeout", "heartbeat_interval", "reset_admin_password"),
             *("metrics_max_queues", "audit_retention_bytes", "buffer_memory"),
             *("tls_cert", "tls_key", "tls_ca", "tls_mode"),
-            *("peer_tls_cert", "peer_tls_key", "peer_tls_ca"),
+            *("peer_tls_cert", "peer_tls_key", "peer_tls_ca", "allow_open"),
             *("config", "processes", "log_level", "log_json", "run_in", "shared", "clock"),
         ),
         Treatment.APPLIED,

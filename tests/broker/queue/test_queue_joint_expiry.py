@@ -47,6 +47,11 @@ def given(client, **options):
     return [offset for delivery in client.receive(100, **options) for offset in offsets(*delivery.ranges)]
 
 
+def timeless(letter):
+    """Without the time of its death, and without the ids of sessions, which include a time from level 10 on."""
+    return letter._replace(died_at=0, history=tuple(each._replace(session=0) for each in letter.history))
+
+
 def judge(world):
     """Replay the log under the simulator's model."""
     replica, model = CheckedQueue(configure=False).machine, QueueModel()
@@ -73,9 +78,7 @@ def test_every_message_ends_as_it_does_one_at_a_time(options):
         backlog = world.partition().messages
         client.ack(held)
         check_digest(copy_of(world.machine))
-        dead = {
-            name: [letter._replace(died_at=0) for letter in world.dead(subscription=name, limit=100)] for name in NAMES
-        }
+        dead = {name: list(map(timeless, world.dead(subscription=name, limit=100))) for name in NAMES}
         return ticks, (backlog, world.partition().messages, dead, [world.stats(subscription=n) for n in NAMES])
 
     (joint_ticks, joint), (single_ticks, single) = outcome(is_joint=True), outcome(is_joint=False)

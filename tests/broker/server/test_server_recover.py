@@ -33,8 +33,12 @@ def world():
 
 
 def count_messages(world, name, queue):
-    client = world.connect(name)
-    return sum(len(read_bodies(client.read(queue, partition=number))) for number in range(3))
+    """A read ends at a jump, so another one begins after it."""
+    client, count = world.connect(name), 0
+    for number in range(3):
+        starts = [0, *(jump.stop for jump in client.read(queue, partition=number).jumps)]
+        count += sum(len(read_bodies(client.read(queue, start, partition=number))) for start in starts)
+    return count
 
 
 @pytest.mark.end_to_end
