@@ -10,6 +10,7 @@ from support.server_world import NAMES, ServerCluster, read_bodies
 from support.small_segments import SMALL
 
 from raftq import AsyncClient
+from raftq.base.batch import Batch
 from raftq.broker.metadata import MoveGroup, ReplicasPromoted
 from raftq.broker.queue.commands.layout import RELEASE_HISTORY, RELEASE_PAST
 from raftq.broker.server.controller import moves
@@ -33,11 +34,14 @@ def world():
 
 
 def count_messages(world, name, queue):
-    """A read ends at a jump, so another one begins after it."""
+    """A read ends at a jump, so it takes several."""
     client, count = world.connect(name), 0
     for number in range(3):
-        starts = [0, *(jump.stop for jump in client.read(queue, partition=number).jumps)]
-        count += sum(len(read_bodies(client.read(queue, start, partition=number))) for start in starts)
+        offset = 0
+        while (reply := client.read(queue, offset, partition=number)).batches:
+            count += len(read_bodies(reply))
+            last = reply.batches[-1]
+            offset = last.base_offset + len(Batch(last.data).bodies())
     return count
 
 
