@@ -12,7 +12,7 @@ from raftq.base.wire.reading import LATEST
 from raftq.broker.server.routing.router import Router
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.requests import QueueReads
-from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotFound, RaftqError
+from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotFound, RaftqError, Timeout
 
 KEYS = [b"%d" % number for number in range(40)]
 
@@ -106,6 +106,22 @@ def test_closing_commits_nothing_and_a_closed_reader_can_commit(world):
         assert await client.cursors("log") == {}
         await reader.commit()
         assert await client.cursors("log") == {"c": {0: 1}}
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("failure", [Busy, Timeout])
+def test_a_reader_that_is_closed_as_its_request_fails_ends_without_an_error(world, monkeypatch, failure):
+    async def scenario(client):
+        await client.create_queue("log", retain="log")
+        reader = await client.reader("log", reconnect=True).open()
+
+        async def fail_after_close():
+            await reader.close()
+            raise failure("try again")
+
+        monkeypatch.setattr(reader, "_fetch", fail_after_close)
+        assert await bodies(reader) == []
 
     world.carry_out(scenario)
 

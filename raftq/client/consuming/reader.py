@@ -162,6 +162,10 @@ class Reader(Generic[AnyMessage]):
                 self._waits[wait] = asyncio.get_running_loop()
                 if not self._is_closed:
                     await self._reconnect.run(work)
+        except RaftqError as error:
+            # `close` ends the retries at once, but interrupts the wait only in the loop's next iteration.
+            if not (self._is_closed and error.retriable):
+                raise
         except TimeoutError:
             if not wait.expired():
                 raise
