@@ -235,7 +235,7 @@ class Controls:
         data = batch.encode([b"x"], queue=1, partition=0, headers=[{"a": 1}], times=5 * SECOND)
         letter = {
             "partition": 0, "offset": 4, "reason": "delivery_limit", "error": "boom",
-            "delivery_count": 5, "died_at": 7 * SECOND, "history": [[1, 2]], "batch": data,
+            "delivery_count": 5, "died_at": 7 * SECOND, "history": [[1, 2, 3, 4, "nacked", "no"]], "batch": data,
             "position": 0,
         }  # fmt: skip
         return {"letters": [letter], "more": []}

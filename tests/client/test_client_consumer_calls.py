@@ -142,10 +142,10 @@ def test_a_lease_call_lists_the_handles_that_a_failed_group_has_left(monkeypatch
         handles = [lease.handle for lease in leases]
         call = client._router.call
 
-        async def refuse_first(request, seconds, *, group=None):
+        async def refuse_first(request, seconds, *, group=None, **options):
             if group == groups[0]:
                 raise AccessDenied
-            return await call(request, seconds, group=group)
+            return await call(request, seconds, group=group, **options)
 
         with monkeypatch.context() as patch:
             patch.setattr(client._router, "call", refuse_first)

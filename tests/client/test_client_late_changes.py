@@ -99,7 +99,7 @@ def test_a_late_request_does_not_bring_back_a_former_password(monkeypatch):
 
 UNTIMED = {
     "it changes nothing": {"backup_users", "what_if"},
-    "no call undoes it": {"cancel", "revoke_token", "raise_level"},
+    "no call undoes it": {"cancel", "revoke_token", "raise_level", "raise_floor"},
     "it is not repeated blindly": {"replace_node"},
     "it is a step of a join, a move or a restore": {
         *("join_node", "invite_shard", "prepare_shard", "restore_records"),
