@@ -23,6 +23,10 @@ class Credential:
     reason: str
 
 
+NO_USER: Final = "the users were not restored"
+"""The reason of a credential whose user does not exist, and so can get no new one."""
+
+
 @dataclass(frozen=True)
 class NextStep:
     """Something that the operator should do. `command` is quoted for a shell, and names no cluster."""
@@ -50,7 +54,8 @@ def after_restore(
         new_cluster: The target's id, if the backup is of another cluster.
         credentials: How the backup keeps them. The next one should protect them equally.
     """
-    return _steps([*map(_replace, left_out)], _back_up(store, new_cluster, credentials))
+    replacements = [_replace(each) for each in left_out if each.reason != NO_USER]
+    return _steps(replacements, _back_up(store, new_cluster, credentials))
 
 
 def after_promotion(*, is_secured: bool) -> list[NextStep]:

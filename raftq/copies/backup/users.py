@@ -22,7 +22,7 @@ from raftq.client.internal.serving import change_policy
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.credentials import SavedUsers
 from raftq.copies.backup.manifest import Manifest
-from raftq.copies.backup.next_steps import Credential
+from raftq.copies.backup.next_steps import NO_USER, Credential
 
 _SETTINGS: Final = ("down_timeout_us", "max_moves", "auto_rebalance")
 """The replication factor and the number of groups depend on a cluster's size."""
@@ -168,7 +168,7 @@ class UserRestore:
             elif name in self._present:
                 reason = "that user already exists"
             else:
-                reason = "the users were not restored"
+                reason = NO_USER
             for token in user.tokens:
                 if not token.is_expired(now):
                     yield Credential("token", token.id, name, reason)

@@ -164,6 +164,7 @@ def test_a_deleted_user_returns_to_a_cluster_in_use_only_on_request(new, saved, 
     result = restored(new, saved, skip_existing=True)
     assert (result.users, user_names(new), set(new.call(creators))) == ([], ["admin"], {"mails", "orders"})
     assert any("not restored: shop" in each and "--users" in each for each in result.warnings)
+    assert not [each for each in result.next_steps if each.command.endswith(" shop")]
     assert restored(new, saved, skip_existing=True, with_users=True).users == ["shop"]
 
 
