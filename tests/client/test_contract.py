@@ -33,7 +33,7 @@ INTERNAL = {
     *("settle_ack", "settle_nack", "settle_extend", "settled", "ack_nowait", "take_ready", "join"),
     *("batch_done", "other_send_queue", "ended", "is_done", "stop", "is_open"),
     *("when_done", "peek", "review", "is_unsettled", "promised", "unserved_callers"),
-    *("has_unsettled", "is_idle", "may_store_more", "discard", "lend"),
+    *("has_unsettled", "is_idle", "may_store_more", "discard", "lend", "sends_to"),
     *("start", "drain", "log_failures", "send_encoded", "send_columns", "confirm_limit", "seems_too_large"),
 }
 """Calls between the parts of the library."""

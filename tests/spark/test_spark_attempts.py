@@ -19,6 +19,7 @@ from support.small_segments import SMALL
 
 import raftq
 from raftq.archive.writer import IntervalSizes
+from raftq.base.failures import without_ciphertext
 from raftq.embedded import Cluster
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
 from raftq.sim.backups.store import MemoryStore
@@ -176,6 +177,8 @@ def test_rare_waits(tables):
 def test_a_history_has_the_rows_of_the_table_events(tables, recorded):
     columns = [name for name in tables["events"][0] if name != "is_given_back"]
     expected = read(recorded.saved.archive, "events", columns)
+    # The table has an encrypted error as it is stored; a history shows what a reader without the key may know.
+    expected = [row | {"reason": row["reason"] and without_ciphertext(row["reason"])} for row in expected]
     actual = [{name: row[name] for name in columns} for row in tables["events"]]
     assert counted(actual) == counted(map(in_seconds, expected))
 
