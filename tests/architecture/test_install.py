@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parents[2]
 SPECIFICATION = importlib.util.spec_from_file_location("install", ROOT / "tools" / "install.py")
@@ -29,6 +30,18 @@ def test_the_pins_are_names_and_versions_that_satisfy_the_project():
         pinned = pins.get(canonicalize_name(requirement.name), "0")
         assert pinned != "0", f"{requirement} has no pin; run tools/setup --update-pins"
         assert pinned in requirement.specifier, f"{requirement}: run tools/setup --update-pins"
+
+
+@pytest.mark.parametrize("name", ["celery", "kombu"])
+def test_the_newest_series_that_the_celery_extra_allows_is_pinned(name):
+    """Otherwise users would install a release that no test has run."""
+    extra = map(Requirement, install.read_project()["project"]["optional-dependencies"]["celery"])
+    [allowed] = [requirement.specifier for requirement in extra if requirement.name == name]
+    pinned = Version(re.search(rf"^{name}==(.+)$", install.PINS.read_text(), re.MULTILINE)[1])
+    assert pinned in allowed
+    assert f"<{pinned.major}.{pinned.minor + 1}" in map(str, allowed), (
+        "move the extra's upper bound and the pin together"
+    )
 
 
 def test_the_demo_gets_spark_but_no_development_tools():
