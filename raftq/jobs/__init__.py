@@ -19,7 +19,6 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     unique       coalesces calls of a unique task into a job that is still waiting
     absorbing    decides whether that job can take the call
     tokens       stores the deduplication tokens of unique tasks
-    renumbering  recognizes a false duplicate after a deploy has renumbered an enum
     sizes        refuses a call that is too large for its queue
     abandoned    finds queues that still store jobs, although no task names them
     dev_cluster  finds the cluster of `raftq dev`

@@ -16,6 +16,7 @@ from compat_site import PASSWORD, refuses, sqs, take
 
 import raftq
 from raftq.jobs import Jobs
+from raftq.jobs.values.templates import format_typed
 
 PAID = {"type": ["order.*.paid", "refund.#"]}
 TYPES = ["order.1.placed", "order.1.paid", "unmatched", "refund"]
@@ -152,12 +153,17 @@ def _order(number):
     )
 
 
+def _shipment_id(order, action):
+    """The id that the stored jobs have. As a template it would be refused, for the members' numbers in the order."""
+    return format_typed("{}-{}", [order, action], {})
+
+
 def _application(url, name):
     """A `Jobs` and its tasks. `calls` lists what they are given."""
     jobs = Jobs(url, queue_prefix=f"{name}.", timeout=WAIT_SECONDS)
     calls = []
 
-    @jobs.task(name="ship", queue="orders", keep_result=True, dedup_id="{order}-{action}")
+    @jobs.task(name="ship", queue="orders", keep_result=True, dedup_id=_shipment_id)
     def ship(order: Order, action: Action) -> Order:
         calls.append((order, action))
         return order

@@ -2,15 +2,13 @@
 
 import enum
 import time
-from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import make_dataclass
-from unittest.mock import patch
 
 import jobs_world as world
 import pytest
 
-from raftq.client.reading.requests import QueueReads
+from raftq.errors import InvalidCall
 from raftq.jobs.unique import UniqueSender
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
@@ -125,11 +123,10 @@ def test_a_retrying_job_absorbs_unless_it_expires_first(create, client, prefix, 
     assert (task.enqueue(7).id == first.id) == is_absorbed
 
 
-def enqueue_typed(jobs, value, *, is_batch=False, is_remote=False, **options):
+def enqueue_typed(jobs, value, **options):
     def run(value: type(value)): ...
 
-    task = jobs.remote("run", **options) if is_remote else jobs.task(name="run", **options)(run)
-    return send(jobs, [(task, value)], is_batch=is_batch)[0]
+    return jobs.task(name="run", **options)(run).enqueue(value).id
 
 
 def test_a_job_whose_class_has_changed_absorbs_no_call(create):
@@ -141,131 +138,41 @@ def test_a_job_whose_class_has_changed_absorbs_no_call(create):
 
 OldAction = enum.IntEnum("Action", "CREATE REMIND")
 NewAction = enum.IntEnum("Action", "CREATE DELETE REMIND")
+Color = enum.Enum("Color", "RED GREEN")
+Step = make_dataclass("Step", [("kind", OldAction)])
+Paint = make_dataclass("Paint", [("color", Color)])
 
 
-@pytest.mark.parametrize("is_remote", [False, True])
-@pytest.mark.parametrize("is_batch", [False, True])
 @pytest.mark.parametrize("option", ["unique", "dedup_id"])
-def test_a_member_that_takes_over_a_number_is_no_duplicate(create, option, is_batch, is_remote):
-    members = OldAction.REMIND, OldAction.REMIND, NewAction.DELETE, NewAction.DELETE
-    options = {option: "{0}", "is_batch": is_batch, "is_remote": is_remote}
-    ids = [enqueue_typed(create(), each, **options) for each in members]
-    assert list(map(ids.index, ids)) == [0, 0, 2, 2]
-
-
-@pytest.mark.parametrize("is_remote", [False, True])
-def test_a_member_that_keeps_its_number_keeps_its_id(create, is_remote):
-    first = enqueue_typed(create(), OldAction.CREATE, dedup_id="{0}", is_remote=is_remote)
-    assert enqueue_typed(create(), NewAction.CREATE, dedup_id="{0}", is_remote=is_remote) == first
-
-
-def test_a_number_is_also_taken_over_in_a_renamed_enum(create):
-    same = enum.IntEnum("Step", "CREATE REMIND")
-    changed = enum.IntEnum("Step", "CREATE DELETE REMIND")
-    members = OldAction.REMIND, same.REMIND, changed.DELETE, changed.DELETE
-    ids = [enqueue_typed(create(), each, dedup_id="{value}") for each in members]
-    assert list(map(ids.index, ids)) == [0, 0, 2, 2]
-
-
-@pytest.mark.parametrize("is_batch", [False, True])
-def test_a_number_is_also_taken_over_from_or_by_a_default(create, is_batch):
-    def enqueue(default, *args):
-        def act(user, action: type(default) = default): ...
-
-        jobs = create()
-        task = jobs.task(name="act", dedup_id="{user}-{action}")(act)
-        return send(jobs, [(task, *args)], is_batch=is_batch)[0]
-
-    first = enqueue(OldAction.REMIND, 7)
-    assert enqueue(OldAction.REMIND, 7) == enqueue(OldAction.REMIND, 7, OldAction.REMIND) == first
-    assert enqueue(NewAction.REMIND, 7, NewAction.DELETE) != first
-    second = enqueue(OldAction.CREATE, 8, OldAction.REMIND)
-    assert enqueue(NewAction.DELETE, 8) == enqueue(NewAction.DELETE, 8) != second
-
-
-def with_default(jobs, default, dedup_id):
+@pytest.mark.parametrize(
+    ("default", "template"),
+    [
+        (OldAction.REMIND, "{user}-{action}"),
+        (OldAction.REMIND, lambda user, action=OldAction.REMIND: action),
+        (Step(OldAction.REMIND), "{action}"),
+        (Step(OldAction.REMIND), "{action.kind}"),
+        (Paint(Color.RED), "{action}"),
+    ],
+)
+def test_the_number_of_a_member_is_refused_in_an_id(jobs, originals, option, default, template):
     def act(user, action: type(default) = default): ...
 
-    return jobs.task(name="act", dedup_id=dedup_id)(act)
+    task = jobs.task(name="act", **{option: template})(act)
+    for args in (7,), (7, default):
+        with pytest.raises(InvalidCall, match=r"\.name.*\.value"):
+            originals(jobs, [(task, *args)])
 
 
-def test_a_call_that_spells_out_its_default_is_a_duplicate_although_json_changes_it(jobs):
-    task = with_default(jobs, OldAction.REMIND, "{user}-{action}")
-    assert task.enqueue((7, 8)).id == task.enqueue((7, 8), OldAction.REMIND).id
+@pytest.mark.parametrize("option", ["unique", "dedup_id"])
+def test_a_member_that_takes_over_a_number_is_no_duplicate_by_its_name(create, option):
+    members = OldAction.REMIND, OldAction.REMIND, NewAction.DELETE, NewAction.DELETE
+    ids = [enqueue_typed(create(), each, **{option: "{value.name}"}) for each in members]
+    assert list(map(ids.index, ids)) == [0, 0, 2, 2]
 
 
-@pytest.mark.parametrize("annotation", [Sequence[OldAction], tuple])
-def test_a_call_is_a_duplicate_although_json_changes_the_default_itself(jobs, annotation):
-    usual = (OldAction.REMIND,)
+def test_an_enum_may_be_in_a_key_outside_the_id_or_in_it_by_its_value(jobs, originals):
+    @jobs.task(name="act", key="{action}", dedup_id="{action.value}-{color}")
+    def act(action: OldAction, color: Color, other: OldAction): ...
 
-    @jobs.task(name="act", dedup_id="{user}-{actions}")
-    def act(user, actions: annotation = usual): ...
-
-    assert act.enqueue(7).id == act.enqueue(7, usual).id
-    assert act.enqueue(8, usual).id == act.enqueue(8).id
-
-
-@pytest.mark.parametrize("is_batch", [False, True])
-def test_each_member_that_takes_over_a_number_gets_one_job(create, is_batch):
-    newest = enum.IntEnum("Action", "CREATE ARCHIVE DELETE REMIND")
-    ids = []
-    for member in OldAction.REMIND, NewAction.DELETE, newest.ARCHIVE:
-        jobs = create()
-        task = with_default(jobs, member, "{user}-{action}")
-        ids += send(jobs, [(task, 7, member), (task, 7)], is_batch=is_batch)
-    assert list(map(ids.index, ids)) == [0, 0, 2, 2, 4, 4]
-
-
-@pytest.mark.parametrize("is_function", [False, True])
-def test_a_number_is_also_taken_over_inside_a_default(create, is_function):
-    def version(member):
-        step = make_dataclass("Step", [("kind", type(member))])(member)
-        dedup_id = (lambda user, action=step: action.kind) if is_function else "{action.kind}"
-        return with_default(create(), step, dedup_id), step
-
-    old, remind = version(OldAction.REMIND)
-    new, _ = version(NewAction.DELETE)
-    assert old.enqueue(7, remind).id == old.enqueue(7).id != new.enqueue(7).id
-
-
-def test_a_number_is_also_taken_over_in_a_moved_parameter(create):
-    def before(user, action: OldAction): ...
-
-    def after(user, note="", action: NewAction = NewAction.CREATE): ...
-
-    old, new = (create().task(name="act", dedup_id="{action}")(each) for each in (before, after))
-    assert old.enqueue(7, OldAction.REMIND).id != new.enqueue(7, "", NewAction.DELETE).id
-
-
-def test_a_number_is_also_taken_over_in_the_remote_namesake_of_a_task(jobs):
-    jobs.task(name="act", dedup_id="{user}")(lambda user, action: None)
-    remote = jobs.remote("act", queue="other", dedup_id="{1}")
-    assert remote.enqueue(7, OldAction.REMIND).id != remote.enqueue(7, NewAction.DELETE).id
-
-
-def test_a_repeated_batch_reads_its_originals_together(jobs):
-    @jobs.task(name="act", dedup_id="{number}-{action}")
-    def act(number: int, action: OldAction):
-        pass
-
-    calls = [(act, number, OldAction.REMIND) for number in range(100)]
-    ids = send(jobs, calls, is_batch=True)
-    read = QueueReads.raw_read
-    with patch.object(QueueReads, "raw_read", autospec=True, side_effect=read) as reads:
-        assert send(jobs, calls[::-1], is_batch=True) == ids[::-1]
-    assert 0 < reads.call_count < 10
-
-
-@pytest.mark.parametrize("is_remote", [False, True])
-def test_a_changed_enum_outside_the_dedup_id_repeats_no_job(create, is_remote):
-    def enqueue(method):
-        def charge(order, paid_by: method):
-            pass
-
-        jobs = create()
-        if is_remote:
-            return jobs.remote("charge", dedup_id="{0}").enqueue(7, method(1))
-        return jobs.task(name="charge", dedup_id="{order}")(charge).enqueue(7, method(1))
-
-    first = enqueue(enum.IntEnum("Method", "CARD BANK"))
-    assert enqueue(enum.IntEnum("Method", "CREDIT_CARD BANK")).id == first.id
+    calls = [(act, OldAction.CREATE, color, other) for color in Color for other in OldAction]
+    assert originals(jobs, calls) == [0, 0, 2, 2]

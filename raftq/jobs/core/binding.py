@@ -28,15 +28,15 @@ class SuppliedArgument(TypeError):
     """The call leaves a parameter to its default, which a decorator may replace."""
 
 
-def candidate_values(
+def named_values(
     function: Callable[..., Any],
     names: tuple[str, ...],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     *,
     takes_context: bool,
-) -> list[dict[str, Any]]:
-    """Return the values of the named parameters, once for each way that the call may reach them.
+) -> dict[str, Any] | None:
+    """Return the values of the named parameters, or None if a decorator leaves them in doubt.
 
     A name that is a number counts the call's own arguments.
 
@@ -54,7 +54,7 @@ def candidate_values(
         return source
 
     readings = _readings(function, names, len(args), tuple(kwargs), takes_context)
-    return [value_of(reading) for reading in readings]
+    return value_of(readings[0]) if len(readings) == 1 else None
 
 
 @lru_cache(4096)

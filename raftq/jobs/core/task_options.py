@@ -17,17 +17,17 @@ from raftq.base.limits import MAX_DELIVERY_LIMIT, SECOND
 from raftq.base.queue_options import OPTIONS
 from raftq.base.text.parsing import check_names, duration_us, shown, text_bytes
 from raftq.client.internal.sending import check_send
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.calls.format import Call, scoped_dedup_id
 from raftq.jobs.core.binding import (
     SentParameters,
-    SuppliedArgument,
-    candidate_values,
+    named_values,
     parameter_names,
     parameters_reached,
     sent_parameters,
 )
 from raftq.jobs.core.template_fields import arguments_in, field_values, is_single_field, numbered_values
+from raftq.jobs.values.templates import numbered_enum
 from raftq.jobs.values.value_free import value_free_text, with_value_free
 from raftq.worker.loading import signature_of
 
@@ -36,6 +36,10 @@ log = logging.getLogger("raftq.jobs")
 _TEMPLATE_ERRORS: Final = (LookupError, AttributeError, TypeError, ValueError)
 _TEMPLATES: Final = ("key", "dedup_id")
 _WORKER_OPTIONS: Final = ("delivery_limit", "backoff", "max_handling_time")
+
+
+class UnsafeTemplate(InvalidCall):
+    """A template could give this call the key or the id of another."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,11 +152,14 @@ class DeclaredTask:
         try:
             if callable(template):
                 value = template(*args, **kwargs)
+                if name != "key":
+                    self._refuse_numbered_enums(name, [value])
             elif arguments_in(template, name):
-                fill = self._fill_key if name == "key" else self._fill_id
-                value = fill(template, name, args, kwargs)
+                value = self._fill(template, name, args, kwargs)
             elif isinstance(template, str):
                 value = template.format()
+        except UnsafeTemplate:
+            raise
         except _TEMPLATE_ERRORS as error:
             refusal = InvalidArgument(f"{name} does not fit the arguments: {error!r}")
             named = ", ".join(arguments_in(template, name)) or "the arguments"
@@ -165,39 +172,24 @@ class DeclaredTask:
             with_value_free(error, f"{value_free}, not this {type(value).__name__}")
             raise
 
-    def _fill_key(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """Fill in a key. If a decorator makes it ambiguous, follow the signature: other tasks may share the key."""
-        candidates = self._candidates(template, name, args, kwargs)
-        values = candidates[0] if len(candidates) == 1 else self._by_signature(args, kwargs)
+    def _fill(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        """Fill in a format string. An id that is missing is None."""
+        values = self._values(template, name, args, kwargs)
+        if name != "key":
+            self._refuse_numbered_enums(name, field_values(template, values))
+            means_none = self._is_none_a_value(template, name, args, kwargs)
+            if self._is_missing(template, name, values, means_none=means_none):
+                return None
         return self._format(template, numbered_values(values), values, [*args, *kwargs.values()])
 
-    def _fill_id(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-        """Fill in an id. If a decorator makes the fields ambiguous, the id includes every possible reading.
-
-        So different calls never share one.
-        """
-        arguments = [*args, *kwargs.values()]
-        candidates = self._candidates(template, name, args, kwargs)
-        if not candidates:  # A decorator can compute the value from any argument.
-            values = self._by_signature(args, kwargs)
-            if self._is_missing(template, name, values):
-                return None
-            return self._format("{}", [sorted(values.items())], {}, arguments)
-        means_none = self._is_none_a_value(template, name, args, kwargs)
-        texts = []
-        errors = []
-        for values in candidates:
-            try:
-                if self._is_missing(template, name, values, means_none=means_none):
-                    return None
-                texts.append(self._format(template, numbered_values(values), values, arguments))
-            except _TEMPLATE_ERRORS as error:
-                errors.append(error)
-        if not texts:
-            raise errors[0]
-        if "" in texts:
-            return None
-        return texts[0] if len(set(texts)) == 1 else ascii(texts)
+    def _refuse_numbered_enums(self, name: str, values: Sequence[Any]) -> None:
+        """Keep a member's number out of an id: a deploy can give it to another member, whose calls would be dropped."""
+        if enum := next(filter(None, map(numbered_enum, values)), None):
+            problem = (
+                f"the {name} of {self.name} has a member of {enum.__name__} as its number, which a deploy can give to "
+                'another member. Use its `.name`, as in "{action.name}", or its `.value` if the numbers never change'
+            )
+            raise with_value_free(UnsafeTemplate(problem), problem)
 
     def _is_none_a_value(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         """Whether None in an id says what the call is about, as in `digest(team=None)` for all teams.
@@ -211,9 +203,8 @@ class DeclaredTask:
             return False
         # Markers in place of the arguments show how many of them the template names.
         marker = object()
-        marked = self._candidates(template, name, [marker] * len(args), dict.fromkeys(kwargs, marker))
-        counts = {sum(value is marker for value in values.values()) for values in marked}
-        return counts == {len(args) + len(kwargs)}
+        marked = self._values(template, name, [marker] * len(args), dict.fromkeys(kwargs, marker))
+        return sum(value is marker for value in marked.values()) == len(args) + len(kwargs)
 
     def _is_missing(self, template: str, name: str, values: Mapping[str, Any], *, means_none: bool = False) -> bool:
         """Whether every field of an id is None. The text "None" would make duplicates of all such calls."""
@@ -223,25 +214,17 @@ class DeclaredTask:
             _warn_of_none(self.function, self.name, name, is_missing=is_missing)
         return is_missing
 
-    def _candidates(
-        self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> list[dict[str, Any]]:
-        """Return the values that the template may mean; none if only a decorator knows them."""
+    def _values(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments that a template names. Raises: TypeError, UnsafeTemplate."""
         fields = arguments_in(template, name)
-        try:
-            candidates = candidate_values(self.function, fields, args, kwargs, takes_context=self.takes_context)
-        except SuppliedArgument:
-            candidates = []
-        if len(candidates) != 1:
-            _warn_of_decorator(self.function, self.name)
-        return candidates
-
-    def _by_signature(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the values by name and by number, as if the task had no decorator."""
-        bound = self._signature().bind_partial(*args, **kwargs)
-        bound.apply_defaults()
-        numbered = {str(position): value for position, value in enumerate(bound.args)}
-        return {**numbered, **bound.arguments, **kwargs}
+        values = named_values(self.function, fields, args, kwargs, takes_context=self.takes_context)
+        if values is None:
+            problem = (
+                f"the {name} of {self.name} names {', '.join(fields)}, but the task's decorator could move "
+                "this call's positional arguments to other parameters. Pass them by keyword"
+            )
+            raise with_value_free(UnsafeTemplate(problem), problem)
+        return values
 
     def _format(self, template: str, numbered: list[Any], named: dict[str, Any], arguments: list[Any]) -> str:
         """Fill in a template for a call with these arguments."""
@@ -263,16 +246,6 @@ def key_bytes(value: object, name: str) -> bytes | None:
 def _signature_of_calls(function: Callable[..., Any], takes_context: bool) -> Signature:
     parameters = list(signature_of(function, follow_wrapped=True).parameters.values())
     return Signature(parameters[1:] if takes_context else parameters)
-
-
-@lru_cache(1024)
-def _warn_of_decorator(_function: object, task_name: str) -> None:
-    log.warning(
-        "a decorator of %s may move or supply the arguments that its templates name. So its key "
-        "follows the signature, and a repeated call may run again. Pass those arguments by "
-        "keyword, or replace each template by a function",
-        task_name,
-    )
 
 
 @lru_cache(1024)

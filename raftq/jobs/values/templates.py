@@ -4,10 +4,11 @@ The text must be equal for equal values in every process, and differ for differe
 """
 
 from collections.abc import Mapping, Sequence
+from enum import Enum
 from string import Formatter
 from typing import Any
 
-from raftq.jobs.values.kinds import TYPED, fields_of, is_record, kind_of
+from raftq.jobs.values.kinds import JSON_SCALARS, TYPED, fields_of, is_record, kind_of
 from raftq.jobs.values.writing import write
 
 
@@ -29,6 +30,24 @@ def format_typed(template: str, numbered: Sequence[Any], named: Mapping[str, Any
     address, or the order of a set, which differ between processes.
     """
     return _Formatter().vformat(template, numbered, named)
+
+
+def numbered_enum(value: object, *, is_nested: bool = False) -> type[Enum] | None:
+    """Return an enum whose member the value's text would show as a number, which a deploy can give to another.
+
+    A plain enum is shown by its name, unless it is part of a record or a collection.
+    """
+    if type(value) in JSON_SCALARS:
+        return None
+    if isinstance(value, Enum):
+        is_numbered = isinstance(value.value if is_nested else value, int)
+        return type(value) if is_numbered else None
+    if is_record(type(value)):
+        value = fields_of(value)
+    if isinstance(value, dict):
+        value = list(value.items())
+    parts = value if isinstance(value, list | tuple | set | frozenset) else ()
+    return next(filter(None, (numbered_enum(part, is_nested=True) for part in parts)), None)
 
 
 def _contents(value: Any) -> str:
