@@ -7,9 +7,9 @@ import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from asgiref.sync import AsyncToSync, sync_to_async
+from asgiref.sync import sync_to_async
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
@@ -23,6 +23,7 @@ from raftq.contrib.django.enqueueing import OutgoingTask, new_result
 from raftq.contrib.django.log_records import LogRecords
 from raftq.contrib.django.options import BackendOptions
 from raftq.contrib.django.outbox.checks import check_outbox
+from raftq.contrib.django.outbox.databases import outbox_of, possible_outboxes, refusal_in
 from raftq.contrib.django.outbox.records import record_of_row
 from raftq.contrib.django.outbox.relay import RELAY_SEND_SECONDS, OutboxRelay
 from raftq.contrib.django.outbox.rows import OutboxRows
@@ -34,6 +35,14 @@ from raftq.contrib.django.schedules import read_schedules
 from raftq.contrib.django.task_options import RaftqTask
 from raftq.errors import InvalidArgument, InvalidQueueName, RaftqError, Timeout
 from raftq.worker.soft_limits import reraising_soft_limit
+
+
+class _Route(NamedTuple):
+    """How a task reaches the cluster. By default it is sent at once."""
+
+    outbox: OutboxRows | None = None
+    is_deferred: bool = False
+    """Whether a commit will send it."""
 
 
 class RaftqBackend(BaseTaskBackend):
@@ -80,25 +89,19 @@ class RaftqBackend(BaseTaskBackend):
         is_declared = position.queue in {self.settings.queue_prefix + name for name in self.queues}
         return fates.status_at(cluster, position, is_declared=is_declared, detects_forgotten=detects_forgotten)
 
-    @cached_property
-    def _outbox_rows(self) -> OutboxRows:
-        assert self.settings.outbox is not None
-        return OutboxRows(self.alias, self.settings.outbox)
-
     @property
-    def _sending_cluster(self) -> BackendQueues:
-        """The client for `enqueue`. With an outbox its timeout is short, as workers send what is left."""
-        if self.settings.outbox is None:
-            return self.cluster
-        return shared_queues(self.alias, self.options, timeout_max=SEND_SECONDS)
+    def outboxes(self) -> list[OutboxRows]:
+        """The outboxes that the settings allow. Their tables may have yet to be created."""
+        return possible_outboxes(self.alias, self.settings)
 
-    def _outbox(self) -> Outbox:
-        return Outbox(self._outbox_rows, self._sending_cluster, self._announce)
+    def _outbox(self, rows: OutboxRows) -> Outbox:
+        """Its client's timeout is short, because workers send what is left."""
+        return Outbox(rows, shared_queues(self.alias, self.options, timeout_max=SEND_SECONDS), self._announce)
 
-    def outbox_relay(self) -> OutboxRelay:
-        """Create the relay with which a worker sends the outbox's leftover rows. Raises: ImproperlyConfigured."""
-        cluster = shared_queues(self.alias, self.options, timeout_max=RELAY_SEND_SECONDS)
-        return OutboxRelay(self._outbox_rows, cluster, self.results)
+    def outbox_relays(self) -> list[OutboxRelay]:
+        """Create the relays with which a worker sends the outboxes' leftover rows. Raises: ImproperlyConfigured."""
+        cluster = partial(shared_queues, self.alias, self.options, timeout_max=RELAY_SEND_SECONDS)
+        return [OutboxRelay(rows, cluster(), self.results) for rows in self.outboxes]
 
     def validate_task(self, task: Any) -> None:
         super().validate_task(task)
@@ -115,26 +118,27 @@ class RaftqBackend(BaseTaskBackend):
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Return once the task is in the cluster or the outbox, unless it waits for a commit.
 
-        Raises: InvalidTask, RaftqError, or an error of the outbox's database.
+        Raises: ImproperlyConfigured inside a transaction that has no outbox, unless `enqueue_on_commit` is set.
+        InvalidTask, RaftqError, or an error of the outbox's database.
         """
         outgoing = self._prepare(task, args, kwargs)
         with reraising_soft_limit():
-            if self.settings.outbox is not None:
-                self._outbox().enqueue(outgoing)
-            elif not self._defer(outgoing):
+            route = self._route(outgoing)
+            if route.outbox is not None:
+                self._outbox(route.outbox).enqueue(outgoing)
+            elif not route.is_deferred:
                 self._send(outgoing)
         return outgoing.result
 
     async def aenqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Enqueue from async code. Unlike Django's default, this does not block the thread for synchronous code."""
-        outgoing, on_commit = self._prepare(task, args, kwargs), self.settings.enqueue_on_commit
-        if self.settings.outbox is not None:
-            await self._outbox().aenqueue(outgoing)
-            return outgoing.result
-        # Database transactions belong to that thread. For a mere warning, it is consulted only if it is
-        # already blocked waiting for this code.
-        asks = on_commit or (on_commit is None and getattr(AsyncToSync.executors, "current", None))
-        if asks and await sync_to_async(self._defer)(outgoing):
+        """Enqueue from async code. Unlike in Django's default, the thread for synchronous code waits for no send."""
+        outgoing = self._prepare(task, args, kwargs)
+        route = _Route()
+        if self.settings.enqueue_on_commit is not False:
+            route = await sync_to_async(self._route)(outgoing)  # Transactions belong to that thread.
+        if route.outbox is not None:
+            await self._outbox(route.outbox).aenqueue(outgoing)
+        if route != _Route():
             return outgoing.result
         cluster, start = self.cluster, time.monotonic()
 
@@ -152,19 +156,40 @@ class RaftqBackend(BaseTaskBackend):
     def _prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutgoingTask:
         self.validate_task(task)
         result = new_result(self.alias, task, args, kwargs)
-        return OutgoingTask(result, self.settings.declaration(task), self._sending_cluster, self.results)
+        return OutgoingTask(result, self.settings.declaration(task), self.cluster, self.results)
 
-    def _defer(self, outgoing: OutgoingTask) -> bool:
-        """Defer the send until the open transaction commits, if so configured, and return whether it is deferred."""
-        on_commit = self.settings.enqueue_on_commit
-        if on_commit is False or not (connections := transactions.open_transactions()):
-            return False
-        if on_commit is None:
-            transactions.warn_once(self.alias)
-            return False
+    def _route(self, outgoing: OutgoingTask) -> _Route:
+        """Choose by this thread's transactions, and defer the send if it must wait. Raises: ImproperlyConfigured."""
+        options = self.settings
+        if options.enqueue_on_commit is False:
+            return _Route()
+        connections = transactions.open_transactions()
+        is_default = options.outbox is None and options.enqueue_on_commit is None
+        if not connections or (is_default and all(map(transactions.is_of_test, connections))):
+            return _Route(self._outbox_outside_transactions(outgoing))
+        if (rows := outbox_of(connections, self.outboxes)) is not None:
+            return _Route(rows)
+        if not options.enqueue_on_commit:
+            raise ImproperlyConfigured(refusal_in([each.alias for each in connections], self.alias, options))
         outgoing.check()
-        transactions.after_commit(connections, outgoing.result, partial(self._send, outgoing))
-        return True
+        transactions.after_commit(connections, outgoing.result, partial(self._send_after_commit, outgoing))
+        return _Route(is_deferred=True)
+
+    def _outbox_outside_transactions(self, outgoing: OutgoingTask) -> OutboxRows | None:
+        """Return the outbox that the settings name, or the main one if the task would overtake a row of its key."""
+        if self.settings.outbox is not None:
+            return self.outboxes[0]
+        if outgoing.key is None or not (outboxes := self.outboxes):
+            return None
+        rows = outboxes[0]
+        is_behind = rows.has_table() and rows.has_key(outgoing.result.task.queue_name, outgoing.key)
+        return rows if is_behind else None
+
+    def _send_after_commit(self, outgoing: OutgoingTask) -> None:
+        if (rows := self._outbox_outside_transactions(outgoing)) is not None:
+            self._outbox(rows).enqueue(outgoing)
+        else:
+            self._send(outgoing)
 
     def _send(self, outgoing: OutgoingTask) -> None:
         outgoing.send()
@@ -181,7 +206,7 @@ class RaftqBackend(BaseTaskBackend):
                 f'results are not stored; set TASKS[{self.alias!r}]["OPTIONS"]["results"] to True, '
                 "or to the name of a cache"
             )
-        if self.settings.outbox is None:
+        if not (outboxes := self.outboxes):
             return self.results.get(result_id)
         outage = None
         try:
@@ -191,8 +216,9 @@ class RaftqBackend(BaseTaskBackend):
         except RaftqError as error:
             # The log of results is down just when tasks wait in the outbox.
             outage = error
-        if (row := self._outbox_rows.find(result_id)) is not None:
-            return self.results.result_of(record_of_row(row, self.settings), row.task_id)
+        for rows in outboxes:
+            if rows.has_table() and (row := rows.find(result_id)) is not None:
+                return self.results.result_of(record_of_row(row, self.settings), row.task_id)
         if outage is not None:
             raise outage
         # A relay may have stored the record and deleted the row between the two reads.

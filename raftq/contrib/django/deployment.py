@@ -5,6 +5,7 @@ It tells the check which queues and permissions the worker needs, and whether it
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import product
 from typing import Any, Final
 
 from django import db
@@ -16,6 +17,7 @@ from raftq.contrib.django.checks import cache_problems
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.encryption import opened
 from raftq.contrib.django.options import BackendOptions
+from raftq.contrib.django.outbox.databases import possible_outboxes
 from raftq.contrib.django.outbox.rows import OutboxRows
 from raftq.contrib.django.queues import outbox_problem
 from raftq.errors import RaftqError
@@ -93,29 +95,30 @@ class DjangoDeployment(Deployment):
 
     def read_outbox(self) -> list[Backlog]:
         """Check the outbox's unsent rows for the worker's queues as if they were jobs. It blocks."""
-        if self.settings.outbox is None:
-            return []
-        rows = OutboxRows(self.alias, self.settings.outbox)
+        outboxes = possible_outboxes(self.alias, self.settings)
         backlogs = []
-        for name in self.work.queue_names:
+        for rows, name in product(outboxes, self.work.queue_names):
             # A tally of the calls that were checked.
             backlog = Backlog(self.settings.queue(name), is_outbox=True)
             try:
-                for body in rows.bodies(name):
+                for body in rows.bodies(name) if self._expects_table(rows) else ():
                     backlog.add_body(opened(self.settings, body), self, lambda call: call.id)
             except (db.Error, RaftqError) as error:  # The table may have yet to be created, or a key be missing.
                 backlog.refusal = describe(error)
             backlogs.append(backlog)
         return backlogs
 
+    def _expects_table(self, rows: OutboxRows) -> bool:
+        return rows.database == self.settings.outbox or rows.has_table()
+
     def needs(self) -> Iterator[WorkerPermission]:
-        if self.settings.outbox is not None:
+        if possible_outboxes(self.alias, self.settings):
             for name in self.all_queues:
                 yield WorkerPermission("send", self.settings.queue(name), "relay the outbox")
 
     def findings(self, queues: Mapping[str, QueueSummary]) -> Iterator[Finding]:
         yield from cache_findings(self.settings)
-        if self.settings.outbox is None:
+        if not possible_outboxes(self.alias, self.settings):
             return
         for name in map(self.settings.queue, self.work.queue_names):
             if name in queues and (problem := outbox_problem(queues[name])):

@@ -30,7 +30,10 @@ class OutgoingTask:
     """
 
     def __init__(self, result: Any, declaration: DeclaredTask, cluster: BackendQueues, results: ResultStore) -> None:
-        self.result, self._cluster, self._results = result, cluster, results
+        self.result = result
+        self.cluster = cluster
+        """The outbox replaces it by a client with a short timeout."""
+        self._results = results
         task, args, kwargs = result.task, result.args, result.kwargs
 
         def fill_templates() -> tuple[bytes | None, str | None]:
@@ -63,14 +66,14 @@ class OutgoingTask:
         self._record = results.prepare(result, self.call)  # For `get_result`, if it is on.
 
     def body_for_outbox(self) -> bytes:
-        return self._cluster.body_for_outbox(self.result.task.queue_name, self.call, self.body)
+        return self.cluster.body_for_outbox(self.result.task.queue_name, self.call, self.body)
 
     def check(self) -> None:
         """Refuse now what `send` would refuse after the commit. Raises: RaftqError."""
         now_us = int(to_seconds(self.result.enqueued_at) * SECOND)
         check_send(options={"deliver_at": self.call.run_after}, now_us=now_us)
-        self._cluster.check_encryption(self.result.task.queue_name)
-        self._cluster.check_size(self.result.task.queue_name, self.body)
+        self.cluster.check_encryption(self.result.task.queue_name)
+        self.cluster.check_size(self.result.task.queue_name, self.body)
 
     def send(self, *, is_repeatable: bool = False) -> None:
         """Return once the cluster has stored the task. Raises: RaftqError.
@@ -79,7 +82,7 @@ class OutgoingTask:
         """
         call, record, self._record = self.call, self._record, None
         try:
-            receipt = self._cluster.send(
+            receipt = self.cluster.send(
                 self.result.task.queue_name,
                 call,
                 self.body,

@@ -81,8 +81,8 @@ class BackendOptions(Settings):
         if self.results is True and self.federation:
             raise InvalidArgument('a federation has no log of results; name a cache in "results"')
         super().check()
-        if self.outbox is not None:
-            _check_outbox(self)
+        if self.outbox is not None and (obstacle := outbox_obstacle(self)):
+            raise InvalidArgument(obstacle)
         for path, each in self.tasks.items():
             try:
                 TaskOptions.read(each)
@@ -134,16 +134,17 @@ class BackendOptions(Settings):
         return options
 
 
-def _check_outbox(options: BackendOptions) -> None:
-    """Refuse settings under which a queue would not drop a task that the outbox sends twice."""
+def outbox_obstacle(options: BackendOptions) -> str | None:
+    """Return why the settings rule out an outbox, such as that a queue would not drop a task that is sent twice."""
     if options.enqueue_on_commit is False:
-        raise InvalidArgument('an outbox sends tasks at the commit; remove "enqueue_on_commit"')
+        return 'an outbox sends tasks at the commit; remove "enqueue_on_commit"'
     for given in (options.queue_options, *options.queues.values()):
         window = given.get("dedup_window", DEDUP_SECONDS_MIN)
         if not window or not duration_us(window, "dedup_window"):
-            raise InvalidArgument('an outbox needs a dedup_window on every queue, such as "2h"')
+            return 'an outbox needs a dedup_window on every queue, such as "2h"'
         if given.get("prefer") == "availability":
-            raise InvalidArgument('an outbox needs "prefer": "order", because another cluster would store a task again')
+            return 'an outbox needs "prefer": "order", because another cluster would store a task again'
+    return None
 
 
 def _check_schedule_names(schedules: object) -> None:

@@ -6,7 +6,6 @@ method that runs them is wrapped, and the wrapper sends or logs each task whose 
 
 import logging
 from collections.abc import Callable
-from functools import cache
 from itertools import count
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -24,6 +23,12 @@ def open_transactions() -> list[Any]:
     connections = db.connections.all(initialized_only=True)
     atomic = [each for each in connections if each.in_atomic_block]
     return atomic or [each for each in connections if each.connection and not each.autocommit]
+
+
+def is_of_test(connection: Any) -> bool:
+    """Return whether only a `TestCase` has opened the transaction. The code under test then runs outside of one."""
+    blocks = connection.atomic_blocks
+    return bool(blocks) and all(block._from_testcase for block in blocks)  # noqa: SLF001 - as `durable` does.
 
 
 def reports_commits(connection: Any) -> bool:
@@ -165,13 +170,3 @@ def after_commit(connections: list[Any], result: Any, send: Callable[[], None], 
         connection.on_commit(_CommitCallback(task, connection))
         if not isinstance(connection.run_and_clear_commit_hooks, _CommitHooks):
             connection.run_and_clear_commit_hooks = _CommitHooks(connection)
-
-
-@cache
-def warn_once(alias: str) -> None:
-    log.warning(
-        "a task was enqueued inside a database transaction, so it can run before the commit or "
-        'after a rollback; set "enqueue_on_commit" in TASKS[%r]["OPTIONS"] to True, or to False to '
-        "keep this behaviour",
-        alias,
-    )

@@ -7,9 +7,10 @@ import signal
 import socket
 import threading
 import time
+import unittest
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 
 import django_in_process as here
@@ -23,7 +24,7 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 from django.db.models.functions import Now
 from django.db.models.signals import post_delete, post_save
-from django.test import override_settings
+from django.test import TestCase, override_settings
 from django.test.utils import CaptureQueriesContext
 from django_in_process import called, calls, receiving, working
 from support.waiting import until
@@ -35,7 +36,7 @@ from raftq.contrib.django.api import TaskResultDoesNotExist, base, signals
 from raftq.contrib.django.encryption import RecordEncryption
 from raftq.contrib.django.enqueueing import OutgoingTask
 from raftq.contrib.django.log_records import LogRecords
-from raftq.contrib.django.outbox import relay, sending
+from raftq.contrib.django.outbox import databases, relay, sending
 from raftq.contrib.django.outbox.models import OutboxTask
 from raftq.contrib.django.outbox.rows import OutboxRows
 from raftq.contrib.django.queues import BackendQueues
@@ -124,7 +125,7 @@ def outage():
 
 
 def relay_once():
-    return pack.get_backend().outbox_relay().relay_due_rows()
+    return pack.get_backend().outbox_relays()[0].relay_due_rows()
 
 
 def fail():
@@ -172,8 +173,104 @@ def test_the_outboxs_database_decides(with_outbox, stored, undone):
     assert stored() == ([] if undone == DATABASE else [1])
 
 
-def test_a_transaction_of_only_another_database_is_awaited(with_outbox, stored):
-    with with_outbox():
+@pytest.mark.parametrize("options", [{}, {"enqueue_on_commit": True}])
+@pytest.mark.parametrize("enqueue", [pack.enqueue, async_to_sync(pack.aenqueue)], ids=["sync", "async"])
+def test_the_table_is_used_without_a_setting(configured, stored, options, enqueue):
+    with configured(results=True, **options):
+        for is_undone in (True, False):
+            with outage(), transaction.atomic(DATABASE):
+                result = enqueue(is_undone)
+                transaction.set_rollback(is_undone, DATABASE)
+        assert pack.get_result(result.id).args == [False]
+        with working():
+            assert called() is False
+    assert (stored(), rows.count()) == ([], 0)
+
+
+@pytest.mark.parametrize("options", [{}, {"outbox": DATABASE}])
+@pytest.mark.parametrize("enqueue", [pack.enqueue, async_to_sync(pack.aenqueue)], ids=["sync", "async"])
+def test_a_transaction_without_the_table_refuses_a_task(configured, stored, options, enqueue):
+    with configured(**options), transaction.atomic("second"):
+        with pytest.raises(ImproperlyConfigured, match=r"transaction .* 'second'.*migrate --database second"):
+            enqueue("refused")
+        transaction.on_commit(partial(enqueue, "after the commit"), "second")
+    assert stored() == ["after the commit"]
+
+
+def test_a_transaction_that_async_code_has_entered_counts_too(configured, stored):
+    async def view():
+        block = transaction.atomic("second")
+        await sync_to_async(block.__enter__)()
+        try:
+            await pack.aenqueue(1)
+        finally:
+            await sync_to_async(block.__exit__)(None, None, None)
+
+    with configured(), pytest.raises(ImproperlyConfigured, match="transaction"):
+        asyncio.run(view())
+    assert stored() == []
+
+
+@pytest.mark.parametrize(
+    ("options", "settings", "remedy"),
+    [
+        ({}, {"INSTALLED_APPS": ["raftq.contrib.django"]}, "INSTALLED_APPS"),
+        ({"queue_options": {"dedup_window": None}}, {}, "dedup_window"),
+    ],
+)
+def test_the_check_says_first_what_a_transaction_will_refuse(configured, options, settings, remedy):
+    with configured(**options), override_settings(**settings):
+        [warning] = pack.get_backend().check()
+        assert (warning.id, warning.level) == ("raftq.W012", checks.WARNING)
+        assert remedy in warning.msg
+        with transaction.atomic(DATABASE), pytest.raises(ImproperlyConfigured, match=remedy):
+            pack.enqueue(1)
+    for choice in (True, False):
+        with configured(enqueue_on_commit=choice, **options), override_settings(**settings):
+            assert not [*pack.get_backend().check()]
+
+
+def test_the_transaction_of_a_test_case_is_none_of_the_application(configured, stored):
+    class Case(TestCase):
+        databases = frozenset({"second"})
+
+        def test(self):
+            pack.enqueue("sent")
+            with transaction.atomic("second"), pytest.raises(ImproperlyConfigured):
+                pack.enqueue("refused")
+
+    with configured():
+        unittest.defaultTestLoader.loadTestsFromTestCase(Case).debug()
+    assert stored() == ["sent"]
+
+
+def test_a_task_outside_a_transaction_stays_behind_the_row_of_its_key(configured, stored, monkeypatch):
+    monkeypatch.setattr(databases, "writable_databases", lambda: [DATABASE])
+    with configured(tasks={pack.module_path: {"key": "one"}}, queue_options={"ordering": "key"}):
+        pack.enqueue(0)
+        with outage(), transaction.atomic(DATABASE):
+            pack.enqueue(1)
+        pack.enqueue(2)
+        assert stored() == [0]
+        relay_once()
+    assert stored() == [1, 2]
+
+
+def test_the_rows_of_a_replica_are_not_sent(with_outbox, stored):
+    with with_outbox(), db.connections[DATABASE].cursor() as cursor:
+        with outage():
+            pack.enqueue(1)
+        cursor.execute("PRAGMA query_only = ON")
+        try:
+            with pytest.raises(db.OperationalError):
+                relay_once()
+        finally:
+            cursor.execute("PRAGMA query_only = OFF")
+    assert stored() == []
+
+
+def test_with_enqueue_on_commit_a_transaction_of_another_database_is_awaited(with_outbox, stored):
+    with with_outbox(enqueue_on_commit=True):
         for is_undone in (True, False):
             with outage(), transaction.atomic("second"):
                 pack.enqueue(is_undone)
@@ -306,7 +403,7 @@ def test_a_refused_row_holds_up_only_its_key(with_outbox, stored, monkeypatch):
             for order in ("a1", "a2", "a3", "a4", "b1"):
                 pack.enqueue(order)
         refuse_oldest_row()
-        pack.get_backend().outbox_relay().relay_all()
+        pack.get_backend().outbox_relays()[0].relay_all()
     assert stored() == ["b1"]
 
 
@@ -323,7 +420,7 @@ def test_relaying_ends_although_waiting_rows_are_due_again(with_outbox, monkeypa
             for order in ("a1", "a2", "a3"):
                 pack.enqueue(order)
         refuse_oldest_row()
-        relaying = pack.get_backend().outbox_relay()
+        relaying = pack.get_backend().outbox_relays()[0]
         assert [relaying.relay_due_rows(), relaying.relay_due_rows()] == [True, False]
 
 
@@ -366,7 +463,7 @@ def test_a_worker_warns_of_the_rows_of_a_former_alias(with_outbox, caplog):
     with with_outbox():
         leave_as_after_a_crash("a1")
         rows.update(backend="former", relay_at=Now() - timedelta(hours=1))
-        with pack.get_backend().outbox_relay().running():
+        with pack.get_backend().outbox_relays()[0].running():
             until(lambda: "overdue tasks of the backend 'former'" in caplog.text)
 
 
@@ -579,7 +676,7 @@ class NoTables:
         ({"federation": True, "queue_options": {"prefer": "availability"}}, {}, "E001", "prefer"),
         ({"outbox": "missing"}, {}, "E010", "DATABASES"),
         ({}, {"INSTALLED_APPS": ["raftq.contrib.django"]}, "E010", "INSTALLED_APPS"),
-        ({}, {"DATABASE_ROUTERS": [NoTables()]}, "W010", "router"),
+        ({"enqueue_on_commit": True}, {"DATABASE_ROUTERS": [NoTables()]}, "W010", "router"),
         ({"queue_options": {"dedup_window": "20s"}}, {}, "W011", "twice"),
     ],
 )
@@ -621,7 +718,7 @@ def test_the_guides_retries_outlast_an_outage_of_half_an_hour(configured, cluste
     example = {}
     exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], example)
     options = example["TASKS"]["default"]["OPTIONS"]
-    assert options["outbox"] == "default"
+    assert "raftq.contrib.django.outbox" in example["INSTALLED_APPS"]
 
     def at_rest():
         queue = client.describe_queue(f"{prefix}default")

@@ -19,7 +19,7 @@ from django_in_process import called, calls, receiving, working
 from support.waiting import until
 
 import raftq
-from raftq.contrib.django import cache_writer, declared, transactions
+from raftq.contrib.django import cache_writer, declared
 from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base, signals
 from raftq.contrib.django.queues import BackendQueues
 from raftq.worker import shutdown
@@ -200,18 +200,11 @@ def test_a_bad_call_is_refused_before_the_commit(configured):
             ship.using(run_after=datetime(3000, 1, 1, tzinfo=UTC)).enqueue(1)
 
 
-@pytest.mark.parametrize(("options", "warnings"), [({}, 1), ({"enqueue_on_commit": False}, 0)])
-def test_otherwise_it_is_sent_at_once(configured, client, queue, caplog, options, warnings):
-    transactions.warn_once.cache_clear()
-    with configured(**options):
-        ship.enqueue(0)
-        assert "enqueue_on_commit" not in caplog.text
-        with transaction.atomic():
-            async_to_sync(ship.aenqueue)(1)
-            assert caplog.text.count("enqueue_on_commit") == warnings
-            ship.enqueue(2)
-            assert orders(client, queue) == [0, 1, 2]
-    assert caplog.text.count("enqueue_on_commit") == warnings
+def test_it_is_sent_at_once_if_the_settings_say_so(configured, client, queue):
+    with configured(enqueue_on_commit=False), transaction.atomic():
+        async_to_sync(ship.aenqueue)(1)
+        ship.enqueue(2)
+        assert orders(client, queue) == [1, 2]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The transactional outbox (`OPTIONS["outbox"]`): a Django task is enqueued exactly if its transaction commits.
+"""The transactional outbox: a Django task is enqueued exactly if its transaction commits.
 
 `enqueue` inserts the task as a row of the caller's transaction. The same process sends it after the
 commit, and deletes the row. The workers relay the rows that are left over.
@@ -13,10 +13,11 @@ Rules:
    first task after an outage would run before those that wait for the relay. A row that is too large
    or malformed may never be sent, so its key goes on without it, as after a dead letter.
 
-models   the table
-rows     its queries
-sending  what `enqueue` does, and the send of one row
-records  the result of a task that is still a row
-relay    the workers' thread that sends leftover rows
-checks   system checks of the settings
+models     the table
+rows       its queries
+databases  which databases have it
+sending    what `enqueue` does, and the send of one row
+records    the result of a task that is still a row
+relay      the workers' thread that sends leftover rows
+checks     system checks of the settings
 """

@@ -1,28 +1,33 @@
-"""System checks of `OPTIONS["outbox"]`. They connect neither to the database nor to the cluster."""
+"""System checks of the outbox's settings. They connect neither to the database nor to the cluster."""
 
 from collections.abc import Iterator
 from typing import Any, Final
 
+from django import db
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import router
 
 from raftq.base.text.parsing import parse_duration
 from raftq.contrib.django.options import BackendOptions
-from raftq.contrib.django.outbox.rows import OutboxRows
+from raftq.contrib.django.outbox.databases import possible_outboxes, refusal_in, writable_databases
 
 _WINDOW_SECONDS_MIN: Final = 600
 
 
 def check_outbox(alias: str, options: BackendOptions, where: str) -> Iterator[Any]:
-    if options.outbox is None:
-        return
     try:
-        rows = OutboxRows(alias, options.outbox)
+        outboxes = possible_outboxes(alias, options)
     except ImproperlyConfigured as error:
         yield checks.Error(str(error), obj=where, id="raftq.E010")
         return
-    if not router.allow_migrate_model(options.outbox, rows.model):
+    covered = {rows.database for rows in outboxes}
+    uncovered = [name for name in writable_databases() if name not in covered]
+    if uncovered and options.enqueue_on_commit is None:
+        # Not an error: a project that enqueues only after its commits is right, and its workers must start.
+        yield checks.Warning(refusal_in(uncovered, alias, options), obj=where, id="raftq.W012")
+    if not outboxes:
+        return
+    if options.outbox is not None and not db.router.allow_migrate_model(options.outbox, outboxes[0].model):
         yield checks.Warning(
             f"a router keeps the outbox's table out of the database {options.outbox!r}",
             hint='Let its allow_migrate accept the app "raftq_outbox" there.',

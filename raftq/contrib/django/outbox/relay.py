@@ -1,7 +1,7 @@
 """The relay of the transactional outbox: a worker's thread that sends the tasks which `enqueue` could not send.
 
-Every worker relays all rows of its backend, each queue's oldest first. An outage pauses a queue and
-leaves its rows in order. A row that the cluster refuses is postponed, so that it blocks only
+Every worker relays all rows of its backend, with a thread for each database, each queue's oldest first. An outage
+pauses a queue and leaves its rows in order. A row that the cluster refuses is postponed, so that it blocks only
 its own key, and only on a queue that is ordered by key.
 """
 
@@ -31,6 +31,8 @@ RELAY_SEND_SECONDS: Final = 5.0
 """The timeout of a send, and so the longest that one unavailable queue holds up the others."""
 
 _POLL_SECONDS: Final = 2.0
+_TABLE_POLL_SECONDS: Final = 15.0
+"""How often a database without the table is asked again. A migration can add it at any time."""
 _DATABASE_RETRY_SECONDS: Final = Backoff(first=0.5, limit=15.0)
 _REFUSAL_SECONDS: Final = Backoff(first=5.0, limit=300.0)
 _REPORT_SECONDS: Final = 60.0
@@ -40,7 +42,7 @@ _BATCH_ROWS: Final = 50
 
 
 class OutboxRelay:
-    """Relays the rows of one backend."""
+    """Relays the rows of one backend in one database."""
 
     def __init__(self, rows: OutboxRows, cluster: BackendQueues, results: ResultStore) -> None:
         self._rows = rows
@@ -72,16 +74,21 @@ class OutboxRelay:
         while not self._stopping.wait(pause):
             try:
                 with self._connected():
-                    self._report_backlog()
-                    has_more = self.relay_due_rows()
+                    pause = self._run_round()
             except Exception as error:
-                log.warning("cannot relay the outbox, and will try again: %s", str(error))
+                log.warning("cannot relay the outbox in %r, and will try again: %s", self._rows.database, str(error))
                 retry_pause = _DATABASE_RETRY_SECONDS.after(retry_pause)
                 pause = retry_pause
             else:
                 retry_pause = 0.0
-                pause = 0.0 if has_more else _POLL_SECONDS
         db.connections.close_all()
+
+    def _run_round(self) -> float:
+        """Return the seconds until the next round."""
+        if not self._rows.has_table():
+            return _TABLE_POLL_SECONDS
+        self._report_backlog()
+        return 0.0 if self.relay_due_rows() else _POLL_SECONDS
 
     @contextmanager
     def _connected(self) -> Iterator[None]:
@@ -104,7 +111,7 @@ class OutboxRelay:
         has_more = True
         while has_more:
             with self._connected():
-                has_more = self.relay_due_rows()
+                has_more = self._rows.has_table() and self.relay_due_rows()
 
     def relay_due_rows(self) -> bool:
         """Send a batch for each queue, and return whether more rows may be due."""
@@ -112,6 +119,7 @@ class OutboxRelay:
         for queue_name in self._rows.due_queues():
             if self._outages.is_paused(queue_name):
                 continue
+            self._rows.require_writable()
             batch = self._rows.due(queue_name, limit=_BATCH_ROWS)
             is_repeat = self._postponed.issuperset(row.id for row in batch)
             is_finished = all(self._relay(row) for row in self._in_key_order(batch))

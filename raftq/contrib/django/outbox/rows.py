@@ -28,6 +28,9 @@ UNSENDABLE: Final = (MalformedTask, MessageTooLarge)
 
 _ERROR_CHARACTERS_MAX: Final = 1_000
 
+_with_table: Final[set[tuple[str, str]]] = set()
+"""The databases in which the table has been seen, by alias and `NAME`. A test runner changes the latter."""
+
 
 class OutboxBacklog(NamedTuple):
     """The number of one backend's rows, and the age of the oldest."""
@@ -50,15 +53,26 @@ class OutboxRows:
             raise ImproperlyConfigured(f"{named} is {database!r}, which DATABASES does not have")
         self.model = apps.get_model("raftq_outbox", "OutboxTask")
         self._backend = backend
-        self._database = database
+        self.database = database
         _reconnect_after_forks(database)
 
     @property
     def connection(self) -> Any:
-        return db.connections[self._database]
+        return db.connections[self.database]
+
+    def has_table(self) -> bool:
+        """Whether the table has been migrated. A query that failed would break the caller's transaction."""
+        identity = self.database, str(self.connection.settings_dict["NAME"])
+        if identity not in _with_table and "raftq_outbox" in self.connection.introspection.table_names():
+            _with_table.add(identity)
+        return identity in _with_table
+
+    def require_writable(self) -> None:
+        """Raise on a replica. Its rows may have been sent long ago, and nothing could delete them."""
+        self.delete("")
 
     def _all(self) -> Any:
-        return self.model.objects.using(self._database).filter(backend=self._backend)
+        return self.model.objects.using(self.database).filter(backend=self._backend)
 
     def insert(self, outgoing: OutgoingTask, *, relay_after_seconds: float) -> None:
         row = self.model(
@@ -75,6 +89,9 @@ class OutboxRows:
 
     def exists(self, task_id: str) -> bool:
         return bool(self._all().filter(task_id=task_id).exists())
+
+    def has_key(self, queue_name: str, key: bytes) -> bool:
+        return bool(self._all().filter(queue_name=queue_name, key=key).exists())
 
     def find(self, task_id: object) -> Any:
         """Return a task's row, or None. The id may come from a URL, and databases raise for characters like NUL."""
@@ -137,7 +154,7 @@ class OutboxRows:
 
     def neglected_backends(self, *, overdue_seconds: float) -> list[str]:
         """The other backends in the table that have a row which has been due for this long."""
-        others = self.model.objects.using(self._database).exclude(backend=self._backend)
+        others = self.model.objects.using(self.database).exclude(backend=self._backend)
         overdue = others.filter(relay_at__lte=Now() - timedelta(seconds=overdue_seconds))
         return list(overdue.values_list("backend", flat=True).distinct())
 

@@ -117,17 +117,13 @@ class Outbox:
 
     def _add(self, outgoing: OutgoingTask) -> bool:
         """Insert the row, and return whether it has committed, so that the caller must send it now."""
+        outgoing.cluster = self._cluster
         outgoing.check()
         connection = self._rows.connection
         if not transactions.reports_commits(connection):
             self._rows.insert(outgoing, relay_after_seconds=0)
             return False
         open_connections = transactions.open_transactions()
-        if open_connections and not connection.in_atomic_block:
-            # The row would commit at once, and outlive a rollback of the other database.
-            enqueue = partial(self.enqueue, outgoing)
-            transactions.after_commit(open_connections, outgoing.result, enqueue)
-            return False
         self._rows.insert(outgoing, relay_after_seconds=RELAY_AFTER_SECONDS)
         if not open_connections:
             return True

@@ -255,7 +255,7 @@ def _prepare(
     if options.outbox is not None:
         for name in work.queue_names:
             backend.cluster.check_deduplicates(name)
-        relay = backend.outbox_relay()
+    for relay in backend.outbox_relays():
         if flags["burst"]:
             relay.relay_all()  # Otherwise the queues could be empty while rows are due.
         stack.enter_context(relay.running())
