@@ -27,6 +27,7 @@ On each connection's private thread:
 
 Pure translation:
 
+    supported     what is supported, and the refusal of the rest
     arguments     queue arguments
     limits        the queue arguments for fairness and for rate and concurrency limits
     legacy        the labels of queues that earlier releases have created
