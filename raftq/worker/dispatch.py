@@ -508,8 +508,11 @@ class JobDispatcher:
             if job.time_limit is not None and await self._runner.is_stuck(job, outcome):
                 is_stuck = True
                 jobs.stuck += 1
+            # A nack would let another worker run the task's key beside it.
+            if is_stuck and job.supervised is not None and consumer.info.is_by_key:
+                failures.log_held_key(job.label, job.overdue_reason)
             # An aborted job must not be shown as cancelled while it is still running.
-            if is_stuck and not job.control.is_aborted:
+            elif is_stuck and not job.control.is_aborted:
                 self._count(jobs, job, "failed", began)
                 await self._fail_stuck(consumer, job)
                 await outcome  # It keeps its slot and its key.

@@ -91,6 +91,15 @@ def log_loss(label: JobLabel, error: Exception, *, is_running: bool = False) -> 
     )
 
 
+def log_held_key(label: JobLabel, reason: str) -> None:
+    log.error(
+        "%s was %s, and keeps its key until it ends; only a worker with processes can kill it",
+        str(label),
+        reason,
+        extra=label.extra(),
+    )
+
+
 def log_retry(label: JobLabel, error: str, seconds: float, *, is_exact: bool) -> None:
     """Log a failure and the pause until the next attempt. Unless `is_exact`, `seconds` is an upper bound."""
     error = _shown(error)

@@ -10,6 +10,7 @@ import os
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
@@ -34,7 +35,7 @@ from raftq.worker.locations import location_of
 from raftq.worker.logs import describe, enable_loggers, escape, log
 from raftq.worker.monitoring import ABORTED
 from raftq.worker.shutdown import flush_output
-from raftq.worker.threads import HandlerThreads
+from raftq.worker.threads import HandlerThreads, TrackingExecutor, thread_calls
 
 UserHandler = Callable[[Message], object] | Callable[[BlockingMessage], object]
 Submit = Callable[[Callable[[], None]], None]
@@ -324,11 +325,15 @@ class HandlerRunner:
             await result
 
     async def _limited(self, job: DispatchedJob, result: Awaitable[object]) -> None:
+        calls: set[Future[Any]] = set()
+        thread_calls.set(calls)
         try:
             async with asyncio.timeout(job.time_limit) as self._timeouts[job.message]:
                 await result
         except TimeoutError as error:
             if job.time_limit is not None and self._timeouts[job.message].expired():
+                # Cancelling `to_thread` leaves its thread running, and the next attempt would overlap with it.
+                await asyncio.gather(*map(asyncio.wrap_future, calls.copy()), return_exceptions=True)
                 raise TimeoutError(job.overdue_reason) from error.__cause__
             raise
         finally:
@@ -384,6 +389,7 @@ def _span(message: BaseMessage) -> AbstractContextManager[object]:
 def run_loop(main: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop | None = None) -> None:
     """Like `asyncio.run`, but it waits for no task or thread. `main` calls `clean_up_loop`."""
     loop = loop or asyncio.new_event_loop()
+    loop.set_default_executor(TrackingExecutor(thread_name_prefix="asyncio"))
     try:
         asyncio.set_event_loop(loop)
         task = loop.create_task(main)

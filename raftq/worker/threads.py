@@ -1,10 +1,27 @@
-"""The thread pool in which a worker runs plain (not async) handlers. Threads start only when they are needed."""
+"""A worker's thread pools: one for plain (not async) handlers, and one for what async ones pass to `to_thread`."""
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import ContextVar
 from queue import SimpleQueue
+from typing import Any, Final
 
 from raftq.worker.logs import log
+
+thread_calls: Final[ContextVar[set[Future[Any]] | None]] = ContextVar("raftq_thread_calls", default=None)
+"""The unfinished calls that the current job has passed to the default executor, if it keeps track of them."""
+
+
+class TrackingExecutor(ThreadPoolExecutor):
+    """The default executor of the handlers' event loop. It notes each call in the caller's `thread_calls`."""
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future = super().submit(fn, *args, **kwargs)
+        if (calls := thread_calls.get()) is not None:
+            calls.add(future)
+            future.add_done_callback(calls.discard)
+        return future
 
 
 class HandlerThreads:
