@@ -103,5 +103,7 @@ WITHDRAWALS: Final = tuple(each.reason for each in _ALL if each.is_withdrawal)
 COUNTED_AS_ACKED: Final = frozenset(each.reason for each in _ALL if each.status == "acked")
 FORMER_DEAD_LETTERS: Final = frozenset(each.reason for each in _ALL if each.status == "dead")
 NOT_DROPPED: Final = frozenset(each.reason for each in _ALL if each.drop == "none")
+UNHANDLED: Final = frozenset(ENDINGS) - FAILURES - NOT_DROPPED - FORMER_DEAD_LETTERS - {REPEATED}
+"""The message was taken away before a consumer had succeeded with it, or had finally failed."""
 REMOVALS: Final = tuple(each.reason for each in _ALL if each.readers == "removed")
 """REMOVE_MESSAGES stores its reason as a position in this tuple, so a new removal is declared last."""

@@ -237,3 +237,5 @@ MEMBER_ENCRYPTION: Final = Rule(10, "asking which queues are encrypted")
 """A node tells a flow's sender which of its application's queues are encrypted. No state changes."""
 HISTORY_MARKS: Final = Rule(10, "marking the history for a standby")
 """The metadata records a mark after each cut, and a standby stores the mark of its checkpoint."""
+UNHANDLED_ORIGINALS: Final = Rule(10, "remembering that a dedup id's message was cancelled")
+"""A partition knows for its whole dedup window which of the ids' messages have ended unhandled."""

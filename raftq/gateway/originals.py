@@ -27,4 +27,4 @@ async def find_original(
     Raises: RaftqError.
     """
     found = await ControlRequests(client).find_original(queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
-    return None if found is None else OriginalPosition(*found)
+    return None if found is None else OriginalPosition(*found.position)

@@ -10,7 +10,7 @@ from raftq.client.administration.listings import list_names, list_stats
 from raftq.client.administration.queues import list_known_queues
 from raftq.client.administration.stats import QueueStats, with_dead_letter_depth
 from raftq.client.client import BaseClient
-from raftq.client.internal.originals import find_original
+from raftq.client.internal.originals import Original, find_original
 from raftq.client.lifetime import announce_outages
 from raftq.client.results import Listing, QueueSummary
 from raftq.client.transport.paging import fetch_pages
@@ -82,9 +82,9 @@ class ControlRequests:
         return await changed_filter(self._router, queue, subscription, partition, self._seconds)
 
     async def find_original(
-        self, queue: str, *, key: bytes, dedup_id: str, compares_key: bool
-    ) -> tuple[int, int] | None:
-        """Return the partition and offset of the message that one with this key and id would duplicate.
+        self, queue: str, *, key: bytes | None, dedup_id: str, compares_key: bool = False
+    ) -> Original | None:
+        """Return the message that one with this key and id would duplicate.
 
         With `compares_key`, it counts only if it is known to have the same key.
         """

@@ -525,10 +525,11 @@ class FindOriginal(QueueRequest):
     key: NotRequired[Annotated[bytes, Field(low=1, high=MAX_KEY_BYTES)] | None]
 
 
-Original = TypedDict("Original", {"offset": int | None})
+Original = TypedDict("Original", {"offset": int | None, "unhandled": NotRequired[bool]})
 FIND_ORIGINAL = Operation("find_original", FindOriginal, Original, "send", "partition leader", linearizable=True)
 """The offset of the first message with this `dedup_hash` in the queue's `dedup_window`, or null. With
-`key`, it is also null if that message has another key, or if the leader can no longer read it."""
+`key`, it is also null if that message has another key, or if the leader can no longer read it.
+`unhandled` is true if its status no longer shows that it was cancelled, expired or otherwise removed."""
 
 
 class LongCall(TypedDict, total=False):

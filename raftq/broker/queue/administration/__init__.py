@@ -7,6 +7,7 @@
     tick, expiry                      timers; `legacy` is the tick of feature levels 1 and 2
     retention, trimming, removal      log truncation; a log's retention; retention by key and `delete_key`
     folding, idle_state, cleanup      drop records that are no longer needed
+    unhandled                         keeps of those records what the senders of duplicates need
 
 The other modules only read: `queries`, `backlog`, `details`, `statuses`, `key_waits`, `waits`, `leftovers`, `retained`,
 `skipped`, `unsettled` and `withholding`.

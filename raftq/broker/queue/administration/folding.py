@@ -21,6 +21,7 @@ from itertools import islice
 from typing import Final
 
 from raftq.base.reserved_names import UNFOLDED_UNTIL_CURSOR
+from raftq.broker.queue.administration import unhandled
 from raftq.broker.queue.state.group import QueueGroupState, is_unsorted
 from raftq.broker.queue.state.partition import FoldProgress, Partition
 from raftq.broker.queue.structures.ranges import union
@@ -68,10 +69,10 @@ def _advance(state: QueueGroupState, partition: Partition, now: int, most: int) 
     is_folding, fold_from, refold_from = partition.folding
     if (start := partition.bounds.skip_unneeded(fold_from)) < limit:
         fold_from = _reach(partition, start, limit, most)
-        work += _fold(partition, start, fold_from)
+        work += _fold(state, partition, start, fold_from)
     elif (start := partition.bounds.skip_unneeded(refold_from)) < limit:
         stop, before = _reach(partition, start, limit, most), _progress(partition)
-        work += _fold(partition, start, stop)
+        work += _fold(state, partition, start, stop)
         refold_from = stop if stop < limit else 0
         is_folding = stop < limit and _progress(partition) != before
     else:
@@ -118,9 +119,12 @@ def _reach(partition: Partition, start: int, stop: int, most: int) -> int:
     return stop
 
 
-def _fold(partition: Partition, start: int, stop: int) -> int:
+def _fold(state: QueueGroupState, partition: Partition, start: int, stop: int) -> int:
     """Fold the messages of [start, stop) that nobody needs, and return the work done."""
-    return _fold_gone(partition, partition.gone(start, stop))
+    gone = partition.gone(start, stop)
+    for part in gone if partition.dedup else ():
+        unhandled.note_discards(state, partition, *part)
+    return _fold_gone(partition, gone)
 
 
 def _fold_gone(partition: Partition, gone: Iterable[tuple[int, int]]) -> int:

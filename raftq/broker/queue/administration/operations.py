@@ -24,7 +24,7 @@ from raftq.base.filters.revisions import rule_of_filters
 from raftq.base.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, ProducerId
 from raftq.base.limits import MAX_ACK_RANGES, MAX_CURSORS, MAX_PRODUCERS, MAX_SUBSCRIBE_RANGES
 from raftq.base.queue_options import DELIVERY_OPTIONS
-from raftq.broker.queue.administration import filter_rules, jumping, matching
+from raftq.broker.queue.administration import filter_rules, jumping, matching, unhandled
 from raftq.broker.queue.administration.reconfigure import apply_to_backlog
 from raftq.broker.queue.commands.core import (
     EARLIEST,
@@ -582,6 +582,7 @@ def purge_dead(state: QueueGroupState, _: Meta, command: PurgeDead) -> Result[Pu
     partition, subscription = found
     state.touch(partition)
     dead = list(subscription.dead.chosen("", (), 0))
+    unhandled.note_dead(state, partition, subscription, dead)
     discard_dead(partition, subscription, dead, PURGED_DEAD)
     return Applied(Purged(sum(span.stop - span.start for span in dead)))
 
@@ -608,6 +609,7 @@ def forward(state: QueueGroupState, meta: Meta, command: Forward) -> Result[Forw
     dead, before = subscription.dead, subscription.dead.shipment
     forwarding = dead.end_forwarding()
     if before is not None and before.has_arrived_before(command.shipment):
+        unhandled.note_dead(state, partition, subscription, forwarding)
         discard_dead(partition, subscription, forwarding, FORWARDED)
     chosen = list(dead.chosen("", command.ranges, 0)) if command.ranges else []
     dead.start_forwarding(chosen, command.shipment)

@@ -26,7 +26,7 @@ from typing import Final
 from raftq.base import levels
 from raftq.base.ids import Index, Micros, Offset, QueueId
 from raftq.base.ids import Partition as PartitionNumber
-from raftq.broker.queue.administration import folding
+from raftq.broker.queue.administration import folding, unhandled
 from raftq.broker.queue.administration.skipped import skipped, unexplained
 from raftq.broker.queue.commands.holds import SetHold
 from raftq.broker.queue.commands.packing import OFFSET_MAX
@@ -290,6 +290,7 @@ def truncate_history(state: QueueGroupState, meta: Meta, command: ReleaseHistory
         partition = state.partitions.get(found[:2])
         if partition is not None and found.offset > found.before:
             state.touch(partition)
+            unhandled.note_discards(state, partition, found.before, found.offset)
             partition.truncate_below(found.offset)
             messages += partition.jumps.messages_between(found.before, found.offset)
         if partition is not None:

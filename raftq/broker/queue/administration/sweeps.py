@@ -28,7 +28,7 @@ from typing import Final
 from raftq.base import levels
 from raftq.base.endings import PURGED, PURGED_DEAD, QUEUE_DELETED, SETTLED_BEFORE
 from raftq.base.limits import MAX_SWEEPS, SECOND
-from raftq.broker.queue.administration import matching, operations, seeking, trimming
+from raftq.broker.queue.administration import matching, operations, seeking, trimming, unhandled
 from raftq.broker.queue.commands.sweep import (
     CLOSE,
     COUNT_DEAD,
@@ -165,6 +165,7 @@ class _SweepRunner:
 
     def _purge_dead(self) -> None:
         dead = self._next_dead()
+        unhandled.note_dead(self._state, self._partition, self._subscription, dead)
         operations.discard_dead(self._partition, self._subscription, dead, PURGED_DEAD)
         self._count(dead)
 

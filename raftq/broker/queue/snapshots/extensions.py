@@ -148,7 +148,8 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
 }
 
 MOVED_PARTITION: Final = EXPORTED_PARTITION | {
-    "delivered_times": SnapshotField(_delivered_times, _restore_delivered_times)
+    "delivered_times": SnapshotField(_delivered_times, _restore_delivered_times),
+    "unhandled": _ranges("unhandled"),
 }
 """A move within a cluster has fields that a copy does without, because it must load at feature level 9 too."""
 

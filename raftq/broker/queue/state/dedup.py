@@ -174,6 +174,16 @@ class DedupIndex:
         batch = bisect_right(batches, serial, self._first_batch, key=self._end_of)
         return self._offset_of(known) if self._time_of(batch) > now - window else None
 
+    def first_offset(self, *, default: int) -> int:
+        """The offset of the oldest id's message."""
+        return self._offset_at(self._first) if self else default
+
+    def offsets_between(self, start: int, stop: int) -> "array[int]":
+        """The ascending offsets in [start, stop) of the ids' first messages."""
+        serials = range(self._ids.end)
+        low, high = (bisect_left(serials, each, self._first, key=self._offset_at) for each in (start, stop))
+        return array("Q", b"".join(self._offsets.between(low, high)))
+
     def entries(self) -> Iterator[tuple[bytes, int, int]]:
         """Yield each id with the offset and the log time of its first message, oldest first."""
         start = self._first
@@ -221,7 +231,10 @@ class DedupIndex:
 
     def _offset_of(self, known: bytes) -> int | None:
         serial = self._serial_of(known)
-        return None if serial is None else int(_OFFSET.unpack(self._offsets[serial])[0])
+        return None if serial is None else self._offset_at(serial)
+
+    def _offset_at(self, serial: int) -> int:
+        return int(_OFFSET.unpack(self._offsets[serial])[0])
 
     def _serial_of(self, known: bytes) -> int | None:
         wanted = xxh3_64_intdigest(known, self._seed) & _U32

@@ -104,6 +104,7 @@ class Partition:
         "subscriptions",
         "timers",
         "traits",
+        "unhandled",
         "version",
         "versions",
     )
@@ -154,6 +155,8 @@ class Partition:
         self.evicted = empties.EVICTED
         """What is remembered of the producers that were evicted from a full table."""
         self.dedup = empties.DEDUP
+        self.unhandled = empties.RANGES
+        """Those of the ids' messages that have ended unhandled; see `administration.unhandled`."""
         # The key index: the offset of each key's last message.
         self.versions = KeyVersions() if config.index_keys else None
 

@@ -19,4 +19,6 @@ async def _find_original(call: ServerCall, fields: ops.FindOriginal) -> ops.Orig
     key = fields.get("key")
     if offset is not None and key and KeyReader(call.group).read(partition, offset) != key:
         offset = None
+    if offset is not None and partition.unhandled.overlaps(offset, offset + 1):
+        return {"offset": offset, "unhandled": True}
     return {"offset": offset}
