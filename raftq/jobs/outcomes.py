@@ -22,7 +22,7 @@ from raftq.jobs.calls.job_state import job_state, latest_record, state_of
 from raftq.jobs.calls.reading import ATTEMPTS_SPENT
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.values.hints import ANY, TypeHint
-from raftq.jobs.values.results import may_name_class, read_result, write_result
+from raftq.jobs.values.results import read_result, write_result
 from raftq.jobs.values.value_free import class_names, describe_without_values
 from raftq.worker.logs import describe, escape, log
 
@@ -95,12 +95,10 @@ class JobOutcome(msgspec.Struct, kw_only=True):
             check_values([value])
         except (NestedTooDeeply, MessageTooLarge) as error:  # Neither quotes the value.
             return self._without_value(describe(error)).encode()
-        if not may_name_class(returns):
-            with suppress(Exception):  # A plain result is not searched for typed values.
-                return msgspec.structs.replace(self, value=value).encode()
         try:
             data, shape, misfit = write_result(value, returns)
-            check_values([data])
+            if data is not value:
+                check_values([data])
             if misfit is not None:
                 log.warning(
                     "the result of the job %s of %s is stored as plain JSON; correct the task's "

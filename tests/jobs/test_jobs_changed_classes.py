@@ -27,7 +27,6 @@ from raftq.jobs import InvalidCall, JobFailed
 from raftq.jobs.calls.format import body_with_digest, decode, encode, shortest_body
 from raftq.jobs.outcomes import JobOutcome, without_shape
 from raftq.jobs.values.hints import TypeHint
-from raftq.jobs.values.remote_names import warn_of_other_names
 from raftq.jobs.values.shapes import shape_digest
 
 cluster, client, create, prefix = world.cluster, world.client, world.create, world.prefix
@@ -177,14 +176,15 @@ def test_a_remote_sender_may_use_other_types_than_the_worker():
         as_argument({"id": ID, "more": 1}, REMOTE, record(id=UUID))
 
 
-def test_a_remote_sender_may_have_its_own_names(caplog):
-    warn_of_other_names.cache_clear()
-    for _ in range(2):
-        assert as_argument(Level.MEDIUM, REMOTE, Urgency) is Urgency.NORMAL
-    assert caplog.text.count("by value or position") == 1
-    short, long = Flag("Rights", "R W"), Flag("Rights", "READ WRITE")
-    assert as_argument(short.R | short.W, REMOTE, long) == long.READ | long.WRITE
-    assert as_argument(named(x=int, y=int)(1, 2), REMOTE, named(lat=int, lon=int)).lon == 2
+def test_a_remote_name_is_never_read_by_its_value_or_position():
+    for sent, own in [
+        (Level.MEDIUM, Urgency),
+        (Level.MEDIUM, Literal[Urgency.NORMAL]),
+        (Flag("Rights", "R W").R, Flag("Rights", "READ WRITE")),
+        (named(x=int, y=int)(1, 2), named(lat=int, lon=int)),
+    ]:
+        with pytest.raises(InvalidCall, match=r"no member|unknown field"):
+            as_argument(sent, REMOTE, own)
     assert as_argument(Level.LOW, REMOTE, Color | Urgency) is Urgency.LOW
     assert as_argument(Level.HIGH, REMOTE, IntEnum("Level", "LOW") | int) == 3
     sent = record(level=Level, more=int)(Level.LOW, 1)
@@ -223,25 +223,6 @@ def test_a_remote_number_that_may_be_no_member_is_not_renumbered():
 def test_a_remote_member_that_is_refused_does_not_become_another(new):
     with pytest.raises(InvalidCall, match="no member DELETE"):
         as_argument(Old.DELETE, REMOTE, new)
-    assert as_argument(Level.MEDIUM, REMOTE, Literal[Urgency.NORMAL]) is Urgency.NORMAL
-
-
-def test_a_remote_on_failure_may_have_its_own_names(create):
-    jobs, other, seen = create(), create(), []
-    german = Enum("Farbe", "ROT GRUEN BLAU")
-
-    @jobs.task(name="paint", delivery_limit=1, on_failure=jobs.remote("note", queue="notes"))
-    def paint(level: Level, color: Color):
-        raise ValueError(level, color)
-
-    @other.task(name="note", queue="notes")
-    def note(level: Urgency, color: german):
-        seen.extend([level.name, color.name])
-
-    paint.enqueue(Level.MEDIUM, Color.RED)
-    jobs.worker(burst=True).run()
-    other.worker(burst=True).run()
-    assert seen == ["NORMAL", "ROT"]
 
 
 Item = TypeVar("Item")

@@ -23,7 +23,7 @@ import pytest
 from jobs_world import working
 from support.waiting import until
 
-from raftq.jobs import InvalidCall, JobFailed, Jobs
+from raftq.jobs import InvalidCall, JobFailed, Jobs, current
 
 cluster, create, prefix = world.cluster, world.create, world.prefix
 
@@ -304,12 +304,47 @@ def test_a_field_waits_for_a_worker_that_can_evaluate_its_annotation(create):
         (dict, {1: Box(AMBIGUOUS)}, {"1": {"item": "2030-10-27T02:30:00+01:00"}}),
         (Any, [Shape.LINE, Cat(DAY)], [[1, 2], {"born_on": "2030-01-02", "type": "c"}]),
         (Box[Any], Box(ID), Box(str(ID))),
-        (dict[int, tuple[int]], {1: (2,)}, {"1": [2]}),
-        (dict[int, Any], {1: Color.RED}, {"1": "red"}),
+        (dict, {1: 2, None: 3}, {"1": 2, "null": 3}),
+        (dict[int, Any], {1: Color.RED}, {1: "red"}),
     ],
 )
 def test_a_result_keeps_its_json_form_where_no_class_is_named(annotation, value, expected):
     assert returned(annotation, value) == expected
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (dict[int, int], {17: 500}),
+        ("dict[int, int] | None", {17: 500}),
+        (list[dict[float, str]], [{0.5: "half"}]),
+        (dict[str, dict[bool, int]], {"17": {True: 1}}),
+        (dict[int | None, int], {None: 1, 2: 3}),
+    ],
+)
+def test_the_keys_of_a_result_arrive_like_those_of_an_argument(annotation, value):
+    assert repr(echoed(annotation, value)) == repr((value, value))
+
+
+@pytest.mark.parametrize("is_testing", [False, True])
+def test_the_next_step_of_a_flow_gets_the_keys_that_were_returned(create, is_testing):
+    jobs = create()
+
+    @jobs.task(name="discounts")
+    def discounts() -> dict[int, int]:
+        return {17: 500}
+
+    @jobs.task(name="total")
+    def total(product: int) -> dict[int, int]:
+        return {product: 2000 - current().previous[0].result().get(product, 0)}
+
+    with jobs.testing() if is_testing else working(jobs) as mode:
+        with jobs.flow() as flow:
+            flow.add(discounts)
+            flow.then(total, 17)
+        if is_testing:
+            mode.drain()
+        assert flow.job.result(60) == {17: 1500}
 
 
 def test_each_argument_finds_its_parameter_under_a_decorator():

@@ -7,7 +7,6 @@ A `ShapeNode` describes one version of the enum; `translating.py` is the caller.
 from typing import Any
 
 from raftq.jobs.values.refusals import Misfit
-from raftq.jobs.values.remote_names import differ_only_in_names, warn_of_other_names
 from raftq.jobs.values.shapes import ShapeNode
 
 
@@ -23,21 +22,6 @@ def translate_member(data: Any, sent: ShapeNode, own: ShapeNode) -> Any:
             raise Misfit(f"{own.name} has no member {data}")
     elif not keeps_members(sent, own) or (_names(data, own) and not isinstance(data, str)):
         raise Misfit(f"the members of {own.name} have changed, and the value names none of them")
-    return data
-
-
-def translate_remote_member(data: Any, sent: ShapeNode, own: ShapeNode, whole: ShapeNode) -> Any:
-    """Like `translate_member`, for a sender that may have its own names. Raises: Misfit.
-
-    If `own` is a `Literal`, only its `whole` enum can show that the members were renumbered.
-    """
-    try:
-        return translate_member(data, sent, own)
-    except Misfit:
-        has_value = own.kind == "flag" or _names(data, own)
-        if not has_value or not differ_only_in_names(sent, whole):
-            raise
-    warn_of_other_names(sent.name, own.name)
     return data
 
 

@@ -37,10 +37,10 @@ TYPED: Final = 2
 """The value needs conversion, and only an annotation can restore it."""
 
 
-def kind_of(value: object, *, key_types: tuple[type, ...] = (str,)) -> int:
+def kind_of(value: object) -> int:
     """Return `PLAIN`, `HINTED` or `TYPED`: the highest kind of any part of the value.
 
-    Dict keys of `key_types` count as plain. Raises: RecursionError.
+    A key other than text needs conversion. Raises: RecursionError.
     """
     if type(value) in JSON_SCALARS:
         return PLAIN
@@ -49,7 +49,7 @@ def kind_of(value: object, *, key_types: tuple[type, ...] = (str,)) -> int:
     if isinstance(value, dict):
         for key in value:
             if type(key) is not str:
-                if not isinstance(key, key_types):
+                if not isinstance(key, str):
                     return TYPED
                 kind = max(kind, kind_of(key))
         items = value.values()
@@ -63,7 +63,7 @@ def kind_of(value: object, *, key_types: tuple[type, ...] = (str,)) -> int:
     else:
         return TYPED
     for item in items:
-        if type(item) not in JSON_SCALARS and (inner := kind_of(item, key_types=key_types)) > kind:
+        if type(item) not in JSON_SCALARS and (inner := kind_of(item)) > kind:
             if inner == TYPED:
                 return TYPED
             kind = inner

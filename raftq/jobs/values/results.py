@@ -4,12 +4,9 @@ The work is done by then, so this accepts lossy values that `enqueue` would refu
 JSON description of the annotation, stored so that a reader with changed types can still interpret the value.
 """
 
-import re
 from contextlib import suppress
-from functools import lru_cache
 from itertools import product
-from types import NoneType
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -23,13 +20,6 @@ from raftq.jobs.values.shapes import Shape, local_shape
 from raftq.jobs.values.translating import is_unchanged, read_changed
 from raftq.jobs.values.writing import write
 
-_PLAIN_KEYS: Final = (str, int, float, NoneType)
-"""The types of dict keys that count as plain in a result, where `json` turns them into text."""
-
-_PLAIN_WORDS: Final = frozenset({
-    "class", "typing", "Any", "Optional", "None", "object", "str", "int", "float", "bool", "list", "dict",
-})  # fmt: skip
-
 
 class WrittenResult(NamedTuple):
     """The JSON form of a return value."""
@@ -41,15 +31,9 @@ class WrittenResult(NamedTuple):
     """Why the annotation could not bring the value back, so that it stays in its JSON form."""
 
 
-@lru_cache(1024)
-def may_name_class(hint: TypeHint) -> bool:
-    """Whether a result is worth searching for enums. It evaluates nothing, so it imports nothing."""
-    return not _PLAIN_WORDS.issuperset(re.findall(r"\w+", str(hint.annotation)))
-
-
 def write_result(value: Any, hint: TypeHint) -> WrittenResult:
     """Write a result in the first form that survives a round trip. Raises: Exception if each loses a part."""
-    kind = kind_of(value, key_types=_PLAIN_KEYS)
+    kind = kind_of(value)
     if kind == PLAIN:
         return WrittenResult(value)
     # The shorter form comes first, because a reader without the task sees it as it is.
@@ -58,7 +42,7 @@ def write_result(value: Any, hint: TypeHint) -> WrittenResult:
             data = write(value, is_exact=is_exact, is_extended=is_extended)
             received = read(data, hint, is_extended=is_extended)
             check_same(value, received)
-            if kind == TYPED or kind_of(received, key_types=_PLAIN_KEYS) != PLAIN:
+            if kind == TYPED or kind_of(received) != PLAIN:
                 return WrittenResult(data, shape_to_send(data, [hint], is_extended=is_extended))
     if kind != TYPED:
         return WrittenResult(value)

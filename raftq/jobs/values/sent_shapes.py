@@ -47,7 +47,7 @@ def shape_to_send(
 ) -> dict[str, Any]:
     """The shape of the annotations by which `data` was written, as JSON.
 
-    With `keeps_numbering`, numbered enums keep their unused members, which `remote_names.py` compares.
+    With `keeps_numbering`, numbered enums keep their unused members, by which a worker of 0.9.0 notices a renumbering.
     """
     local = local_shape(hints, is_extended=is_extended)
     # A serializer may write a member or a field in a way that the search would miss.

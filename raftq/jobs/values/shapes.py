@@ -135,8 +135,6 @@ class LocalShape:
         """By a union and its member, the annotation that reads the member."""
         self.converted_fields: set[tuple[str, str]] = set()
         """The class name and JSON key of each field that the application's validators see before its type does."""
-        self.whole_enums: dict[Ref, ShapeNode] = {}
-        """For each `Literal` of enum members, the enum with all its members."""
         self.has_serializers = False
         self.is_complete = True
         self._is_extended = is_extended
@@ -164,9 +162,6 @@ class LocalShape:
         self._nodes.append(ShapeNode("union"))
         if len(members) == 1:
             self._nodes[ref] = self._node(members[0], is_in_model=is_in_model)
-            if members[0].origin is Literal and self._nodes[ref].kind in ENUMS:
-                enum = type(get_args(members[0].annotation)[0])
-                self.whole_enums[ref] = _enum(enum, enum.__members__.values())
             return ref
         for member in members:
             part = self._add(member, is_in_model=is_in_model)

@@ -9,7 +9,7 @@ Rules:
    the application's own validator can convert. Otherwise bytes would arrive as their base64.
 3. A field that the reader lacks is refused. A result may lose it, unless it looks renamed.
 4. A sender that only names the task (a remote task) has never seen the annotation, so its types are no promise.
-   Rule 2 does not apply, and `remote_names.py` has an exception to rule 1.
+   Rule 2 does not apply.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,7 +18,7 @@ from itertools import chain, repeat
 from typing import Any
 
 from raftq.jobs.values.comparing import check_no_field_dropped
-from raftq.jobs.values.enums import has_namesake, keeps_members, translate_member, translate_remote_member
+from raftq.jobs.values.enums import has_namesake, keeps_members, translate_member
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.kinds import JSON_SCALARS
 from raftq.jobs.values.markers import ChosenUnionMember, FieldsByName, ParsedKey
@@ -27,7 +27,6 @@ from raftq.jobs.values.models import UNSET_KEY
 from raftq.jobs.values.positions import MODELS, JsonPosition, UnsetFields
 from raftq.jobs.values.reading import read_translated
 from raftq.jobs.values.refusals import Misfit
-from raftq.jobs.values.remote_names import common_names, differ_only_in_names, warn_of_other_names
 from raftq.jobs.values.retyping import is_plain_value, may_be_coerced, retyped
 from raftq.jobs.values.shapes import (
     ARRAYS,
@@ -85,7 +84,6 @@ class _Translation:
         self._own = own.shape
         self._member_hints = own.member_hints
         self._converted_fields = own.converted_fields
-        self._whole_enums = own.whole_enums
         self._is_result = is_result
         self._sent_matcher = ShapeMatcher(sent)
         self._own_matcher = ShapeMatcher(own.shape)
@@ -191,7 +189,7 @@ class _Translation:
             return (
                 _labels_in(self._own, option) == labels,
                 has_same_kind,
-                len(common_names(node, self._own.node(option))),
+                len(_names_in(node) & _names_in(self._own.node(option))),
                 self._own_matcher.fit(data, option),
             )
 
@@ -231,8 +229,6 @@ class _Translation:
         if own.kind == UNTYPED and (self._is_result or sent.kind == UNTYPED):
             return self._with_defaults(data, sent_ref) if self._sent.is_extended else data
         if sent.kind in ENUMS and own.kind in ENUMS:
-            if self._sent.is_inferred:
-                return translate_remote_member(data, sent, own, self._whole_enums.get(own_ref, own))
             return translate_member(data, sent, own)
         if "RootModel" in (sent.kind, own.kind):
             return self._with_unset(self._root, data, sent_ref, own_ref, position)
@@ -315,10 +311,7 @@ class _Translation:
 
     def _array(self, data: list[Any], sent: ShapeNode, own: ShapeNode, position: JsonPosition) -> Any:
         if sent.kind == own.kind == "NamedTuple":
-            has_other_names = self._sent.is_inferred and sent.fields.keys() - own.fields.keys()
-            if not has_other_names or not differ_only_in_names(sent, own):
-                return self._named_tuple(data, sent, own, position)
-            warn_of_other_names(sent.name, own.name)
+            return self._named_tuple(data, sent, own, position)
         if own.kind == "set" and sent.kind != "set" and len(set(map(repr, data))) < len(data):
             self._retyped(data, sent, own, position)
         sent_refs, own_refs = item_refs(sent, len(data)), item_refs(own, len(data))
@@ -413,6 +406,11 @@ def _are_both(kinds: frozenset[str], sent: ShapeNode, own: ShapeNode) -> bool:
     if own.kind == UNTYPED:
         return sent.kind in kinds & (PLAIN_KINDS | {"NamedTuple"})
     return own.kind in kinds and (sent.kind in kinds or sent.kind == UNTYPED)
+
+
+def _names_in(node: ShapeNode) -> set[str]:
+    """Return the names that a type's JSON leaves out: an enum's members, or a named tuple's fields."""
+    return set(node.fields if node.kind == "NamedTuple" else node.members)
 
 
 def _is_closed(node: ShapeNode) -> bool:
