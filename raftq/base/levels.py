@@ -239,3 +239,5 @@ HISTORY_MARKS: Final = Rule(10, "marking the history for a standby")
 """The metadata records a mark after each cut, and a standby stores the mark of its checkpoint."""
 UNHANDLED_ORIGINALS: Final = Rule(10, "remembering that a dedup id's message was cancelled")
 """A partition knows for its whole dedup window which of the ids' messages have ended unhandled."""
+SCHEDULES: Final = Rule(10, "remembering the ticks of schedules")
+"""The metadata has a record of each schedule of recurring messages."""

@@ -15,6 +15,7 @@ alone and is idempotent, so any leader can resume it after a crash.
     partition_moves                starting and deciding the moves of partitions
     departures, standbys, backups  queues that leave the cluster; standby queues; a backup's lock
     epochs                         the marks by which a standby learns that history has not gone back
+    schedules                      the last ticks of recurring messages
     floors                         where new partitions begin after history has gone back
     lost_moves                     what the loss of a group does to the moves of partitions
     rebalance, transactions        a requested rebalance; the queues that it must keep together

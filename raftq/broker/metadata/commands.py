@@ -23,6 +23,7 @@ from raftq.base.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX
 from raftq.base.placement.federation import ClusterName, ClusterRecord, Destination, Layout, PublicUrl, QueueRecord
 from raftq.base.placement.shards import ClusterHex, ShardMap
 from raftq.base.queue_options import needed_level
+from raftq.base.schedules import ScheduleRecord
 from raftq.base.security.permissions import names_subscription
 from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.broker.metadata import plain
@@ -863,6 +864,21 @@ class MarkHistory(Command, frozen=True, tag="mark_history"):
     needs = levels.HISTORY_MARKS
 
     epoch: Amount
+
+
+class PutSchedule(Command, frozen=True, tag="put_schedule"):
+    """Store `record` in place of the one with the key `replaces`, if that has the same revision.
+
+    A new record is stored only while the same schedule has `namesakes` records, all of which its sender may not
+    use. So two senders that begin at once, with different queues, share one.
+    """
+
+    needs = levels.SCHEDULES
+
+    record: ScheduleRecord
+    replaces: str = ""
+    namesakes: Amount = 0
+    forget: bool = False
 
 
 class PromoteStandbys(_StandbyCommand, frozen=True, tag="promote_standbys"):

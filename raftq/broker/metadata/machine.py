@@ -12,6 +12,7 @@ from xxhash import xxh3_128
 from raftq.base import levels
 from raftq.base.ids import ClusterId, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
 from raftq.base.placement.federation import ClusterRecord, QueueRecord
+from raftq.base.schedules import ScheduleRecord
 from raftq.base.security.records import SecurityTables
 from raftq.broker.metadata import (
     backups,
@@ -32,6 +33,7 @@ from raftq.broker.metadata import (
     queues,
     rebalance,
     recoveries,
+    schedules,
     shard_map,
     shard_work,
     standbys,
@@ -122,6 +124,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.LeaseBackup: backups.set_backup_lease,
     commands.RestoreUser: users.restore,
     commands.MarkHistory: epochs.mark,
+    commands.PutSchedule: schedules.put,
     commands.CreateStandby: standbys.create,
     commands.ClaimStandby: standbys.claim,
     commands.ChangeStandby: standbys.change,
@@ -433,6 +436,11 @@ class MetadataMachine:
     def repair(self) -> RepairMarker | None:
         """The placement repair in progress after a forced recovery, if any."""
         return self._tables.repairs.get(0)
+
+    @property
+    def schedules(self) -> dict[str, ScheduleRecord]:
+        """The records of schedules by key; read only."""
+        return self._tables.schedules
 
     @property
     def transaction_use(self) -> dict[QueueId, TransactionUse]:

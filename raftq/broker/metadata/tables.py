@@ -24,6 +24,7 @@ from raftq.base.ids import METADATA_GROUP, ClusterId, GroupId, NodeIncarnation, 
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.placement import Ring
 from raftq.base.placement.federation import ClusterRecord, QueueRecord
+from raftq.base.schedules import ScheduleRecord, key_of
 from raftq.base.security.records import AccessKeyRow, Account, CreatorRow, PolicyRow, QuotaRow, SecurityState, TokenRow
 from raftq.broker.metadata import plain
 from raftq.broker.metadata.records import (
@@ -89,6 +90,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "standbys": Standby,
     "floors": Floor,
     "epochs": Epoch,
+    "schedules": ScheduleRecord,
 }
 """Tables added after feature level 1, with their row type. Each is an attribute of `Tables`: a dict
 of frozen, array-like rows keyed by their first field."""
@@ -146,6 +148,7 @@ class Tables:
         self.standbys: dict[QueueId, Standby] = {}  # Passive copies of other clusters' queues.
         self.floors: dict[QueueId, Floor] = {}
         self.epochs: dict[int, Epoch] = {}  # What copies of this cluster have marked of its history.
+        self.schedules: dict[str, ScheduleRecord] = {}
         self.queue_changes: list[QueueChange] = []
         """Changes made by the command being applied. The state machine empties the list."""
         self.decided_moves: list[PartitionMove] = []
@@ -341,6 +344,9 @@ class Tables:
         self.transaction_use.pop(queue.queue, None)
         self.standbys.pop(queue.queue, None)
         self.floors.pop(queue.queue, None)
+        if queue.name not in self.federation_queues:
+            for record in self.schedules_of(queue.name):
+                del self.schedules[record.key]
         self.end_policy(queue.name)
         self._count(queue, -1)
         self.version += 1
@@ -382,6 +388,10 @@ class Tables:
     def queue_named(self, name: str) -> Queue | None:
         queue = self.names.get(name)
         return None if queue is None else self.queues[queue]
+
+    def schedules_of(self, queue: str) -> list[ScheduleRecord]:
+        prefix = key_of(queue, "")
+        return [self.schedules[key] for key in self.schedules if key.startswith(prefix)]
 
     def ring(self) -> Ring | None:
         """The active groups that host partitions, as a hash ring; None if there is none."""
