@@ -265,15 +265,6 @@ def _keep_shared_structures_empty():
 
 
 @pytest.fixture(autouse=True)
-def _ignore_the_dev_cluster():
-    """A `Jobs` without a URL must not send to a developer's own `raftq dev`."""
-    with pytest.MonkeyPatch.context() as patch:
-        if dev_cluster := sys.modules.get("raftq.jobs.dev_cluster"):
-            patch.setattr(dev_cluster, "ADDRESSES", ())
-        yield
-
-
-@pytest.fixture(autouse=True)
 def _restore_logging():
     """Undo `logs.configure`, whose handler would outlive the test's standard error."""
     log = logging.getLogger("raftq")

@@ -13,6 +13,7 @@ Rules:
 3. Labels are not in the table. Each is stored as one more key, and every copy keeps them.
 """
 
+import math
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
@@ -339,6 +340,8 @@ BY_GROUP: Final = tuple(sorted(_TABLE, key=lambda each: GROUPS.index(each.group)
 DELIVERY_OPTIONS: Final = tuple(each.name for each in _TABLE if each.needs is levels.FAIR_QUEUES)
 """Fairness, delivery limits and the pause."""
 KEY_OPTIONS: Final = tuple(each.name for each in _TABLE if each.is_by_key)
+RAISABLE_OPTIONS: Final = ("delivery_limit", "dedup_window", "retain_seconds")
+"""An update with `only_raise` can change these."""
 ORDER_OPTIONS: Final = tuple(sorted(each.name for each in _TABLE if each.fixed == "order"))
 ENCODING_OPTIONS: Final = tuple(each.name for each in _TABLE if each.fixed == "encoding")
 LINK_OPTIONS: Final = tuple(each.name for each in _TABLE if each.values is _QUEUE)
@@ -349,6 +352,19 @@ def needed_level(config: Mapping[str, object]) -> int:
     """The feature level that a stored configuration needs."""
     rules = (STORED[name].needs for name in config if name in STORED)
     return max((rule.level for rule in rules if rule), default=1)
+
+
+def higher_options(config: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Those of the options, each a count or seconds, that exceed their values in a stored configuration."""
+    higher = {}
+    for name, value in options.items():
+        option = OPTIONS[name]
+        unset = math.inf if option.unset == "Unlimited" else 0
+        wanted = round((value or 0) * (SECOND if option.values.kind == "duration" else 1))
+        present = config.get(option.stored_name, option.values.default)
+        if (wanted or unset) > (present or unset):
+            higher[name] = value
+    return higher
 
 
 def options_of(config: Mapping[str, Any]) -> dict[str, Any]:

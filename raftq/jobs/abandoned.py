@@ -38,8 +38,6 @@ class QueueOwnership(NamedTuple):
     """The names in the cluster of the queues that the application still uses."""
     owns_task: Callable[[str], bool]
     """Whether a task with this name belongs to the application, or seems to have belonged to it."""
-    labels_queues: bool
-    """Whether the application labels the queues that it creates with its prefix."""
 
 
 def package_of(task_name: str) -> str:
@@ -59,7 +57,6 @@ def jobs_application(settings: Settings, tasks: TaskRegistry, consumed: Iterable
         prefix=settings.queue_prefix,
         in_use={settings.queue_prefix + name for name in names},
         owns_task=lambda name: tasks.get(name) is not None or package_of(name) in packages,
-        labels_queues=True,
     )
 
 
@@ -93,7 +90,7 @@ def _candidates(queues: list[QueueSummary], application: QueueOwnership) -> list
     excluded = {*application.in_use, *(queue.config.get("dead_letter_queue") for queue in queues)}
     listed = by_name(queues)
     possible = [queue for queue in queues if belongs_to(prefix, queue.name, listed) and queue.name not in excluded]
-    # `application_of` reads the label in which `Jobs` stores its prefix.
+    # `application_of` reads the label in which an application stores its prefix.
     labeled = [queue for queue in possible if application_of(queue) == prefix]
     # The same code may also run under a longer prefix, which a queue like "staging.default" reveals.
     defaults = (queue.name for queue in possible if queue.name.endswith("default"))
@@ -103,7 +100,7 @@ def _candidates(queues: list[QueueSummary], application: QueueOwnership) -> list
     ]
     # Every release gives a queue of tasks a `dedup_window`, which rules out most other queues.
     for_tasks = [queue for queue in unlabeled if queue.config.get("dedup_window_us")]
-    return labeled + for_tasks if application.labels_queues else for_tasks
+    return labeled + for_tasks
 
 
 async def _if_abandoned(

@@ -39,7 +39,6 @@ from raftq.jobs.definitions import (
     remote_function,
     task_name,
 )
-from raftq.jobs.dev_cluster import dev_cluster_url
 from raftq.jobs.flows.flow import Flow
 from raftq.jobs.job import Job, JobBackend
 from raftq.jobs.on_failure import check_signatures
@@ -83,11 +82,12 @@ class Jobs:
     forked children may share it.
 
     Args:
-        url: The cluster; None uses `RAFTQ_URL`, or else a running `raftq dev`.
+        url: The cluster; None uses `RAFTQ_URL`.
         queue_prefix: Goes before each queue's name. Give one to each application that shares a cluster.
         queues: Options of `create_queue`, by queue name. They apply when a queue is created on first use.
+            A starting worker also raises its `delivery_limit` and `dedup_window` to them.
         queue_options: Such options for every queue.
-        results_ttl: Seconds for which a result is kept. It applies when the result log is created.
+        results_ttl: Seconds for which a result is kept. None is a day. A starting worker raises the log's to it.
         results_options: More options for that log, such as `partitions` and `max_message_bytes`.
         unknown_task_timeout: Seconds for which a job waits for a worker that knows its task.
         middleware: Functions that take a job's message and return a context manager, plain or async.
@@ -109,7 +109,7 @@ class Jobs:
         queue_prefix: str = "",
         queues: Mapping[str, Mapping[str, Any]] | None = None,
         queue_options: Mapping[str, Any] | None = None,
-        results_ttl: Duration = "1d",
+        results_ttl: Duration | None = None,
         results_options: Mapping[str, Any] | None = None,
         unknown_task_timeout: Duration = "1h",
         middleware: Sequence[Middleware] = (),
@@ -122,11 +122,12 @@ class Jobs:
             "queue_prefix": queue_prefix,
             "queues": queues or {},
             "queue_options": queue_options or {},
-            "results_ttl": results_ttl,
             "results_options": results_options or {},
             "unknown_task_timeout": unknown_task_timeout,
             **client_options,
         }
+        if results_ttl is not None:
+            self._given["results_ttl"] = results_ttl
         self._settings = Settings.read(self._given)
         self._settings.queue(RESULTS_LOG)  # It checks the prefix.
         self._hooks = Hooks.read(middleware, on_start, on_stop)
@@ -235,7 +236,7 @@ class Jobs:
             unique: Given like `key`. A call returns a waiting job with the same value, and enqueues nothing,
                 if that job's due time, priority and key suit the call. A running job does not count.
             expires: Seconds after a job is due at which it expires, if it is waiting, also for a retry.
-            delivery_limit: The number of attempts, up to the queue's. A new queue allows 70.
+            delivery_limit: The number of attempts. None is the queue's, by default 70.
             backoff: Seconds before the first retry, which double up to 5 minutes. Without it, the queue's pause
                 applies: by default half a second, which doubles up to a minute.
             reject_on: These exceptions make the job dead at once.
@@ -378,8 +379,7 @@ class Jobs:
 
         plan = self._plan(queues, worker_options)
         connection = {name: worker_options.pop(name) for name in _CONNECTION & worker_options.keys()}
-        # A worker may be built at import, before `RAFTQ_URL` is set. It needs a URL only to run.
-        settings = self._settings_with(connection, needs_url=False)
+        settings = self._settings_with(connection)
         more_schedules = worker_options.pop("schedules", ())
         backend = None if connection else self._backend
         return raftq.worker.Worker(
@@ -536,16 +536,9 @@ class Jobs:
                 connection = self._connection = _Connection(backend, variables)
             return connection
 
-    def _settings_with(self, client_options: dict[str, Any], *, needs_url: bool = True) -> Settings:
+    def _settings_with(self, client_options: dict[str, Any]) -> Settings:
         """Return the settings with these client options, completed from the environment."""
-        given = with_keys(self._given | self._configured | client_options)
-        if given["url"] is None and URL_VARIABLE not in os.environ:
-            try:
-                given["url"] = dev_cluster_url()
-            except InvalidArgument:
-                if needs_url:
-                    raise
-        return Settings.read(given)
+        return Settings.read(with_keys(self._given | self._configured | client_options))
 
 
 def _load_handler(module: str, name: str, all_modules: list[str], configured: dict[str, Any]) -> "JobHandler":

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 from raftq import MessageStatus
 from raftq.base.endings import REJECTED
 from raftq.base.limits import SECOND
-from raftq.base.reserved_names import APPLICATION_LABEL
 from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
@@ -26,10 +25,11 @@ from raftq.jobs.core.arguments import CallVerdict, judge_call, misfit_before_cal
 from raftq.jobs.core.attempts import EXPIRES
 from raftq.jobs.core.binding import SentParameters, result_hint
 from raftq.jobs.core.queues import OutgoingCall
-from raftq.jobs.core.settings import RESULTS_LOG, Settings, has_own_order
+from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.template_fields import determines
 from raftq.jobs.core.typed_calls import fill_template, types_digest, write_arguments
+from raftq.jobs.core.wanted import QueueUse, new_queue
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.value_free import with_value_free
@@ -54,7 +54,6 @@ class OnFailure:
 class TaskDefinition(DeclaredTask):
     """A task of `Jobs`, which documents the fields. `timing` has the arguments of its `Schedule`, if any."""
 
-    priority: int
     reject_on: tuple[type[BaseException], ...]
     keep_result: bool
     timing: dict[str, Any]
@@ -211,10 +210,15 @@ class TaskRegistry:
         names.update(task for queue, task in list(self._given_keys) if queue == queue_name)
         return sorted(names - {name})
 
-    def keyed(self) -> dict[str, list[str]]:
-        """Return, by a queue's name, the tasks that send declared keys to it, also remote ones."""
-        names = self.named_queues().union(queue for queue, _ in list(self._senders))
-        return {name: sorted({task.name for task in self._using(name) if task.options.key}) for name in names}
+    def use_of(self, queue_name: str) -> QueueUse:
+        """Return what is declared for a queue, also by remote tasks."""
+        tasks = self._using(queue_name)
+        schedules = filter(None, (task.schedule(self.settings) for task in self.on(queue_name)))
+        return QueueUse(
+            tasks=tasks,
+            keyed=sorted({task.name for task in tasks if task.options.key}),
+            dedup_seconds=max((each.schedule.min_dedup_window for each in schedules), default=0),
+        )
 
     def is_remote(self, queue_name: str, name: str) -> bool:
         """Whether the application says that another service runs this task from this queue."""
@@ -310,22 +314,7 @@ class TaskRegistry:
         """The options to create a queue with, so that it can do what its tasks declare."""
         if queue_name == FLOWS_QUEUE:
             return settings.new_flows_queue(has_encrypted_sibling=False)
-        tasks = self._using(queue_name)
-        given = settings.given_for(queue_name)
-        settings.check_key_name(queue_name)
-        options = settings.new_queue(queue_name)
-        if "delivery_limit" not in given:
-            limits = [task.options.delivery_limit or 0 for task in tasks]
-            options["delivery_limit"] = max([options["delivery_limit"], *limits])
-        has_keys = any(task.options.key for task in tasks)
-        if has_keys and not has_own_order(given):
-            options.setdefault("ordering", "key")
-        if "dedup_window" not in given:
-            schedules = filter(None, (task.schedule(settings) for task in tasks))
-            windows = [each.schedule.min_dedup_window for each in schedules]
-            options["dedup_window"] = max([options["dedup_window"], *windows])
-        labels = {**(options.get("labels") or {}), APPLICATION_LABEL: settings.queue_prefix}
-        return options | {"labels": labels}
+        return new_queue(settings, queue_name, self.use_of(queue_name))
 
 
 def _names_with_subclasses(classes: Sequence[type]) -> Iterator[str]:

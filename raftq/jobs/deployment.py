@@ -74,9 +74,6 @@ class JobsDeployment(Deployment):
     plan: WorkerPlan  # The queues that it consumes, and the schedules that it sends.
     is_whole: bool
 
-    def new_queue(self, queue_name: str) -> dict[str, Any]:
-        return self.tasks.new_queue(self.settings, queue_name)
-
     def worker_queues(self) -> list[str]:
         targets = [on_failure.queue_name for _, _, on_failure in self._on_failures()]
         return [*self.work.used_queues, *targets]

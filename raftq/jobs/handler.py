@@ -133,8 +133,7 @@ class JobHandler(SupervisedHandler):
         self.left_out = await self._on_failure.prepare(self._tasks, work)
         self._results = ResultLog(client, queues, self._tasks.queues_with_results)
         with_results = [name for name in work.queue_names if any(task.keep_result for task in self._tasks.on(name))]
-        if with_results:
-            await prepare_results(self._results, settings, with_results)
+        await prepare_results(queues, self._results, with_results)
         for name in work.queue_names:
             # A unique task cannot merge its calls if another task has keys in the same queue.
             for unique, other in shared_keys(self._tasks, name, queues.known(name)):

@@ -69,7 +69,7 @@ class JobBackend(Protocol):
         ...
 
     def check_key(self, outgoing: OutgoingCall) -> None:
-        """Refuse a declared key that the call's queue is known to ignore. Raises: InvalidArgument."""
+        """Refuse a key that the call's queue is known to ignore. Raises: InvalidArgument."""
         ...
 
     def options_of(self, queue_name: str) -> Mapping[str, Any] | None:

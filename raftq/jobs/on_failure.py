@@ -187,11 +187,8 @@ class FailureSender:
 
     async def _check(self, task: TaskDefinition, source: QueueSummary, target: QueueSummary) -> None:
         assert task.on_failure is not None
-        other = task.on_failure.task
         if problem := on_failure_problem(task.name, task.on_failure, source, target):
             raise InvalidArgument(problem)
-        if other.options.key:
-            self._queues.require_keys(target, other.name)
         accept_as_it_is(self._client, target)
         await check_may_send(self._client, target.name)
 

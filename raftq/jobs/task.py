@@ -73,6 +73,7 @@ class Task(Generic[Arguments, Result]):
 
         Raises:
             InvalidCall: The arguments do not fit the signature, or would not arrive as they are.
+            InvalidArgument: The call has a key that its queue would ignore.
             MessageTooLarge: They exceed the queue's `max_message_bytes`.
             RaftqError: The cluster is unavailable. `outcome` says whether the job may be stored.
         """
@@ -106,7 +107,7 @@ class Task(Generic[Arguments, Result]):
             delay: Seconds from the `enqueue` until the job may run.
             deliver_at: In place of `delay`: an aware `datetime`, or seconds since 1970.
             priority: Replaces the task's priority.
-            key: Replaces the task's key. It is used as it is, and not as a template.
+            key: Replaces the task's key. It is used as it is, and not as a template. The queue must be ordered by key.
             queue: Replaces the task's queue. It is the queue of another task, or one in `Jobs(queues=...)`.
                 A worker consumes that by default only if this call has run at import.
 
@@ -199,7 +200,7 @@ class Task(Generic[Arguments, Result]):
             call=call,
             body=body,
             key=key,
-            has_declared_key=key is not None and overrides.key is None,
+            checks_key=key is not None and failed is None,
             expires=task.expires,
             unique=unique,
             headers=trace_headers(),

@@ -37,7 +37,7 @@ from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.calls.progress import Progress
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.attempts import refuse_generator
-from raftq.jobs.core.queues import OutgoingCall
+from raftq.jobs.core.queues import OutgoingCall, ignored_key, uses_keys
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry, promises_result
 from raftq.jobs.draining import DrainLoop, RecordedControl, RecordedMessage, call_on_this_loop, recorded_source
@@ -363,17 +363,18 @@ class RecordingBackend:
         return await work
 
     def _send_on_failure(self, outgoing: OutgoingCall, failure: Failure) -> None:
-        bytes_max = call_bytes_max(self._settings.new_queue(outgoing.queue_name))
+        bytes_max = call_bytes_max(self.options_of(outgoing.queue_name))
         outgoing = with_failure(outgoing, failure, bytes_max)
         count = len(self._jobs)
         self.run(self.send(outgoing))
         log_on_failure(outgoing, failure.job_id, is_dropped=len(self._jobs) == count)
 
     def check_size(self, outgoing: OutgoingCall) -> None:
-        check_call_size(outgoing, self._settings.new_queue(outgoing.queue_name))
+        check_call_size(outgoing, self.options_of(outgoing.queue_name))
 
     def check_key(self, outgoing: OutgoingCall) -> None:
-        del outgoing  # Its queue would be created to suit it.
+        if outgoing.checks_key and not uses_keys(self.options_of(outgoing.queue_name)):
+            raise ignored_key(outgoing.call.task, outgoing.queue_name)
 
     def options_of(self, queue_name: str) -> Mapping[str, Any]:
         return self._tasks.new_queue(self._settings, queue_name)
@@ -402,6 +403,7 @@ class RecordingBackend:
 
     async def send(self, outgoing: OutgoingCall) -> _RecordedJob:
         self.check_size(outgoing)
+        self.check_key(outgoing)
         if outgoing.unique is not None:
             return self._send_unique(outgoing)
         if outgoing.dedup_id is None:

@@ -12,8 +12,7 @@ from support.waiting import until
 import raftq
 from raftq.base.addresses import Address
 from raftq.client.transport import outage_notice
-from raftq.client.transport.url import parse_url
-from raftq.jobs import Failure, JobFailed, Jobs, Timeout, current, dev_cluster
+from raftq.jobs import Failure, JobFailed, Jobs, Timeout, current
 
 cluster, prefix = world.cluster, world.prefix
 create, jobs = world.create, world.jobs
@@ -136,20 +135,4 @@ def test_a_worker_needs_its_url_only_to_run(cluster, prefix, monkeypatch):
     job = task.enqueue()
     worker.run()
     assert job.status().state == "acked"
-    jobs.close()
-
-
-def test_without_a_url_it_finds_the_dev_cluster(cluster, prefix, closed_port, monkeypatch, caplog):
-    jobs = Jobs(queue_prefix=prefix)
-    addresses = [Address(*closed_port.getsockname())]
-    monkeypatch.setattr(dev_cluster, "ADDRESSES", addresses)
-    with pytest.raises(raftq.InvalidArgument, match=r"RAFTQ_URL.*raftq dev"):
-        jobs.remote("any").enqueue()
-    addresses += parse_url(cluster.url).addresses
-    assert jobs.remote("any").enqueue().status().state == "ready"
-    assert f"so it uses {addresses[1]}" in caplog.text
-    jobs.close()
-    monkeypatch.setenv("RAFTQ_URL", "")
-    with pytest.raises(raftq.InvalidArgument, match="URL"):
-        jobs.remote("any").enqueue()
     jobs.close()

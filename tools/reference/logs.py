@@ -13,7 +13,6 @@ LEVELS = {"critical": "Errors", "error": "Errors", "exception": "Errors", "warni
 SHARED_WITH_CHECK = {
     "jobs/absorbing.py": "own_queue_advice",
     "jobs/core/queue_rules.py": ".*",
-    "jobs/core/queues.py": "fixed_option_warnings",
     "jobs/worker_plan.py": "findings",
 }
 """By module, a pattern for the functions that word a warning for both a worker and `--check`."""

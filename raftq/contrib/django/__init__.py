@@ -12,6 +12,7 @@ outbox        the transactional outbox: stores a task as a row in the caller's t
 queues        the client of a process
 messages      converts between Django's times and those of a message
 declared      finds the task that a message names, and imports nothing else
+project       what the tasks and schedules need of each queue
 schedules     recurring tasks from the settings
 running       the worker's handler
 attempts      the signals and the result of one attempt

@@ -24,6 +24,9 @@ JOB_WRAPPER_MARK: Final = "_raftq_wraps_one_job"
 _validated: dict[str, Any] = {}
 """The tasks by their functions' paths. An import of that path misses a task like `later = task(function)`."""
 
+_by_queue: dict[tuple[str, str], dict[str, Any]] = {}
+"""The same by backend and queue, with the copies that `using` has made for other queues."""
+
 
 class UnknownTask(call_format.UnknownTask):
     """No such task is declared. The class stays in this module, by which stored results name and import it."""
@@ -37,6 +40,7 @@ def remember(task: Any) -> None:
     known = _validated.get(task.module_path)
     if known is None or known.func is not task.func:
         _validated[task.module_path] = task
+    _by_queue.setdefault((task.backend, task.queue_name), {})[task.module_path] = task
 
 
 def import_tasks(modules: Iterable[str]) -> None:
@@ -49,6 +53,13 @@ def import_tasks(modules: Iterable[str]) -> None:
 def tasks_of(alias: str) -> list[Any]:
     """The tasks that the modules imported so far declare for a backend."""
     return [task for task in list(_validated.values()) if task.backend == alias]
+
+
+def tasks_on(alias: str, queue_name: str) -> list[Any]:
+    """The tasks that are declared for a queue, or that `using` has named it for so far."""
+    tasks = list(_by_queue.get((alias, queue_name), {}).values())
+    # A module that is imported again replaces its tasks.
+    return [task for task in tasks if getattr(_validated.get(task.module_path), "func", None) is task.func]
 
 
 def find_task(path: str) -> Any:

@@ -49,9 +49,6 @@ class DjangoDeployment(Deployment):
     _tasks: dict[str, DeclaredTask | Incompatibility] = field(default_factory=dict)
     """By path. Looking for an unknown task parses its module, which is too slow for each job."""
 
-    def new_queue(self, queue_name: str) -> dict[str, Any]:
-        return self.settings.new_queue(queue_name)
-
     def keeps_results(self, queue_name: str) -> bool:
         del queue_name
         return self.settings.results is True
@@ -84,7 +81,6 @@ class DjangoDeployment(Deployment):
             prefix=self.settings.queue_prefix,
             in_use=self.project_queues,
             owns_task=lambda name: package_of(name) in packages,
-            labels_queues=False,
         )
         return await find_abandoned_queues(client, application)
 

@@ -73,6 +73,8 @@ class OutgoingTask:
         now_us = int(to_seconds(self.result.enqueued_at) * SECOND)
         check_send(options={"deliver_at": self.call.run_after}, now_us=now_us)
         self.cluster.check_encryption(self.result.task.queue_name)
+        if self.key is not None:
+            self.cluster.check_key(self.result.task.queue_name, self.call.task)
         self.cluster.check_size(self.result.task.queue_name, self.body)
 
     def send(self, *, is_repeatable: bool = False) -> None:
@@ -88,6 +90,7 @@ class OutgoingTask:
                 self.body,
                 self.key,
                 is_repeatable=is_repeatable,
+                checks_key=self.key is not None,
                 headers=self._headers,
             )
         except RaftqError as error:

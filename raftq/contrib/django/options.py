@@ -100,6 +100,7 @@ class BackendOptions(Settings):
                 queue_name=task.queue_name,
                 options=TaskOptions.read(declared_options(task) | self.tasks.get(path, {})),
                 is_async=iscoroutinefunction(task.func),
+                priority=int(task.priority),
                 takes_context=task.takes_context,
             )
             known = self._last_read[path] = task, declaration
@@ -119,19 +120,6 @@ class BackendOptions(Settings):
         if (task := imported_task(call.task)) is not None:
             return self.of(task)
         return TaskOptions.read(sent_options(call) | self.tasks.get(call.task, {}))
-
-    def new_queue(self, queue_name: str) -> dict[str, Any]:
-        """Return the options to create a queue with.
-
-        Its dedup window fits every schedule, since finding out which use this queue would import tasks.
-        """
-        queue = self.queue(queue_name)
-        schedules = (each.schedule(name, queue=queue) for name, each in self.schedules.items())
-        window = max([DEDUP_SECONDS_MIN, *(each.min_dedup_window for each in schedules)])
-        options = super().new_queue(queue_name)
-        if "dedup_window" not in self.given_for(queue_name):
-            options["dedup_window"] = window
-        return options
 
 
 def outbox_obstacle(options: BackendOptions) -> str | None:

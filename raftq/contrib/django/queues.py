@@ -1,17 +1,14 @@
 """The connection of a Django task backend: one client per process, shared by all threads, with blocking sends.
 
-It also decides which queues need a key for every task, and checks that a queue suits the transactional outbox.
+It also checks, before a transaction commits, that a queue will take a task.
 """
 
-import logging
 import os
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
-
-from django.apps import apps
 
 from raftq import BlockingFederatedMessage, QueueSummary, Receipt
 from raftq.base.connection_variables import KEYS_VARIABLE
@@ -22,30 +19,37 @@ from raftq.base.text.commands import queue_command
 from raftq.base.text.parsing import parse_duration, parse_size
 from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
 from raftq.client.internal.threads import ClientThread
-from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, imported_task, tasks_of
+from raftq.contrib.django.declared import imported_task
 from raftq.contrib.django.encryption import RecordEncryption
 from raftq.contrib.django.options import BackendOptions
+from raftq.contrib.django.project import ProjectTasks
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.federation.internal.workers import BaseFederatedClient
 from raftq.jobs.calls.format import Call, other_parameters, with_names, without_names
 from raftq.jobs.calls.seen import argument_names
-from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_size, deserves_second_try, is_ordered_by_key
+from raftq.jobs.core.queues import (
+    OutgoingCall,
+    TaskQueues,
+    check_size,
+    deserves_second_try,
+    ignored_key,
+    is_ordered_by_key,
+    uses_keys,
+)
 from raftq.jobs.core.result_log import ResultLog
 
-log: Final = logging.getLogger("raftq.django")
-
 _KEYED_SECONDS: Final = 10.0
-"""How long the queues that have tasks with keys are remembered. A later import can add one."""
+"""How long `_needs_own_keys` remembers its answer. A later import can add a task with a key."""
 
 
 class BackendQueues:
     """The blocking side of a backend's `TaskQueues`. It connects on first use, and again after a fork."""
 
     def __init__(self, alias: str, options: BackendOptions, *, timeout_max: float | None = None) -> None:
-        self._alias = alias
         self.options = options
-        self._keyed: set[str] = set()
-        self._keyed_until = 0.0
+        self.project = ProjectTasks(alias, options)
+        self._own_keys: dict[str, tuple[float, bool]] = {}
+        """By queue, the expiry and the answer of `_needs_own_keys`."""
         arguments = dict(options.client)
         if timeout_max is not None:
             timeout = parse_duration(arguments.get("timeout", timeout_max), "timeout")
@@ -56,7 +60,7 @@ class BackendQueues:
             federated = partial(BaseFederatedClient, options.url, BlockingFederatedMessage)
         self.thread = ClientThread(options.url, arguments, federated)
         # Creates queues on first use, caches their options, and sends; all async.
-        self.queues = TaskQueues(self.thread.client, options, options.new_queue)
+        self.queues = TaskQueues(self.thread.client, options, self.project.new_queue)
         self.results = ResultLog(self.thread.client, self.queues)
         self.encryption = RecordEncryption(self.thread, self.queues, options)
 
@@ -69,6 +73,7 @@ class BackendQueues:
         *,
         is_repeatable: bool = False,
         is_stored_work: bool = False,
+        checks_key: bool = False,
         headers: dict[str, str] | None = None,
     ) -> Receipt:
         """Return once the cluster has stored the task.
@@ -87,7 +92,8 @@ class BackendQueues:
         def send_once() -> Receipt:
             if is_repeatable:
                 self.check_deduplicates(queue_name)
-            may_get_own_key = key is None and self.needs_own_keys(queue_name)
+            queue = self.summary(queue_name)
+            may_get_own_key = key is None and is_ordered_by_key(queue) and self._needs_own_keys(queue)
             outgoing = OutgoingCall(
                 queue_name,
                 call,
@@ -100,6 +106,7 @@ class BackendQueues:
                 argument_names=names,
                 other_parameters=others,
                 is_stored_work=is_stored_work,
+                checks_key=checks_key,
             )
             return self.thread.run(self.queues.send_once(outgoing))
 
@@ -123,6 +130,14 @@ class BackendQueues:
             if (queue := self.queues.known(queue_name)) is not None:
                 self.queues.require_encryption(queue)
 
+    def check_key(self, queue_name: str, task_name: str) -> None:
+        """Refuse a key that the queue would ignore. In an outage, judge by the settings. Raises: InvalidArgument."""
+        self.encryption.look_up(queue_name)
+        if (queue := self.queues.known(queue_name)) is not None:
+            self.queues.require_keys(queue, task_name)
+        elif not uses_keys(self.project.new_queue(queue_name)):
+            raise ignored_key(task_name, queue_name)
+
     def _names_in(self, call: Call) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Return the `argument_names` and `other_parameters` that the call has, or else those of this code."""
         task = imported_task(call.task)
@@ -132,7 +147,11 @@ class BackendQueues:
 
     def summary(self, queue_name: str) -> QueueSummary:
         """Create the queue if it is missing, and return it as it was last seen."""
-        return self.queues.known(queue_name) or self.thread.run(self.queues.summary(queue_name))
+        if (queue := self.queues.known(queue_name)) is not None:
+            return queue
+        if not self.project.is_imported and not self.thread.run(self.queues.exists(queue_name)):
+            self.project.import_to_create(queue_name)
+        return self.thread.run(self.queues.summary(queue_name))
 
     def may_order_by_key(self, queue_name: str) -> bool:
         """Return whether the queue may be ordered by key. It makes no request, so an unseen queue counts as such."""
@@ -157,7 +176,7 @@ class BackendQueues:
         if self.queues.is_stale(queue_name):
             self.thread.run(self.queues.refresh(queue_name))
         queue = self.queues.known(queue_name)
-        values = queue.config if queue else self.options.new_queue(queue_name)
+        values = queue.config if queue else self.project.new_queue(queue_name)
         return limit_of(values, has_key=False) or 0
 
     def check_size(self, queue_name: str, body: bytes) -> None:
@@ -168,17 +187,15 @@ class BackendQueues:
         self.queues.forget(queue_name)
         check_size(body, self.summary(queue_name).config.get("max_message_bytes"))
 
-    def needs_own_keys(self, queue_name: str) -> bool:
-        """Whether tasks without a key each get one, so that they do not wait for each other.
-
-        A project that declares no key for a key-ordered queue uses it to run tasks one at a time.
-        """
-        if not is_ordered_by_key(self.summary(queue_name)):
-            return False
-        if time.monotonic() >= self._keyed_until:
-            self._keyed = set(keyed_queues(self._alias, self.options))
-            self._keyed_until = time.monotonic() + _KEYED_SECONDS
-        return queue_name in self._keyed
+    def _needs_own_keys(self, queue: QueueSummary) -> bool:
+        until, is_needed = self._own_keys.get(queue.name, (0.0, False))
+        if time.monotonic() >= until:
+            if not self.project.may_get_own_key(queue):
+                with suppress(Exception):  # A module may need what only workers have. One at a time is safe.
+                    self.project.import_all()
+            is_needed = self.project.may_get_own_key(queue)
+            self._own_keys[queue.name] = time.monotonic() + _KEYED_SECONDS, is_needed
+        return is_needed
 
 
 def outbox_problem(queue: QueueSummary) -> str | None:
@@ -193,25 +210,6 @@ def outbox_problem(queue: QueueSummary) -> str | None:
             'because another cluster would store a task again; use one with "prefer": "order"'
         )
     return None
-
-
-def keyed_queues(alias: str, options: BackendOptions) -> dict[str, list[str]]:
-    """Return, by queue, the tasks that declare a key or whose schedule does. It imports tasks as a worker does."""
-    try:
-        if apps.ready:
-            import_tasks(options.imports)
-    except Exception as error:  # A module may need what only the workers have.
-        log.warning("cannot import all tasks to look for their keys: %r", error)
-    found = {(task.queue_name, task.module_path) for task in tasks_of(alias) if options.of(task).key}
-    named = [(each.task, each.key, each.queue_name) for each in options.schedules.values()]
-    for path, key, queue_name in (*named, *((path, None, None) for path in options.tasks)):
-        with suppress(UnknownTask, ImportError):
-            if key or options.of(find_task(path)).key:
-                found.add((queue_name or find_task(path).queue_name, path))
-    by_queue: dict[str, list[str]] = {}
-    for name, path in sorted(found):
-        by_queue.setdefault(name, []).append(path)
-    return by_queue
 
 
 _shared: dict[tuple[str, float | None], tuple[object, BackendQueues]] = {}

@@ -99,7 +99,7 @@ class TaskHandler(SupervisedHandler):
         settings = self.backend.settings
         if settings.results is True:
             assert isinstance(client, BaseClient), "the settings refuse that with a federation"
-            self._results = ResultLog(client, TaskQueues(client, settings, settings.new_queue))
+            self._results = ResultLog(client, TaskQueues(client, settings, self.backend.cluster.project.new_queue))
         if self.work is not None and isinstance(client, BaseClient):
             self._notes = NoteWriters(client, settings, self.work.queue_names, self.work.schedules)
             await self._notes.show_prefix()

@@ -27,7 +27,8 @@ def read_schedules(alias: str, options: BackendOptions) -> list[TaskSchedule]:
             raise InvalidArgument(f"schedule {name!r}: {error}") from None
         body = encode(Call(task=entry.task, args=args, kwargs=kwargs, priority=int(task.priority)))
         schedule = entry.schedule(name, queue=options.queue(task.queue_name), body=body, key=key)
-        _check_window(schedule, options.new_queue(task.queue_name)["dedup_window"])
+        if "dedup_window" in (given := options.given_for(task.queue_name)):
+            _check_window(schedule, given["dedup_window"])
         found.append(TaskSchedule(task.module_path, task.queue_name, int(task.priority), schedule))
     return found
 

@@ -17,7 +17,7 @@ from raftq.client.client import AsyncClient
 from raftq.client.internal.requests import ControlRequests
 from raftq.client.results import Listing, is_possibly_incomplete
 from raftq.errors import AccessDenied, AuthenticationFailed, ConnectionFailed, QueueNotFound
-from raftq.federation.client import AsyncFederatedClient
+from raftq.federation.client import AsyncFederatedClient, BaseFederatedClient
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient
 
@@ -55,7 +55,7 @@ async def call_any_part(client: QueueClient[Any], queue: str, request: ops.Call[
 
 
 async def on_available_parts(
-    client: AsyncFederatedClient, queue: str, work: Callable[[AsyncClient], Coroutine[Any, Any, None]]
+    client: BaseFederatedClient[Any], queue: str, work: Callable[[AsyncClient], Coroutine[Any, Any, None]]
 ) -> None:
     """Run `work` in each cluster that has a part of the queue, and pass over those that are down."""
     found = await client.get_queue(queue)

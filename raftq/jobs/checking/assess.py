@@ -4,9 +4,12 @@ It makes no request. It checks queue options, encryption keys, the result log, s
 """
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any, cast
 
 from raftq import QueueSummary
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import OPTIONS
 from raftq.base.wire.operations import StoredConfig
 from raftq.client.internal.settings import read_queue_options
 from raftq.jobs.calls.log_encryption import has_encrypted_sibling
@@ -16,11 +19,13 @@ from raftq.jobs.checking.gather import DeploymentFacts
 from raftq.jobs.checking.grants import grant_findings, takes_flows
 from raftq.jobs.checking.plain_logs import plain_log_findings
 from raftq.jobs.checking.report import CheckReport
+from raftq.jobs.core.advice import possible_changes
 from raftq.jobs.core.findings import Finding, Kind
 from raftq.jobs.core.queue_rules import queue_findings, result_log_findings
-from raftq.jobs.core.queues import fixed_option_warnings, plain_queue_problem
+from raftq.jobs.core.queues import plain_queue_problem
 from raftq.jobs.core.result_log import result_log_problem
 from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, RESULTS_LOG, Settings
+from raftq.jobs.core.wanted import new_queue, queue_raises, result_log_raises
 from raftq.jobs.flows.queues import journal_problem
 from raftq.worker.recurring import schedule_problem
 
@@ -38,10 +43,18 @@ def assess(deployment: Deployment, facts: DeploymentFacts) -> CheckReport:
     findings: list[Finding] = []
     for queue_name in dict.fromkeys([*deployment.worker_queues(), *deployment.sender_queues()]):
         name = settings.queue(queue_name)  # With the application's prefix; `queue_name` removes it.
+        use = deployment.work.use_of(queue_name)
         if name in facts.missing:
-            queues[name] = _as_created(name, deployment.new_queue(queue_name), -len(queues))
+            queues[name] = _as_created(name, new_queue(settings, queue_name, use), -len(queues))
+        elif name in queues and queue_name in deployment.work.used_queues:
+            raises = queue_raises(queues[name].config, settings.given_for(queue_name), use)
+            findings += _raise(queues, name, raises, facts)
         findings += _queue(name, deployment, facts, queues)
     with_results = _queues_with_results(deployment, facts)
+    if results := queues.get(settings.queue(RESULTS_LOG)):
+        findings += _raise(queues, results.name, result_log_raises(results.config, settings), facts)
+        if with_results or settings.results_options:
+            findings += result_log_findings(queues[results.name], settings)
     if with_results:
         findings += _result_log(deployment, with_results, queues)
     findings += _schedules(deployment, facts, queues)
@@ -58,6 +71,20 @@ def assess(deployment: Deployment, facts: DeploymentFacts) -> CheckReport:
         jobs_read=sum(each.read for each in facts.backlogs),
         jobs_total=sum(each.total for each in facts.backlogs),
     )
+
+
+def _raise(queues: dict[str, QueueSummary], name: str, raises: dict[str, Any], facts: DeploymentFacts) -> list[Finding]:
+    """Apply to `queues` what the starting worker would raise, so that only the other differences are problems."""
+    queue = queues[name]
+    may_manage = facts.user is None or facts.user.may("manage", name)
+    if not raises or not may_manage or possible_changes(queue, raises) != raises:
+        return []
+    stored = {
+        OPTIONS[option].stored_name: round((value or 0) * (1 if option == "delivery_limit" else SECOND))
+        for option, value in raises.items()
+    }
+    queues[name] = replace(queue, config=cast("StoredConfig", {**queue.config, **stored}))
+    return [Finding("note", "options", name, f"the worker will raise {' and '.join(raises)} of {name!r} at its start")]
 
 
 def _as_created(name: str, options: dict[str, Any], unused_id: int) -> QueueSummary:
@@ -81,8 +108,6 @@ def _queue(name: str, deployment: Deployment, facts: DeploymentFacts, queues: _Q
         text = f"the queue {name!r} does not exist yet; its first use creates it"
         yield Finding("note", "new_queue", name, text)
     yield from queue_findings(queue, settings, deployment.work)
-    for text in fixed_option_warnings(queue, deployment.new_queue(settings.queue_name(name))):
-        yield Finding("note", "options", name, text)
     if problem := plain_queue_problem(queue, settings):
         yield Finding("problem", "encryption", name, problem, settings.migration(settings.queue_name(name)))
     is_needed = _needs_key(name, deployment, facts)
@@ -146,7 +171,6 @@ def _result_log(deployment: Deployment, sources: list[str], queues: _Queues) -> 
         results = _as_created(name, options, 0)
     if problem := result_log_problem(results, encrypted if deployment.refuses_plain_result_log else []):
         yield Finding("problem", "unfit_queue", name, f"the log of results, {name!r}, {problem}")
-    yield from result_log_findings(results, settings)
     yield from _encryption(results, settings, key_sources=settings.queues_with_keys)
 
 

@@ -73,10 +73,6 @@ class Deployment(ABC):
         return [*(each.schedule for each in self.work.schedules), *self.other_schedules]
 
     @abstractmethod
-    def new_queue(self, queue_name: str) -> dict[str, Any]:
-        """Return the options that the application would create a queue with."""
-
-    @abstractmethod
     def misfit(self, queue_name: str, call: Call) -> Incompatibility | None:
         """Return why the new code could not run a job, or None. This may import and call application code."""
 

@@ -6,6 +6,7 @@ binding        the values that a call gives to the parameters that a template na
 typed_calls    writes and reads the typed arguments of a call; Django has its own rules
 decorators     follows a call's arguments through a task's decorators
 settings       the names and options of an application's queues
+wanted         derives a queue's options from the settings, the tasks and the schedules
 queues         sends calls, and creates queues on first use
 result_log     the log that stores results
 note_writers   records a worker's schedules and the source lines of failures, for the CLI and the UI
@@ -20,7 +21,7 @@ time_limits    applies a soft time limit
 workload       what a worker consumes, runs and sends
 findings       what a worker warns of, and a check reports
 queue_rules    finds where a queue does not suit its tasks
-startup        creates and checks a worker's queues
+startup        creates a worker's queues, raises their limits, and checks them
 advice         builds the commands that give a queue the options that an application wants
 own_quota      tells whether a quota limits the client's own user
 template_fields  parses the templates of `key`, `dedup_id` and `unique`

@@ -18,7 +18,7 @@ def how_to_change(queue: QueueSummary, wanted: Mapping[str, Any]) -> str:
 
     `wanted` is a result of `read_queue_options`.
     """
-    changes = _possible_changes(queue, wanted)
+    changes = possible_changes(queue, wanted)
     sentences = []
     if changes:
         commands = (f"`{command}`" for command in _commands(queue, changes))
@@ -29,7 +29,7 @@ def how_to_change(queue: QueueSummary, wanted: Mapping[str, Any]) -> str:
     return ". ".join(sentences)
 
 
-def _possible_changes(queue: QueueSummary, wanted: Mapping[str, Any]) -> dict[str, Any]:
+def possible_changes(queue: QueueSummary, wanted: Mapping[str, Any]) -> dict[str, Any]:
     """Return the changes that a node would accept. One refused option would fail the whole command."""
     unfixed = {
         name: value

@@ -7,32 +7,37 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from raftq import QueueDescription, QueueSummary
-from raftq.base.queue_options import OPTIONS
 from raftq.base.text.commands import quoted
 from raftq.client.internal.settings import differences, read_queue_options
 from raftq.jobs.core.advice import how_to_change
 from raftq.jobs.core.findings import Finding
-from raftq.jobs.core.queues import is_ordered_by_key, refuses_keys, uses_keys
-from raftq.jobs.core.settings import DEDUP_SECONDS_MIN, FEDERATED_QUEUE_OPTIONS, Settings
+from raftq.jobs.core.queues import ignored_key, is_ordered_by_key, uses_keys
+from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, Settings
 from raftq.jobs.core.task_options import DeclaredTask
+from raftq.jobs.core.wanted import QueueUse, queue_raises
 from raftq.jobs.core.workload import Workload
 
 
 def queue_findings(queue: QueueSummary, settings: Settings, work: Workload) -> Iterator[Finding]:
     name = settings.queue_name(queue.name)  # Without the application's prefix.
-    declared = [task for task in work.tasks if task.queue_name == name]
-    yield from _differences(queue, settings.given_for(name), f"the queue {queue.name!r}")
-    yield from _ignored_keys(queue, settings, work)
-    yield from _lacking_options(queue, declared)
-    if work.may_get_own_key(name):  # A call without a key gets a unique one there.
-        yield from _keyless_tenants(queue, declared)
+    given = settings.given_for(name)
+    use = work.use_of(name)
+    stated = queue_raises(queue.config, given, use) | given
+    yield from _differences(queue, stated, f"the queue {queue.name!r}")
+    yield from _capped_tasks(queue, given, use.tasks)
+    yield from _ignored_options(queue, name, given, use)
+    if work.may_get_own_key(queue):  # A call without a key gets a unique one there.
+        yield from _keyless_tenants(queue, use.tasks)
     if name in work.queue_names:
         yield from _time_limits(queue, work.tasks_on(name), work)
 
 
 def result_log_findings(results: QueueSummary, settings: Settings) -> Iterator[Finding]:
-    wanted = {"retain_seconds": settings.results_ttl, "forget_keys": True, **settings.results_options}
-    return _differences(results, wanted, f"the log of results, {results.name!r},")
+    subject = f"the log of results, {results.name!r},"
+    yield from _differences(results, settings.results_options, subject)
+    if "forget_keys" not in settings.results_options and not results.config.get("forget_keys"):
+        text = f"{subject} keeps the keys of expired results, and so can fill up"
+        yield Finding("note", "options", results.name, text, how_to_change(results, {"forget_keys": True}))
 
 
 def abandoned_queue(queue: QueueDescription, settings: Settings) -> Finding:
@@ -58,44 +63,31 @@ def _differences(queue: QueueSummary, given: dict[str, Any], subject: str) -> It
             found.append(f"{option} is {present!r}, not {wanted!r}")
             changes[option] = wanted
     if found:
-        text = f"{subject} differs from the settings: {'; '.join(found)}"
-        yield Finding("note", "options", queue.name, text, how_to_change(queue, changes))
+        text = f"{subject} differs from the code: {'; '.join(found)}"
+        yield Finding("problem", "options", queue.name, text, how_to_change(queue, changes))
 
 
-def _ignored_keys(queue: QueueSummary, settings: Settings, work: Workload) -> Iterator[Finding]:
-    name = settings.queue_name(queue.name)
-    if uses_keys(queue):
-        return
-    for task in work.keyed.get(name, ()):
-        # `Jobs` refuses a key that its queue would ignore; Django does not.
-        if work.enforces_keys and refuses_keys(queue, settings):
-            effect = "each enqueue of it raises InvalidArgument"
-        else:
-            effect = "two workers can run its jobs with one key at once"
-        text = f"{task} declares a key, but the queue {queue.name!r} is not ordered by key, so {effect}"
-        remedy = (
-            f'Give the task a new queue, such as "{name}-keyed", with '
-            f'{{"{name}-keyed": {{"ordering": "key"}}}} in the setting "queues"'
-        )
-        yield Finding("problem", "key_without_order", queue.name, text, remedy)
-
-
-def _lacking_options(queue: QueueSummary, tasks: Sequence[DeclaredTask]) -> Iterator[Finding]:
-    limit = queue.config.get("delivery_limit", OPTIONS["delivery_limit"].default)
+def _capped_tasks(queue: QueueSummary, given: dict[str, Any], tasks: Sequence[DeclaredTask]) -> Iterator[Finding]:
+    """Report the tasks that need more than the settings allow their queue."""
+    limit = given.get("delivery_limit")
+    remedy = "Raise the queue's option in the settings, or remove it"
     for task in tasks:
-        wanted = task.options.delivery_limit or 0
-        if 0 < limit < wanted:
-            highest = max(each.options.delivery_limit or 0 for each in tasks)
-            text = f"the queue {queue.name!r} has a delivery_limit of {limit}, so {task.name} cannot have its {wanted}"
-            remedy = how_to_change(queue, {"delivery_limit": highest})
-            yield Finding("note", "options", queue.name, text, remedy)
-        if task.needs_dedup_window and not queue.config.get("dedup_window_us"):
-            text = (
-                f"the queue {queue.name!r} has no dedup_window, so it refuses {task.name}, which "
-                "has a dedup_id or is unique"
-            )
-            remedy = how_to_change(queue, {"dedup_window": DEDUP_SECONDS_MIN})
+        if limit and limit < (wanted := task.options.delivery_limit or 0):
+            text = f"the settings limit {queue.name!r} to {limit} attempts, so {task.name} cannot have its {wanted}"
+            yield Finding("problem", "options", queue.name, text, remedy)
+        if task.needs_dedup_window and "dedup_window" in given and not queue.config.get("dedup_window_us"):
+            text = f"the queue {queue.name!r} has no dedup_window, so it refuses {task.name}, which needs one"
             yield Finding("problem", "unfit_queue", queue.name, text, remedy)
+
+
+def _ignored_options(queue: QueueSummary, name: str, given: dict[str, Any], use: QueueUse) -> Iterator[Finding]:
+    if not uses_keys(queue.config):
+        for task_name in use.keyed:
+            yield Finding("problem", "key_without_order", queue.name, str(ignored_key(task_name, name)))
+    ranked = sorted(task.name for task in use.tasks if task.priority)
+    if ranked and queue.config.get("priorities", 1) == 1 and "priorities" not in given:
+        text = f"the queue {queue.name!r} has no priorities, so that of {', '.join(ranked)} has no effect"
+        yield Finding("problem", "options", queue.name, text, 'Use a new queue, or give this one "priorities": 1')
 
 
 def _keyless_tenants(queue: QueueSummary, tasks: Sequence[DeclaredTask]) -> Iterator[Finding]:

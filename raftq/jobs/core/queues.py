@@ -10,7 +10,7 @@ wait for the timeouts of all before it. Concurrent callers share one lookup inst
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -36,10 +36,6 @@ from raftq.jobs.core.settings import Settings
 
 REFRESH_SECONDS: Final = 10.0
 """How long cached options are trusted. The client does not notice a queue that is recreated with others."""
-
-NOT_ORDERED_BY_KEY: Final = (
-    'is not ordered by key, so two workers can run tasks with one key at once; use a new queue with "ordering": "key"'
-)
 
 _INSTANT_SECONDS: Final = 1 / SECOND
 """The shortest delay or time to live. A value of 0 would select the queue's default."""
@@ -67,8 +63,8 @@ class OutgoingCall(NamedTuple):
     delay: float | None = None
     """Seconds by the cluster's clock, in place of the call's `run_after`."""
     acks: str | None = None
-    has_declared_key: bool = False
-    """Whether the task declares the key. A queue that would ignore such a key must not get the call."""
+    checks_key: bool = False
+    """Whether a queue that would ignore the key refuses the call. Work that was accepted earlier must still run."""
     expires: float | None = None
     """Seconds from when the call is due until it expires."""
     unique: str | None = None
@@ -93,13 +89,12 @@ class TaskQueues:
         self, client: QueueClient[Any], settings: Settings, new_queue: Callable[[str], dict[str, Any]]
     ) -> None:
         self.settings = settings
-        self._client = client
+        self.client = client
         self._new_queue = new_queue
         self._queues: dict[str, QueueSummary] = {}
         self._read_at: dict[str, float] = {}
         self._lookups = SingleFlight[QueueSummary]()
-        self._checked_ids: dict[str, int] = {}
-        """By name, the last queue whose options were checked, so that each warning comes once."""
+        self._searches = SingleFlight[QueueSummary | None]()
         self._accepted: dict[str, QueueSummary] = {}
         """By name, the last summary that was of the declared kind."""
 
@@ -126,13 +121,13 @@ class TaskQueues:
     async def _send(self, outgoing: OutgoingCall) -> Receipt:
         queue = await self.summary(outgoing.queue_name)
         body, key, headers, options = self.message_in(queue, outgoing)
-        return await self._client.send(queue.name, body, key=key, headers=headers, **options)
+        return await self.client.send(queue.name, body, key=key, headers=headers, **options)
 
     def message_in(self, queue: QueueSummary, outgoing: OutgoingCall) -> OneMessage:
         """Build the message that carries a call in this queue, on any thread. Raises: InvalidArgument."""
         call = outgoing.call
         self._require_kind(queue, outgoing)
-        if outgoing.has_declared_key:
+        if outgoing.checks_key:
             self.require_keys(queue, call.task)
         options: MessageOptions = {"priority": level_in(queue, call.priority), "acks": outgoing.acks}
         if outgoing.delay is not None or call.run_after is not None or outgoing.expires is not None:
@@ -162,12 +157,12 @@ class TaskQueues:
 
     async def _send_many(self, queue: QueueSummary, calls: Sequence[OutgoingCall]) -> Sequence[Receipt]:
         self._require_kind(queue, calls[0])
-        if keyed := next((each for each in calls if each.has_declared_key), None):
+        if keyed := next((each for each in calls if each.checks_key), None):
             self.require_keys(queue, keyed.call.task)
         timings = [_timing(queue, each) for each in calls]
         if any(each.delay for each in timings):  # One send cannot have both delays and times.
             timings = [each.as_delay() for each in timings]
-        return await self._client.send_many(
+        return await self.client.send_many(
             queue.name,
             [_body_in(queue, each, self.settings.log) for each in calls],
             keys=_column([_key_in(queue, each) for each in calls]),
@@ -192,8 +187,8 @@ class TaskQueues:
             self._check_declared(queue, queue_name)
         if not outgoing.is_stored_work:
             self.require_encryption(queue)
-        if self.settings.has_key_for(queue_name) and isinstance(self._client, BaseClient):
-            accept_as_it_is(self._client, queue)
+        if self.settings.has_key_for(queue_name) and isinstance(self.client, BaseClient):
+            accept_as_it_is(self.client, queue)
 
     def _check_declared(self, queue: QueueSummary, queue_name: str) -> None:
         given = self.settings.given_for(queue_name)
@@ -213,15 +208,10 @@ class TaskQueues:
             raise InvalidArgument(f"{problem}. {self.settings.migration(queue_name)}")
 
     def require_keys(self, queue: QueueSummary, task_name: str) -> None:
-        """Refuse a keyed task if the queue would ignore its keys; see `refuses_keys`. Raises: InvalidArgument."""
-        if not refuses_keys(queue, self.settings):
-            return
-        queue_name = self.settings.queue_name(queue.name)
-        raise InvalidArgument(
-            f"{task_name} declares a key, but the queue {queue.name!r} is not ordered by key: the "
-            "process that created it had no task with one. Give the task a new queue, with "
-            f'queue="{queue_name}-keyed" and Jobs(queues={{"{queue_name}-keyed": {{"ordering": "key"}}}})'
-        )
+        """Refuse a task's key if the queue would ignore it. Raises: InvalidArgument."""
+        if not uses_keys(queue.config):
+            self.forget(self.settings.queue_name(queue.name))  # An operator may replace it.
+            raise ignored_key(task_name, self.settings.queue_name(queue.name))
 
     def known(self, queue_name: str) -> QueueSummary | None:
         """Return the cached queue. Any thread may call this, `is_stale` and `forget`."""
@@ -246,7 +236,7 @@ class TaskQueues:
         with suppress(RaftqError, TimeoutError):
             async with asyncio.timeout(_REFRESH_WAIT_SECONDS):
                 name = self.settings.queue(queue_name)
-                self._queues[queue_name] = await self._client.get_queue(name)
+                self._queues[queue_name] = await self.client.get_queue(name)
 
     async def current_options(self, queue_name: str) -> Mapping[str, Any] | None:
         """Return the queue's options, or those that it would be created with.
@@ -255,13 +245,13 @@ class TaskQueues:
         """
         try:
             async with asyncio.timeout(_REFRESH_WAIT_SECONDS):
-                queue = await self._client.get_queue(self.settings.queue(queue_name))
+                queue = await self.client.get_queue(self.settings.queue(queue_name))
         except QueueNotFound:
             return self._new_queue(queue_name)
         except (RaftqError, TimeoutError):
             known = self.known(queue_name)
             return None if known is None else known.config
-        self._remember(queue_name, queue, self._new_queue(queue_name))
+        self.remember(queue_name, queue)
         return queue.config
 
     async def summary(self, queue_name: str, *, awaits_deletion: bool = True) -> QueueSummary:
@@ -270,17 +260,24 @@ class TaskQueues:
             return queue
         provide = partial(self._provide, queue_name, awaits_deletion=awaits_deletion)
         key = queue_name, awaits_deletion
-        return await self._lookups.run(key, provide, seconds=self._client.timeout)
+        return await self._lookups.run(key, provide, seconds=self.client.timeout)
+
+    async def exists(self, queue_name: str) -> bool:
+        """Look the queue up, and cache it. One that is being deleted does not count. Raises: RaftqError."""
+        find = partial(_find_queue, self.client, self.settings.queue(queue_name), awaits_deletion=True)
+        queue = await self._searches.run(queue_name, find, seconds=self.client.timeout)
+        if queue is not None:
+            self.remember(queue_name, queue)
+        return queue is not None
 
     async def _provide(self, queue_name: str, *, awaits_deletion: bool) -> QueueSummary:
-        wanted = self._new_queue(queue_name)
         if queue_name == FLOWS_QUEUE:
             new_log = self.settings.new_flows_queue
-            queue = await provide_log(self._client, self.settings.queue_prefix, queue_name, new_log)
+            queue = await provide_log(self.client, self.settings.queue_prefix, queue_name, new_log)
         else:
             name = self.settings.queue(queue_name)
-            queue = await provide_queue(self._client, name, wanted, awaits_deletion=awaits_deletion)
-        self._remember(queue_name, queue, wanted)
+            queue = await provide_queue(self.client, name, self._new_queue(queue_name), awaits_deletion=awaits_deletion)
+        self.remember(queue_name, queue)
         return queue
 
     async def create_without_plain_target(self, queue_name: str) -> bool:
@@ -289,19 +286,15 @@ class TaskQueues:
         name = options.pop("dead_letter_queue", None)
         if not name or not options.get("encrypted"):
             return False
-        target = await _find_queue(self._client, name, awaits_deletion=False)
+        target = await _find_queue(self.client, name, awaits_deletion=False)
         if target is None or target.config.get("encrypted"):
             return False
-        await provide_queue(self._client, self.settings.queue(queue_name), options)
+        await provide_queue(self.client, self.settings.queue(queue_name), options)
         return True
 
-    def _remember(self, queue_name: str, queue: QueueSummary, wanted: dict[str, Any]) -> None:
+    def remember(self, queue_name: str, queue: QueueSummary) -> None:
         self._read_at[queue_name] = ambient.monotonic_seconds()
         self._queues[queue_name] = queue
-        if self._checked_ids.get(queue_name) != queue.id:
-            self._checked_ids[queue_name] = queue.id
-            for text in fixed_option_warnings(queue, wanted):
-                self.settings.log.warning(text)
 
 
 class _Timing(NamedTuple):
@@ -464,21 +457,17 @@ def is_ordered_by_key(queue: QueueSummary) -> bool:
     return queue.config.get("ordering") == "key"
 
 
-def uses_keys(queue: QueueSummary) -> bool:
-    return is_ordered_by_key(queue) or any(map(queue.config.get, KEY_OPTIONS))
+def uses_keys(options: Mapping[str, Any]) -> bool:
+    """Whether a queue with these options, as given or as stored, orders or limits deliveries by key."""
+    return options.get("ordering") == "key" or any(map(options.get, KEY_OPTIONS))
 
 
-def refuses_keys(queue: QueueSummary, settings: Settings) -> bool:
-    """Whether the queue ignores keys only because its creator knew of none, so a declared one is refused.
-
-    It is not refused if the queue lacks the label that `Jobs` gives, or if the settings chose its order:
-    programs may rely on those.
-    """
-    if uses_keys(queue) or application_of(queue) is None:
-        return False
-    given = settings.given_for(settings.queue_name(queue.name))
-    has_chosen_order = given.get("ordering", "key") != "key" or given.get("semantics") == "sqs"
-    return not has_chosen_order
+def ignored_key(task_name: str, queue_name: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"{task_name} has a key, but its queue {queue_name!r} is not ordered by key, so two jobs with one key could "
+        f'run at once. Give the task a new queue, with {{"{queue_name}-keyed": {{"ordering": "key"}}}} in the '
+        'setting "queues"'
+    )
 
 
 def plain_queue_problem(queue: QueueSummary, settings: Settings) -> str | None:
@@ -489,11 +478,3 @@ def plain_queue_problem(queue: QueueSummary, settings: Settings) -> str | None:
     is_declared = "encrypted" in settings.given_for(queue_name)
     conflict = "which is not as its options declare" if is_declared else "although the application has a key for it"
     return f"the queue {queue.name!r} is not encrypted, {conflict}, so it takes no new calls"
-
-
-def fixed_option_warnings(queue: QueueSummary, wanted: dict[str, Any]) -> Iterator[str]:
-    if queue.config.get("priorities", 1) == 1 and wanted["priorities"] != 1:
-        yield (
-            f"the queue {queue.name!r} was created without priorities, so those of its tasks have "
-            'no effect; use a new queue, or set "priorities": 1 in its options'
-        )

@@ -6,15 +6,13 @@
 import logging
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final, Self
 
 import msgspec
 
 from raftq.base.connection_variables import KEYS_VARIABLE, read_keys
 from raftq.base.limits import SECOND
-from raftq.base.queue_options import KEY_OPTIONS
-from raftq.base.retry_defaults import DELIVERY_LIMIT
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.parsing import duration_us
 from raftq.base.wire.control import check_queue_name
@@ -33,8 +31,6 @@ _CLIENT_OPTIONS: Final = tuple(
 )
 """A client's `dead_letter_queue` would take the calls of a queue that has yet to be created."""
 
-_PRIORITIES: Final = 10
-
 _log = logging.getLogger("raftq.jobs")
 
 
@@ -49,6 +45,7 @@ class Settings:
     unknown_task_timeout: float = 3_600.0
     results_ttl: float = 86_400.0
     results_options: dict[str, Any] = field(default_factory=dict)
+    """They include a `results_ttl` that was given, as `retain_seconds`."""
     client: dict[str, Any] = field(default_factory=dict)
     """The options of the client, as they were given."""
 
@@ -69,6 +66,10 @@ class Settings:
         except msgspec.ValidationError as error:
             raise InvalidArgument(str(error)) from None
         settings.check()
+        if "results_ttl" in given:
+            return replace(
+                settings, results_options={"retain_seconds": settings.results_ttl, **settings.results_options}
+            )
         return settings
 
     @property
@@ -111,19 +112,6 @@ class Settings:
     def given_for(self, queue_name: str) -> dict[str, Any]:
         """The options that the settings give a queue."""
         return self.queue_options | self.queues.get(queue_name, {})
-
-    def new_queue(self, queue_name: str) -> dict[str, Any]:
-        """The options to create a queue with. Raises: InvalidArgument."""
-        given = self.given_for(queue_name)
-        levels = 1 if has_own_order(given) else _PRIORITIES
-        defaults: dict[str, Any] = {
-            "priorities": levels,
-            "dedup_window": DEDUP_SECONDS_MIN,
-            "delivery_limit": DELIVERY_LIMIT,  # Unless it is named, a queue that is ordered by key spares its jobs.
-        }
-        if self.has_key_for(queue_name):
-            defaults["encrypted"] = True
-        return defaults | given
 
     def has_key_for(self, queue_name: str) -> bool:
         """Whether a key fits the queue: one under its name, or that for "*"."""
@@ -207,10 +195,3 @@ def with_keys(given: Mapping[str, Any]) -> dict[str, Any]:
     if given.get("encryption_keys") is None:
         return {**given, "encryption_keys": read_keys(os.environ.get(KEYS_VARIABLE, ""))}
     return dict(given)
-
-
-def has_own_order(options: Mapping[str, Any]) -> bool:
-    """Whether these queue options decide the order of delivery, so that priorities and order by key cannot."""
-    is_sqs = options.get("semantics") == "sqs"
-    is_by_time = options.get("ordering") == "timestamp"
-    return is_sqs or is_by_time or any(map(options.get, KEY_OPTIONS))

@@ -1,31 +1,40 @@
 """Prepares the cluster for a starting worker of `Jobs` or Django.
 
-It creates the worker's queues and result log, and warns where they do not suit the application.
+It creates the worker's queues and result log, raises their limits to what the code states, and warns where they
+still do not suit the application. A queue that does not suit is consumed all the same, or its jobs would never end.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from raftq import QueueSummary
+from raftq import QueueClient, QueueSummary
 from raftq.base.backoff import Backoff
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.client.internal.raising import raise_options
+from raftq.client.internal.requests import BaseClient
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
+from raftq.federation.internal.requests import on_available_parts
+from raftq.federation.internal.workers import BaseFederatedClient
 from raftq.jobs.core.findings import warn_of
+from raftq.jobs.core.log_access import is_granted
 from raftq.jobs.core.queue_rules import queue_findings, result_log_findings
 from raftq.jobs.core.queues import TaskQueues, plain_queue_problem
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.wanted import queue_raises, result_log_raises
 from raftq.jobs.core.workload import Workload
 from raftq.worker.logs import log
 
 Result = TypeVar("Result")
+_Raises = Callable[[Mapping[str, Any]], dict[str, Any]]
+"""Takes a queue's configuration, and returns the options to raise."""
 
 _RETRY_SECONDS: Final = Backoff(first=0.1, limit=2.0)
 
 
 async def prepare_queues(queues: TaskQueues, work: Workload) -> dict[str, float]:
-    """Create and check the queues, and return each one's default time limit by its name in the cluster.
+    """Create, raise and check the queues, and return each one's default time limit by its name in the cluster.
 
     Raises: RaftqError.
     """
@@ -33,15 +42,16 @@ async def prepare_queues(queues: TaskQueues, work: Workload) -> dict[str, float]
     for name in work.used_queues:
         # A deletion can take long, and a queue that only gets scheduled runs must not hold up the others.
         queue = await provide_for_worker(queues, name, work, awaits_deletion=name in work.queue_names)
+        raises = partial(queue_raises, given=queues.settings.given_for(name), use=work.use_of(name))
+        queue = await _raised(queues.client, queue, raises)
+        queues.remember(name, queue)
         if problem := plain_queue_problem(queue, queues.settings):
             log.warning("%s, nor scheduled runs. %s", problem, queues.settings.migration(name))
         warn_of(queue_findings(queue, queues.settings, work))
         time_limits[queue.name] = work.time_limit(queue)
     for each in work.schedules:
-        each.schedule.adapt_to = partial(
-            each.set_level_and_key, queues=queues, may_get_own_key=work.may_get_own_key(each.queue_name)
-        )
-        each.schedule.require_encryption = queues.require_encryption
+        each.schedule.adapt_to = partial(each.set_level_and_key, may_get_own_key=work.may_get_own_key)
+        each.schedule.require_encryption = partial(each.require_fit, queues=queues)
     return time_limits
 
 
@@ -72,13 +82,57 @@ async def is_draining(queues: TaskQueues, work: Workload) -> bool:
     return False
 
 
-async def prepare_results(results: ResultLog, settings: Settings, queue_names: Sequence[str]) -> None:
-    """Create the result log. Raises: RaftqError if the worker could not store these queues' results."""
-    queue = await through_outage(partial(results.provide, queue_names))
-    if problem := await through_outage(partial(results.encryption_problem, queue_names)):
-        log.warning("%s", problem)
-    await through_outage(results.check_access)
+async def prepare_results(queues: TaskQueues, results: ResultLog, queue_names: Sequence[str]) -> None:
+    """Create the result log for these queues, and raise its retention. Flows use it too, so there may be none.
+
+    Raises: RaftqError if the worker could not store these queues' results.
+    """
+    settings = queues.settings
+    if queue_names:
+        queue = await through_outage(partial(results.provide, queue_names))
+        if problem := await through_outage(partial(results.encryption_problem, queue_names)):
+            log.warning("%s", problem)
+        await through_outage(results.check_access)
+    elif settings.results_options and (found := await through_outage(partial(_visible, queues.client, results.name))):
+        queue = found
+    else:
+        return
+    queue = await _raised(queues.client, queue, partial(result_log_raises, settings=settings))
     warn_of(result_log_findings(queue, settings))
+
+
+async def _visible(client: QueueClient[Any], name: str) -> QueueSummary | None:
+    assert isinstance(client, BaseClient), "a federation has no log of results"
+    with suppress(QueueNotFound):
+        if await is_granted(client, None, name):
+            return await client.get_queue(name)
+    return None
+
+
+async def _raised(client: QueueClient[Any], queue: QueueSummary, raises: _Raises) -> QueueSummary:
+    """Raise a queue's options as far as the user may, and return it. The caller's findings show what is left."""
+
+    async def raise_in(cluster: BaseClient[Any]) -> None:
+        changes = raises((await cluster.get_queue(queue.name)).config)
+        if changes and await is_granted(cluster, "manage", queue.name):
+            await raise_options(cluster, queue.name, changes)
+            log.info("raised the options of %r to %r", queue.name, changes)
+
+    async def raise_all() -> QueueSummary:
+        if isinstance(client, BaseClient):
+            await raise_in(client)
+        else:
+            assert isinstance(client, BaseFederatedClient)
+            await on_available_parts(client, queue.name, raise_in)
+        return await client.get_queue(queue.name)
+
+    if not raises(queue.config):
+        return queue
+    try:
+        return await through_outage(raise_all)
+    except RaftqError as error:
+        log.warning("cannot raise the options of %r: %s", queue.name, error)
+        return queue
 
 
 async def through_outage(request: Callable[[], Awaitable[Result]]) -> Result:

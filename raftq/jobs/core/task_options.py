@@ -95,6 +95,7 @@ class DeclaredTask:
     queue_name: str
     options: TaskOptions
     is_async: bool
+    priority: int = 0
     takes_context: bool = False
     """Whether the worker passes a context as the first argument, which is then not part of the call."""
 

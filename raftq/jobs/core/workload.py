@@ -3,13 +3,14 @@
 The worker's startup and the pre-deploy check (`--check`) compare this description with the queues.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from raftq import QueueSummary
 from raftq.base.limits import SECOND
 from raftq.jobs.core.queues import TaskQueues, is_ordered_by_key, level_in
 from raftq.jobs.core.task_options import DeclaredTask
+from raftq.jobs.core.wanted import QueueUse
 from raftq.worker import Schedule
 
 
@@ -21,12 +22,16 @@ class TaskSchedule(NamedTuple):
     priority: int
     schedule: Schedule
 
-    def set_level_and_key(self, queue: QueueSummary, *, queues: TaskQueues, may_get_own_key: bool) -> None:
-        """Adapt the priority and key of scheduled runs to the queue, which may be recreated with other options."""
+    def require_fit(self, queue: QueueSummary, *, queues: TaskQueues) -> None:
+        """Refuse a scheduled run if `enqueue` would refuse the same call. Raises: InvalidArgument."""
+        queues.require_encryption(queue)
         if self.schedule.key is not None:
             queues.require_keys(queue, self.task_name)
+
+    def set_level_and_key(self, queue: QueueSummary, *, may_get_own_key: Callable[[QueueSummary], bool]) -> None:
+        """Adapt the priority and key of scheduled runs to the queue, which may be recreated with other options."""
         self.schedule.priority = level_in(queue, self.priority)
-        self.schedule.has_key_per_tick = may_get_own_key and is_ordered_by_key(queue)
+        self.schedule.has_key_per_tick = is_ordered_by_key(queue) and may_get_own_key(queue)
 
 
 class Workload(NamedTuple):
@@ -35,12 +40,10 @@ class Workload(NamedTuple):
     queue_names: Sequence[str]
     tasks: Sequence[DeclaredTask]
     schedules: Sequence[TaskSchedule]
-    keyed: Mapping[str, Sequence[str]]
-    """By a queue's name, the tasks that declare keys for it."""
-    enforces_keys: bool
-    """Whether `enqueue` applies `TaskQueues.require_keys`. Django's does not."""
-    may_get_own_key: Callable[[str], bool]
-    """Takes a queue's name. True if a call without a key gets a unique one there; see `OutgoingCall`."""
+    use_of: Callable[[str], QueueUse]
+    """Takes a queue's name. It includes the tasks that only send to the queue."""
+    may_get_own_key: Callable[[QueueSummary], bool]
+    """True if a call without a key gets a unique one in that queue; see `OutgoingCall`."""
     max_handling_time: float | None
     can_stop: Callable[[DeclaredTask], bool]
 

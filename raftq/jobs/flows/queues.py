@@ -130,7 +130,7 @@ class FlowSender:
         """Create the members' queues, and return the names of the encrypted ones."""
         calls = [*plan.calls, *filter(None, [plan.on_failure])]
         encrypted = set(plan.encrypted_queues)
-        keyed = {each.queue: each for each in calls if each.has_declared_key}
+        keyed = {each.queue: each for each in calls if each.checks_key}
         for name in dict.fromkeys(each.queue for each in calls):
             if self._queues.known(name) is None and not await self._may_send(name):
                 # Only workers need rights on these queues.

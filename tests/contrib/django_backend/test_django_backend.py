@@ -157,11 +157,10 @@ def test_higher_priorities_run_first(configured, client, prefix, levels):
             assert [called()[0][0] for _ in range(5)] == [100, 1, 0, -1, -100]
 
 
-def test_a_queue_without_priorities_is_used_with_a_warning(configured, client, prefix, caplog):
+def test_a_queue_without_priorities_is_used(configured, client, prefix):
     client.create_queue(f"{prefix}default")
     with configured():
         echo.using(priority=5).enqueue()
-    assert "was created without priorities" in caplog.text
     assert client.describe_queue(f"{prefix}default").ready == 1
 
 

@@ -29,11 +29,11 @@ def check(*flags, fails):
 def test_a_key_needs_order_also_in_a_queue_that_is_still_missing(configured, client):
     tasks = {book.module_path: {"key": "{account}"}}
     before = client.list_queues()
-    with configured(tasks=tasks):
+    with configured(tasks=tasks, queue_options={"ordering": "arrival"}):
         [problem] = check(fails=True)["problems"]
-    assert f"{book.module_path} declares a key" in problem["text"]
-    assert "two workers" in problem["text"]
-    with configured(tasks=tasks, results=True, queue_options={"ordering": "key"}):
+    assert f"{book.module_path} has a key" in problem["text"]
+    assert "run at once" in problem["text"]
+    with configured(tasks=tasks, results=True):
         check(fails=False)
     assert client.list_queues() == before
 

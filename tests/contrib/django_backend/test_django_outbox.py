@@ -74,6 +74,7 @@ def greet(session, user, template="welcome"):
 def database(tmp_path_factory):
     """A file, because the relay's thread would not see a database in memory."""
     db.connections.settings[DATABASE]["NAME"] = tmp_path_factory.mktemp("outbox") / "db"
+    db.connections[DATABASE].close()  # An earlier module may have opened the one in memory.
     call_command("migrate", database=DATABASE, verbosity=0)
     yield
     db.connections[DATABASE].close()

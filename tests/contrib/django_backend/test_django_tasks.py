@@ -269,8 +269,8 @@ def test_duplicates_run_once_and_share_the_result(configured):
     assert worker.stats.succeeded == 2
 
 
-@pytest.mark.parametrize(("own", "attempts"), [(2, 2), (None, 3), (9, 3)])
-def test_a_task_has_its_own_attempts_up_to_the_queues(configured, client, queue, own, attempts):
+@pytest.mark.parametrize(("own", "attempts"), [(2, 2), (None, 3), (5, 5)])
+def test_a_task_has_its_own_attempts_or_else_the_queues(configured, client, queue, own, attempts):
     client.create_queue(queue, delivery_limit=3)
     with configured(tasks={charge.module_path: {"delivery_limit": own}}, results="default"):
         result = charge.enqueue(1, failures=99)
@@ -378,9 +378,9 @@ def test_a_worker_warns_of_a_queue_that_differs(configured, client, queue, caplo
     wanted = {"backoff": "2s", "delivery_limit": 7}
     with configured(queue_options=wanted), working():
         assert "WARNING" not in caplog.text
-    client.update_queue(queue, delivery_limit=3)
-    tasks = {ship.module_path: {"key": "k", "delivery_limit": 4}}
+    client.update_queue(queue, delivery_limit=9)
+    tasks = {ship.module_path: {"key": "k", "delivery_limit": 8}}
     with configured(queue_options=wanted, tasks=tasks), working():
-        assert f"{queue!r} differs from the settings: delivery_limit is 3, not 7." in caplog.text
-        assert "ship cannot have its 4" in caplog.text
+        assert f"{queue!r} differs from the code: delivery_limit is 9, not 7." in caplog.text
+        assert "ship cannot have its 8" in caplog.text
         assert "is not ordered by key" in caplog.text

@@ -145,6 +145,7 @@ class QueueTies(TypedDict):
 
 class QueueUpdate(ConfigureQueue):
     merge_labels: NotRequired[bool]
+    only_raise: NotRequired[bool]
 
 
 class NewQueue(ConfigureQueue):
@@ -160,7 +161,8 @@ administrator may name another user as the `creator`, and give the `ties` of a q
 A new queue gets the default retries that `config` leaves out; at feature level 9, only with `default_retries`."""
 UPDATE_QUEUE = Operation("update_queue", QueueUpdate, Configured, "manage", "metadata leader", linearizable=True)
 """Changes the options in `config` and keeps the others. With `merge_labels`, its `labels` are added, and null removes
-one. Without, they replace the queue's, except that raftq's own settings stay if none is named."""
+one. Without, they replace the queue's, except that raftq's own settings stay if none is named.
+With `only_raise`, `config` may have `delivery_limit`, `dedup_window` and `retain_seconds`, and none is lowered."""
 
 
 class UpdateLabels(QueueRequest):

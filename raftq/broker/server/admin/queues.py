@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftq.base import labels, levels, retry_defaults
 from raftq.base.limits import LOWEST_LIVE_LEVEL, MAX_ADOPTED_MESSAGES, MAX_RECONFIGURED_MESSAGES, SECOND
 from raftq.base.placement.plan import NodeState
-from raftq.base.queue_options import labels_of
+from raftq.base.queue_options import RAISABLE_OPTIONS, higher_options, labels_of, options_of
 from raftq.base.reserved_names import APPLICATION_LABEL, LONG_RUNNING_QUEUE_SUFFIX
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.text.commands import queue_command, raftq_command
@@ -152,6 +152,9 @@ class QueueOperations:
     @serves(ops.UPDATE_QUEUE)
     async def _update_queue(self, call: ServerCall, fields: ops.QueueUpdate) -> ops.Configured:
         present, changes = call.queue(fields["name"]), fields["config"]
+        if fields.get("only_raise"):
+            # The command expects this version of the queue, so a concurrent raise is not undone.
+            changes = _raising(present, changes)
         given = changes.get("labels") or {}
         if "labels" in changes and isinstance(given, dict):
             combine = labels.merged if fields.get("merge_labels") else labels.replaced
@@ -234,6 +237,15 @@ class QueueOperations:
                 "least; drain it, or delete it with force"
             )
         return {}
+
+
+def _raising(queue: Queue, changes: dict[str, Any]) -> dict[str, Any]:
+    """Leave out the changes that would lower an option. Raises: InvalidArgument."""
+    if not changes.keys() <= set(RAISABLE_OPTIONS):
+        raise InvalidArgument(f"only_raise applies to {', '.join(RAISABLE_OPTIONS)}")
+    wanted = QueueConfig.from_map(queue.config).updated(changes).to_map()
+    checked = options_of(wanted)
+    return higher_options(queue.config, {name: checked.get(name) for name in changes})
 
 
 def _options_of_new_queue(call: ServerCall, fields: ops.NewQueue) -> dict[str, Any]:

@@ -34,7 +34,7 @@ class PlannedCall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     queue: str
     body: str
     key: bytes | None = None
-    has_declared_key: bool = False
+    checks_key: bool = False
     delay: _Seconds | None = None
     expires: _Seconds | None = None
     argument_names: tuple[str, ...] = ()

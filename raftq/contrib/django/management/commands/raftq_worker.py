@@ -29,7 +29,7 @@ from raftq.base.text.parsing import parse_duration
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
 from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.deployment import DjangoDeployment, cache_findings
-from raftq.contrib.django.queues import keyed_queues
+from raftq.contrib.django.project import ProjectTasks
 from raftq.contrib.django.reloading import run_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler
 from raftq.contrib.django.schedules import read_schedules
@@ -213,16 +213,15 @@ def _plan(flags: dict[str, Any], *, owns_process: bool) -> _WorkerSetup:
         **arguments,
         **options.client,
     )
-    keyed = keyed_queues(backend.alias, options)  # It imports the tasks that the settings name.
+    project = ProjectTasks(backend.alias, options)
+    project.import_all()
     # Describes this worker for the checks of its queues' options.
     work = Workload(
         queue_names=names,
         tasks=list(map(options.declaration, tasks_of(backend.alias))),
         schedules=recurring,
-        keyed=keyed,
-        enforces_keys=False,  # `enqueue` accepts a key that the queue would ignore.
-        # In these queues, a call without a key gets a unique one.
-        may_get_own_key=keyed.__contains__,
+        use_of=project.use_of,
+        may_get_own_key=project.may_get_own_key,
         max_handling_time=parse_duration(flags["max_handling_time"] or 0, "max_handling_time"),
         # Only a process can be stopped at its time limit.
         can_stop=lambda _: flags["processes"] is not None,
@@ -269,7 +268,7 @@ def _prepare_queues(backend: RaftqBackend, work: Workload, service: ServiceManag
         async with reporting_through_outage(service):
             time_limits = await prepare_queues(cluster.queues, work)
             if backend.settings.results is True:
-                await prepare_results(cluster.results, backend.settings, work.queue_names)
+                await prepare_results(cluster.queues, cluster.results, work.queue_names)
         return time_limits
 
     return cluster.thread.run(prepare())
