@@ -241,3 +241,5 @@ UNHANDLED_ORIGINALS: Final = Rule(10, "remembering that a dedup id's message was
 """A partition knows for its whole dedup window which of the ids' messages have ended unhandled."""
 SCHEDULES: Final = Rule(10, "remembering the ticks of schedules")
 """The metadata has a record of each schedule of recurring messages."""
+DEATH_REPORTS: Final = Rule(10, "reporting deaths")
+"""A partition records which dead letters workers have dealt with. All earlier ones count as such."""

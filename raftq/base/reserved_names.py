@@ -241,6 +241,11 @@ FOREIGN_HEADER: Final = _declare(ReservedName(
             "Sending it back again only removes it.",
     is_copied=False,
 ))
+REPORTED_HEADER: Final = _declare(ReservedName(
+    "header", "raftq-dead-reported", owner="server.dead_letters",
+    meaning="Workers had dealt with this dead letter before it was forwarded, so it gets no further on_failure.",
+    is_copied=False,
+))
 FIRST_JOB_HEADER: Final = _declare(ReservedName(
     "header", "raftq-first-job", owner="calls.returns",
     meaning="This job was sent back from a dead-letter queue. The queue, partition, offset and timestamp "

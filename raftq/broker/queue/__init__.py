@@ -87,6 +87,8 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     93 REDELIVER           [10] give one subscription chosen messages again
     94 JUMP                [10] skip the offsets and delivery ids of a lost time, in all partitions
     95 OPEN_AT_FLOOR       [10] a command that opens a partition, which then begins with a jump
+    96 ANNOUNCE_DEATH      [10] count the next death of a message as reported (`administration.reports`)
+    97 REPORT_DEATHS       [10] record which dead letters their consumers have dealt with
 
 Rules
 -----

@@ -32,6 +32,11 @@ def activate(state: QueueGroupState, _: Meta, command: ActivateLevel) -> Result[
             if partition.bounds.floor:
                 state.touch(partition)
                 portable.begin_sparing(partition)
+    if levels.DEATH_REPORTS.begins(state.level, command.level):
+        for partition in state.partitions.values():
+            if partition.next_offset:
+                state.touch(partition)
+                portable.begin_reports(partition)
     # Below this level, queues ordered by key look only at a window of their messages.
     opens_windows = levels.FULL_KEY_SCANS.begins(state.level, command.level)
     if command.level > state.level:

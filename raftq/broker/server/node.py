@@ -47,6 +47,7 @@ from raftq.broker.server.admin.abandon import AbandonOperation
 from raftq.broker.server.admin.cluster_facts import FactsOperation
 from raftq.broker.server.admin.consumer_list import ConsumerOperations
 from raftq.broker.server.admin.create_pacing import CreatePacer
+from raftq.broker.server.admin.deaths import DeathReports
 from raftq.broker.server.admin.describe import DescribeOperation
 from raftq.broker.server.admin.feature_level import LevelRequests
 from raftq.broker.server.admin.group_description import GroupDescription
@@ -342,6 +343,7 @@ class Node:
                 stats, self.receive_handler, self.dead_letter_forwarder, self.erasure, context.metadata.name_of
             )
         )
+        add(DeathReports(self.dead_letter_forwarder))
         add(QueueStatsOperation(stats))
         add(ConsumerOperations(stats))
         add(WhyOperation(stats, health))

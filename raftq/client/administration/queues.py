@@ -793,7 +793,7 @@ class Administration(ChosenMessages):
                 limit=LETTERS_MAX if limit is None else min(limit - len(letters), LETTERS_MAX),
             )
             reply = await self._call(request.without_nulls())
-            letters += [_letter(name, letter, open_body, open_error) for letter in reply["letters"]]
+            letters += [decode_letter(name, letter, open_body, open_error) for letter in reply["letters"]]
             positions = reply["more"] + positions
         return letters
 
@@ -977,7 +977,9 @@ def _outlook(row: ops.SubscriptionStatus | None) -> Outlook:
 
 
 @_well_formed("dead letter")
-def _letter(queue: str, letter: ops.Letter, open_body: Open | None, open_error: Callable[[str], str]) -> DeadLetter:
+def decode_letter(
+    queue: str, letter: ops.Letter, open_body: Open | None, open_error: Callable[[str], str]
+) -> DeadLetter:
     """Decode a dead letter from a response. An encrypted body stays encrypted if the client lacks its key."""
     problem, at = open_error(letter["error"]), letter["position"]
     try:

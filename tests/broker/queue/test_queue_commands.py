@@ -42,6 +42,13 @@ from raftq.broker.queue.commands.offsets import (
     encode_set_cursor,
 )
 from raftq.broker.queue.commands.reader import check, decode
+from raftq.broker.queue.commands.reports import (
+    AnnounceDeath,
+    ListedDeath,
+    ReportDeaths,
+    encode_announce_death,
+    encode_report_deaths,
+)
 from raftq.broker.queue.commands.restart import RestartPartition, encode_restart_partition
 from raftq.broker.queue.commands.retention import (
     AgeOut,
@@ -104,6 +111,8 @@ REMOVAL = removal.RemoveMessages(7, 3, 2, "key_deleted", 4, 2**40, 2**41, ((5, 9
 NINE = ("default", *"abcdefgh")
 POLICY = SubscriptionPolicy(2, '{"paused":true}')
 SET_POLICY = SetPolicy(7, 3, "a", 2**40, SubscriptionPolicy(1, '{"backoff_us":5}'), POLICY)
+ANNOUNCE = AnnounceDeath(7, 3, 2**40)
+REPORT = ReportDeaths(7, 3, 9, 5, 2**41, (ListedDeath(5, 2**50, True), ListedDeath(2**40, 1, False)))
 SKIP = Skip(7, 3, "billing", 2**61, (2**40, 5))
 REDELIVER = Redeliver(*SKIP, Matches(2**41, 2**31, (5,), (2**40, 5)))
 COUNTED = MatchCount(2**40, 6, 600)
@@ -161,6 +170,8 @@ HEADERS = {
         SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6))
     ),
     "set_policy": encode_set_policy(SET_POLICY),
+    "announce_death": encode_announce_death(ANNOUNCE),
+    "report_deaths": encode_report_deaths(REPORT),
     "subscribe_with_policy": with_policy(
         commands.encode_subscribe(commands.SESSIONLESS, queue=7, partition=3, subscription="a"), POLICY
     ),
@@ -237,6 +248,8 @@ MEANINGS = {
     "subscribe_filtered": commands.Subscribe(BY, 7, 3, "a", "latest", 0, '{"h":[1]}'),
     "set_filter": SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6)),
     "set_policy": SET_POLICY,
+    "announce_death": ANNOUNCE,
+    "report_deaths": REPORT,
     "subscribe_with_policy": commands.Subscribe(commands.SESSIONLESS, 7, 3, "a", "earliest", policy=POLICY),
     "skip": SKIP,
     "redeliver": REDELIVER,

@@ -7,6 +7,7 @@
     seeks         moving a subscription back or forth
     consumers     who receives from a subscription, and holds its messages
     chosen        skipping and redelivering chosen messages
+    deaths        the dead letters that workers have yet to report
     sessions      consumer sessions, producers and leases
     cluster       routes, status and membership
     facts         what `raftq cluster check` examines
@@ -38,6 +39,7 @@ from raftq.base.wire.operations.backups import *
 from raftq.base.wire.operations.chosen import *
 from raftq.base.wire.operations.cluster import *
 from raftq.base.wire.operations.consumers import *
+from raftq.base.wire.operations.deaths import *
 from raftq.base.wire.operations.declaration import *
 from raftq.base.wire.operations.declaration import Operation
 from raftq.base.wire.operations.facts import *

@@ -2,6 +2,7 @@
 
     operations, owners                partitions, subscriptions, producers, cursors and dead letters
     cancelling, waking                cancel chosen messages, or end their delay
+    reports                           which deaths workers have dealt with
     filter_rules, filter_changes      subscriptions' filters
     reconfigure, sweeps               changes that affect a whole backlog
     tick, expiry                      timers; `legacy` is the tick of feature levels 1 and 2

@@ -97,6 +97,9 @@ Session commands start with:
                    | count x (partition u32 | target u64)
     SKIP, REDELIVER  kind, version, count u16 | queue u32 | partition u32 | request u64 | end u64 | filter's hash u32
                    | subscription (a name) | count x (offset u64 | flags u8 (1 unwanted, 2 was filtered))
+    ANNOUNCE_DEATH  kind, version, two zeros | queue u32 | partition u32 | offset u64
+    REPORT_DEATHS  kind, version, count u16 | queue u32 | partition u32 | source queue u32 | start u64 | stop u64
+                   | count x (offset u64 | died at u64 | is reported u8)
     FORWARD        kind, version, two zeros | count u32 | queue u32 | partition u32 | to queue u32
                    | to partition u32 | sequence u64 | subscription (a name) | count ranges
 
@@ -178,6 +181,8 @@ SKIP: Final = 92
 REDELIVER: Final = 93
 JUMP: Final = 94
 OPEN_AT_FLOOR: Final = 95
+ANNOUNCE_DEATH: Final = 96
+REPORT_DEATHS: Final = 97
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -219,6 +224,8 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     REDELIVER: levels.CHOSEN_MESSAGES,
     JUMP: levels.JUMPS,
     OPEN_AT_FLOOR: levels.JUMPS,
+    ANNOUNCE_DEATH: levels.DEATH_REPORTS,
+    REPORT_DEATHS: levels.DEATH_REPORTS,
 }
 """The feature, and so the feature level, that a kind of command needs, if not `levels.BASE`."""
 
@@ -282,3 +289,6 @@ MATCH_COUNT_STRUCT: Final = Struct("<QQQ")
 MATCH_STORED_STRUCT: Final = Struct("<BBHH2xIIQQ")
 CHOSEN_STRUCT: Final = Struct("<BBHIIQQI")
 CHOSEN_ROW_STRUCT: Final = Struct("<QB")
+ANNOUNCE_STRUCT: Final = Struct("<BB2xIIQ")
+REPORT_STRUCT: Final = Struct("<BBHIIIQQ")
+REPORT_ROW_STRUCT: Final = Struct("<QQB")

@@ -51,6 +51,7 @@ from raftq.broker.queue.commands.move import Move, OpenGuest, read_move, read_op
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor, mask_bytes
 from raftq.broker.queue.commands.origin import NO_SESSION, CommandSender
 from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, exactly, read_names, unpacked
+from raftq.broker.queue.commands.reports import AnnounceDeath, ReportDeaths, read_announce_death, read_report_deaths
 from raftq.broker.queue.commands.restart import RestartPartition
 from raftq.broker.queue.commands.retention import (
     AgeOut,
@@ -97,6 +98,8 @@ Command = (
     | SetFilter
     | MatchStored
     | SetPolicy
+    | AnnounceDeath
+    | ReportDeaths
     | SetHold
     | Sweep
     | Wake
@@ -550,6 +553,8 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.SUBSCRIBE_WITH_POLICY: _read_subscribe_with_policy,
     layout.WAKE: read_wake,
     layout.SKIP: read_skip,
+    layout.ANNOUNCE_DEATH: read_announce_death,
+    layout.REPORT_DEATHS: read_report_deaths,
     layout.REDELIVER: read_redeliver,
     layout.SEEK: read_seek,
     layout.ORDER_SEEK: read_order_seek,

@@ -34,6 +34,7 @@ from raftq.broker.queue.commands.matches import MatchStored
 from raftq.broker.queue.commands.move import Move, OpenGuest
 from raftq.broker.queue.commands.offsets import Cancel, SetCursor
 from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
+from raftq.broker.queue.commands.reports import AnnounceDeath, ReportDeaths
 from raftq.broker.queue.commands.seek import OrderSeek, Seek
 from raftq.broker.queue.commands.set_filter import SetFilter
 from raftq.broker.queue.commands.set_policy import SetPolicy
@@ -50,7 +51,7 @@ from raftq.log.machine import Applied, Meta
 _ON_ONE_PARTITION: Final = (
     Cancel, Claim, Configure, Drop, ForgetKeys, Forward, OpenGuest, OpenProducer, Purge, PurgeDead,
     Redrive, RemoveMessages, SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
-    MatchStored, SetFilter, SetPolicy, Wake, OrderSeek, Seek, Skip, Redeliver,
+    MatchStored, SetFilter, SetPolicy, Wake, OrderSeek, Seek, Skip, Redeliver, AnnounceDeath, ReportDeaths,
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
 """The commands that name any number of partitions, so one in transit must not fail the whole command."""

@@ -181,6 +181,8 @@ def install(state: QueueGroupState, transit: TransitRecord, now: int) -> tuple[E
         portable.begin_sparing(partition)
     if state.has(levels.BARE_LOGS):
         portable.drop_stand_in(partition)
+    if transit.replaced and state.has(levels.DEATH_REPORTS):  # A copy from outside has no record of reports.
+        portable.begin_reports(partition)
     if transit.replaced:
         partition.configure(*transit.replaced, sealed=False, keeps_floor=state.has(levels.LASTING_FLOORS))
         adapt(partition)  # Gives it the ready queues and limits of that configuration.

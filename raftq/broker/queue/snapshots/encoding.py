@@ -218,6 +218,7 @@ def export_values(export: DetachedPartition, *, is_external: bool = False) -> li
         subscriptions = list(map(portable.without_empty_policy, subscriptions))
         subscriptions = list(map(portable.without_requests, subscriptions))
         subscriptions = list(map(portable.without_past_seek, subscriptions))
+        subscriptions = list(map(portable.without_reports, subscriptions))
     values = _partition(partition, added, subscriptions)
     if is_external:
         # Another cluster may run the last release, and replaces the configuration with that of its own queue.
@@ -420,7 +421,8 @@ def _read_subscription(partition: Partition, values: Any) -> Generator[None, Non
     added = extensions.take(values)
     name, start, expires_us, used, check_at, settled, discarded, ranges, released, *rest = values
     finished, ready_queue, delayed, in_flight, dead, forwarding, shipment = rest
-    shares = values[_SUBSCRIPTION_EMPTIES] == _empty_values()[1] and "lease_requests" not in added
+    has_own = not added.keys().isdisjoint(("lease_requests", "reported", "announced"))
+    shares = values[_SUBSCRIPTION_EMPTIES] == _empty_values()[1] and not has_own
     subscription = Subscription.of(partition.queue, SubscriptionSpec(name, expires_us), start, shares=shares)
     subscription.used = used
     subscription.check_at = check_at

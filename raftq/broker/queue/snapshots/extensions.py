@@ -148,6 +148,11 @@ EXPORTED_PARTITION: Final[dict[str, SnapshotField]] = {
 }
 
 MOVED_PARTITION: Final = EXPORTED_PARTITION | {
+    "forwards_from": attribute("forwards_from"),
+    "reported_forwards": SnapshotField(
+        lambda partition: [[source, *each.encoded()] for source, each in partition.reported_forwards.items()],
+        lambda partition, rows: _assign(partition, "reported_forwards", {row[0]: RangeSet(*row[1:]) for row in rows}),
+    ),
     "delivered_times": SnapshotField(_delivered_times, _restore_delivered_times),
     "unhandled": _ranges("unhandled"),
 }
@@ -208,6 +213,8 @@ SUBSCRIPTION: Final[dict[str, SnapshotField]] = {
         lambda owner, rows: setattr(owner, "chosen_requests", tuple(map(ChosenRequest._make, rows))),
     ),
     "redelivered_at": attribute("redelivered_at"),
+    "reported": _ranges("dead.reported"),
+    "announced": _ranges("dead.announced"),
     "spared": _ranges("spared"),
     "sweep_at": attribute("sweep_at"),
     "throttle": SnapshotField(

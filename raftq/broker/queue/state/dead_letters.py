@@ -9,9 +9,10 @@ arrived.
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftq.broker.queue.commands.forward import DeadLetterShipment
+from raftq.broker.queue.commands.packing import OFFSET_MAX
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches
 from raftq.broker.queue.structures.packed_rows import Row
 from raftq.broker.queue.structures.ranges import RangeSet, union
@@ -19,6 +20,10 @@ from raftq.broker.queue.structures.span_rows import SpanRows, bounds, read_reaso
 from raftq.broker.queue.structures.spans import Attempt, read_history
 
 _END = 1 << 64
+_NO_RANGES: Final = RangeSet()
+"""Shared, and never changed."""
+_ANNOUNCED_MAX: Final = 4_096
+"""An announcement stays for good if its consumer crashes, and the message then succeeds."""
 
 
 class DeadSpan(NamedTuple):
@@ -66,7 +71,7 @@ class DeadLetters:
     `forwarding` has the offsets in `shipment`, and is empty exactly when `shipment` is None.
     """
 
-    __slots__ = ("_rows", "forwarding", "messages", "revision", "shipment")
+    __slots__ = ("_rows", "announced", "forwarding", "messages", "reported", "revision", "shipment")
 
     def __init__(self) -> None:
         self._rows = SpanRows()
@@ -75,6 +80,10 @@ class DeadLetters:
         """Counts the additions and removals, for caches. It is in no snapshot, so no command may depend on it."""
         self.forwarding = RangeSet()
         self.shipment: DeadLetterShipment | None = None
+        self.reported = _NO_RANGES
+        """A dead letter is reported if its offset is in this set. A death takes its offset out."""
+        self.announced = _NO_RANGES
+        """The messages whose next death is reported already."""
 
     def __len__(self) -> int:
         """The number of spans."""
@@ -88,14 +97,43 @@ class DeadLetters:
 
     def add(self, span: DeadSpan) -> None:
         self._rows.add([_row(span)])
+        if self.reported or self.announced:
+            self._note_death(span.start, span.stop)
         self.messages = self._rows.messages
         self.revision += 1
 
     def add_untried(self, ranges: tuple[tuple[int, int], ...], reason: str, died_at: int) -> None:
         """Add ranges of messages that were never delivered."""
         self._rows.add(_untried_rows(ranges, reason, died_at))
+        for start, stop in ranges if self.reported or self.announced else ():
+            self._note_death(start, stop)
         self.messages = self._rows.messages
         self.revision += 1
+
+    def _note_death(self, start: int, stop: int) -> None:
+        self.reported.take(start, stop)
+        for part in self.announced.take(start, stop):
+            self.report(*part)
+
+    def report(self, start: int, stop: int) -> None:
+        """Count the dead letters in [start, stop) as reported."""
+        self.reported = self.reported or RangeSet()
+        self.reported.include(start, stop)
+
+    def announce(self, offset: int) -> None:
+        """Count the next death of this message as reported."""
+        if not self.messages:  # Else each announced death would add a range to `reported`.
+            self.report(0, OFFSET_MAX)
+        self.announced = self.announced or RangeSet()
+        if len(self.announced) >= _ANNOUNCED_MAX:
+            self.announced.remove(*next(iter(self.announced)))
+        self.announced.include(offset, offset + 1)
+
+    def unreported(self, start: int) -> Iterator[DeadLetter]:
+        """The dead letters from the offset `start` on that are not reported, lowest first."""
+        for low, high in self.reported.missing(start, OFFSET_MAX) if self.messages else ():
+            for span in self.overlapping(low, high):
+                yield from _letters([span._replace(start=max(span.start, low), stop=min(span.stop, high))])
 
     def first(self) -> int | None:
         """The lowest offset."""
@@ -161,6 +199,8 @@ class DeadLetters:
     def remove(self, chosen: list[DeadSpan]) -> None:
         """Remove spans that `chosen` returned."""
         self._rows.cut_all([(span.start, span.stop) for span in chosen])
+        for span in chosen if self.reported else ():  # This leaves no gaps for `unreported` to search.
+            self.report(span.start, span.stop)
         self.messages = self._rows.messages
         self.revision += 1
 

@@ -48,6 +48,9 @@ from raftq.broker.queue.structures.message_bytes import MessageBytes
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.queue.structures.spans import MessageSpan, joined
 
+_NO_REPORTS: Final[dict[int, RangeSet]] = {}
+"""Shared, and never changed."""
+
 
 class FoldProgress(NamedTuple):
     """The progress of folding, which replaces finished messages' records by totals (`administration.folding`).
@@ -82,6 +85,7 @@ class Partition:
         "examined_to",
         "filters",
         "folding",
+        "forwards_from",
         "holds",
         "in_flight_limited",
         "is_fair",
@@ -97,6 +101,7 @@ class Partition:
         "origins",
         "producers",
         "queue",
+        "reported_forwards",
         "saved",
         "sealed",
         "sizes",
@@ -147,6 +152,10 @@ class Partition:
         """The offsets of readers' cursors, by name."""
         self.holds: dict[str, tuple[int, str]] = {}
         """By name, the offset from which a mirror keeps stored messages, and its target."""
+        self.forwards_from = 0
+        """Below this offset, all dead letters that other queues have forwarded here count as reported."""
+        self.reported_forwards = _NO_REPORTS
+        """By source queue, the offsets without an unreported dead letter of it (`administration.reports`)."""
 
         # Its producers.
         self.producers = Producers()

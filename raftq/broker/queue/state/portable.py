@@ -11,10 +11,12 @@ from raftq.base.endings import FAILOVER
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import NO_POLICY, SubscriptionSpec
 from raftq.base.reserved_names import STAND_IN_SUBSCRIPTION
+from raftq.broker.queue.commands.packing import OFFSET_MAX
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.broker.queue.state.in_seek import is_in_seek
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
-from raftq.broker.queue.structures.ranges import union
+from raftq.broker.queue.structures.ranges import RangeSet, union
 
 
 def exported_subscriptions(partition: Partition) -> list[Subscription]:
@@ -57,6 +59,16 @@ def without_requests(subscription: Subscription) -> Subscription:
     return exported
 
 
+def without_reports(subscription: Subscription) -> Subscription:
+    """Leave out which deaths are reported. An import counts them all as reported."""
+    if not (subscription.dead.reported or subscription.dead.announced):
+        return subscription
+    exported = copy(subscription)
+    exported.dead = copy(subscription.dead)
+    exported.dead.reported = exported.dead.announced = RangeSet()
+    return exported
+
+
 def drop_stand_in(partition: Partition) -> None:
     """Remove the stand-in, unless it has been used. It then expires as any subscription does."""
     stand_in = partition.subscriptions.get(STAND_IN_SUBSCRIPTION)
@@ -66,6 +78,14 @@ def drop_stand_in(partition: Partition) -> None:
     if FAILOVER not in stand_in.discarded_ranges:
         partition.origins.inherit(stand_in)
         partition.remove(stand_in)
+
+
+def begin_reports(partition: Partition) -> None:
+    """Count all deaths so far as reported: those from before feature level 10, or from before an import."""
+    partition.forwards_from = partition.next_offset
+    subscription = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    if subscription is not None and subscription.dead.messages:
+        subscription.dead.report(0, OFFSET_MAX)
 
 
 def begin_sparing(partition: Partition) -> None:

@@ -1,7 +1,7 @@
 """The handlers of CONTROL operations: queue and cluster administration, status and diagnostics.
 
 queues            queues, queue_names, colocation, create_pacing, declared_config, growth, federation
-their contents    messages, sweep, originals, offsets, all_readers, waking, chosen_messages
+their contents    messages, sweep, originals, offsets, all_readers, waking, chosen_messages, deaths
 sessions          sessions, tenants
 cluster           cluster, join, discovery, scaling, abandon, stop_notices, feature_level
 partition moves   partition_moves, partition_export, partition_import, departures, move_steps, move_checks,

@@ -44,7 +44,7 @@ from raftq.base.ids import GroupId, Partition, ProducerId, QueueId
 from raftq.base.limits import KIB, MAX_HEADERS_BYTES
 from raftq.base.observability.logs import logger
 from raftq.base.placement.partitioner import partition_for
-from raftq.base.reserved_names import DEAD_HEADER_PREFIX, FOREIGN_HEADER, RETURNED_HEADER
+from raftq.base.reserved_names import DEAD_HEADER_PREFIX, FOREIGN_HEADER, REPORTED_HEADER, RETURNED_HEADER
 from raftq.base.wire import errors, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
@@ -452,6 +452,7 @@ class _SubscriptionForwarder:
                     break
                 continue
             self._replace_marker(letter, own.name)
+            self._mark_if_reported(letter)
             origin = {"queue": own.name, "subscription": subscription}
             more = sqs.origin(own, letter)
             size += len(letter["body"]) + _add_origin(letter, origin, more)
@@ -477,6 +478,15 @@ class _SubscriptionForwarder:
         ):
             headers[FOREIGN_HEADER] = True
         letter["headers"] = headers
+
+    def _mark_if_reported(self, letter: Letter) -> None:
+        """Tell the source's workers not to report this death again from the dead-letter queue."""
+        queue, number, subscription = self._source
+        partition = self._machine.partition_state(queue, number)
+        assert partition is not None, "it has dead letters"
+        letter["headers"].pop(REPORTED_HEADER, None)
+        if partition.subscriptions[subscription].dead.reported.overlaps(letter["offset"], letter["offset"] + 1):
+            letter["headers"][REPORTED_HEADER] = True
 
     def _encode(self, letters: Sequence[Letter], producer: _TargetProducer, target: Queue) -> bytes:
         now = self._context.environment.clock.wall()

@@ -52,7 +52,7 @@ def read_letters(
         stored, base = Batch(memoryview(found.data)), found.base_offset
         end = bisect_left(letters, base + stored.count, key=lambda letter: letter.offset)
         part = first - base, letters[end - 1].offset + 1 - base
-        bodies, keys, headers = stored.bodies(*part), stored.keys(*part), _headers(stored, *part)
+        bodies, keys, headers = stored.bodies(*part), stored.keys(*part), decoded_headers(stored, *part)
         times = stored.times[slice(*part)]
         arrivals = stored.due[slice(*part)] if stored.header.ttl == KEEPS_AGE else None
         for letter in letters[position:end]:
@@ -68,11 +68,11 @@ def read_letters(
         position = end
 
 
-def _headers(stored: Batch, start: int, stop: int) -> list[dict[str, HeaderValue]]:
+def decoded_headers(stored: Batch, start: int, stop: int) -> list[dict[str, HeaderValue]]:
     """Decode headers, dropping malformed ones so that they block nothing. A publish does not validate them."""
     try:
         return stored.headers(start, stop)
     except ProtocolError:
         if stop - start == 1:
             return [{}]
-    return [_headers(stored, at, at + 1)[0] for at in range(start, stop)]
+    return [decoded_headers(stored, at, at + 1)[0] for at in range(start, stop)]
