@@ -232,7 +232,8 @@ class Jobs:
             key: Jobs with the same key run one at a time, in order. It is a format string over the
                 arguments, such as "order-{order_id}", or a function that takes them.
             dedup_id: Given like `key`. Only the first call with an id runs within the queue's
-                `dedup_window`, and later ones return the same job. None is no id.
+                `dedup_window`, and later ones return the same job, unless that was cancelled or has expired.
+                A call has no id if all fields are None, and is refused if only some are.
             unique: Given like `key`. A call returns a waiting job with the same value, and enqueues nothing,
                 if that job's due time, priority and key suit the call. A running job does not count.
             expires: Seconds after a job is due at which it expires, if it is waiting, also for a retry.
@@ -336,9 +337,17 @@ class Jobs:
         """Collect calls, and send them at the end of the block: `with jobs.batch() as batch:`."""
         return Batch(self._tasks, self._backend)
 
-    def flow(self) -> Flow:
-        """Collect steps of calls that run one after the other: `with jobs.flow() as flow:`."""
-        return Flow(self._tasks, self._settings, self._backend)
+    def flow(self, *, dedup_id: str | bytes | int | UUID | None = None) -> Flow:
+        """Collect steps of calls that run one after the other: `with jobs.flow() as flow:`.
+
+        Args:
+            dedup_id: Only the application's first flow with this id runs within a day, and later ones get
+                its job. A flow that was cancelled or aborted does not count. None is no id.
+
+        Raises:
+            InvalidArgument: The id has another type.
+        """
+        return Flow(self._tasks, self._settings, self._backend, dedup_id)
 
     def get(self, id: str) -> Job[Any]:  # noqa: A002 - it is the name of `Job.id`.
         """Return the job with this id, from any process. It needs the permission `receive`.

@@ -4,6 +4,7 @@ Rules:
 
 1. Calls with one key are stored in their order. The calls go out in consecutive rounds. A call of a task
    with `unique=` takes several requests, so it shares no round with another call of its key or unique value.
+   A call that replaces a cancelled job of its `dedup_id` is stored at the end of its round, so it ends that round.
 2. After an error, no more is sent to that queue. A later call could overtake the failed one, and
    during an outage each request would wait for its own timeout.
 3. A call that its queue cannot take, as for its size, holds back only the later calls of its key. After such
@@ -126,6 +127,7 @@ class BulkSend:
             for position in positions:
                 await self._prepare(self._calls[position])
             queue = rules_of(await self._queues.summary(queue_name))
+            replacing = await self._replacing(positions) if queue.is_ordered else set()
         except RaftqError as error:
             self._errors[queue_name] = error
             return
@@ -133,7 +135,7 @@ class BulkSend:
         originals = originals_in_batch(calls, queue, ambient.wall_seconds())
         distinct = list(dict.fromkeys(originals.values()))
         unique = {each for each in distinct if self._unique.needs_token(self._calls[each], queue)}
-        for members in self._rounds(distinct, unique):
+        for members in self._rounds(distinct, unique, replacing):
             if members[0] not in unique:
                 for start in range(0, len(members), _CALLS_AT_ONCE):
                     await self._send_plain(queue_name, members[start : start + _CALLS_AT_ONCE])
@@ -146,7 +148,21 @@ class BulkSend:
             if original in self._results:
                 self._results[position] = self._results[original]
 
-    def _rounds(self, positions: list[int], unique: set[int]) -> list[list[int]]:
+    async def _replacing(self, positions: list[int]) -> set[int]:
+        """Return the calls that will replace a job of their `dedup_id`, and have later calls of their key."""
+        last_of_key = {self._calls[position].key: position for position in positions}
+        replacing: set[int] = set()
+
+        async def look_up(position: int) -> None:
+            call = self._calls[position]
+            is_followed = call.key is not None and position != last_of_key[call.key]
+            if is_followed and call.has_task_id and await self._queues.would_replace(call):
+                replacing.add(position)
+
+        await at_most(_UNIQUE_AT_ONCE, map(look_up, positions))
+        return replacing
+
+    def _rounds(self, positions: list[int], unique: set[int], replacing: set[int]) -> list[list[int]]:
         """Split the calls into rounds that keep each key's order: even ones of plain calls, odd of unique calls."""
         rounds: dict[int, list[int]] = defaultdict(list)
         plain_round_of: dict[bytes | str | None, int] = {}
@@ -157,6 +173,8 @@ class BulkSend:
             if position in unique:
                 number += 1
                 plain_round_of[group] = number + 1
+            elif position in replacing:
+                plain_round_of[group] = number + 2
             rounds[number].append(position)
         return [rounds[number] for number in sorted(rounds)]
 

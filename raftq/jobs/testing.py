@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq import MessageStatus
+from raftq.base.endings import UNHANDLED
 from raftq.base.env import ambient
 from raftq.base.failures import as_given_up, is_given_up
 from raftq.base.ids import Offset
@@ -346,6 +347,7 @@ class RecordingBackend:
         self.has_keys = False  # Its results are not encrypted.
         self._originals: dict[tuple[str, str], _RecordedJob] = {}
         """By queue and dedup id."""
+        self._original_flows: dict[str | None, RecordedFlow] = {}
         self._unique_jobs: dict[object, deque[tuple[UniqueCallProperties, _RecordedJob]]] = defaultdict(
             lambda: deque(maxlen=JOBS_COMPARED_MAX)
         )
@@ -385,11 +387,14 @@ class RecordingBackend:
     async def read_options(self, queue_names: Sequence[str]) -> list[Mapping[str, Any] | None]:
         return [None] * len(queue_names)
 
-    async def send_flow(self, plan: FlowPlan) -> RecordedFlow:
+    async def send_flow(self, plan: FlowPlan, dedup_id: str | None = None) -> RecordedFlow:
+        original = self._original_flows.get(dedup_id) if dedup_id else None
+        if original is not None and (await original.status()).reason not in UNHANDLED:
+            return original
         queue = self._settings.queue(FLOWS_QUEUE)
         flow_id = str(JobId(queue, 0, len(self._flows), ambient.random_hex(16)))
         flow = RecordedFlow(flow_id, plan, send=self._record, send_on_failure=self._send_on_failure)
-        self._flows[flow_id] = flow
+        self._flows[flow_id] = self._original_flows[dedup_id] = flow
         flow.advance()
         return flow
 
@@ -409,7 +414,8 @@ class RecordingBackend:
         if outgoing.dedup_id is None:
             return self._record(outgoing)
         shared_id = outgoing.queue_name, outgoing.dedup_id
-        if shared_id not in self._originals:
+        original = self._originals.get(shared_id)
+        if original is None or (await original.status()).reason in UNHANDLED:
             self._originals[shared_id] = self._record(outgoing)
         return self._originals[shared_id]
 

@@ -2,63 +2,49 @@
 
 import pytest
 
-from raftq.jobs import Jobs
+from raftq.jobs import InvalidCall, Jobs
+
+pytestmark = pytest.mark.parametrize("option", ["dedup_id", "unique"])
 
 
-@pytest.mark.parametrize("option", ["dedup_id", "unique"])
-@pytest.mark.parametrize(
-    ("template", "count", "warnings"),
-    [
-        ("{request_id}", 4, 0),
-        ("{request_id!s:>9}", 4, 0),
-        ("{1}", 4, 0),
-        ("{mail[id]}", 4, 0),
-        ("mail-{request_id}", 4, 1),
-        ("{mail[to]}-{request_id}", 3, 1),
-    ],
-)
-def test_none_is_no_id_but_is_a_key(option, template, count, warnings, caplog):
+@pytest.mark.parametrize("template", ["{request_id}", "{request_id!s:>9}", "{1}", "{mail[id]}", "mail-{request_id}"])
+def test_none_is_no_id_but_is_a_key(option, template):
     jobs = Jobs()
     declare = jobs.task(name="mail", key="{request_id}", **{option: template})
     task = declare(lambda mail, request_id=None: None)
     with jobs.testing() as recorded:
-        for to in "ada", "bob", "bob":
-            task.enqueue({"to": to, "id": None})
+        for _ in range(3):
+            task.enqueue({"id": None})
         for _ in range(2):
-            task.enqueue({"to": "ada", "id": "None"}, 0)
-    assert [call.key for call in recorded.calls] == [b"None"] * (count - 1) + [b"0"]
-    assert len(caplog.messages) == warnings
+            task.enqueue({"id": "None"}, 0)
+    assert [call.key for call in recorded.calls] == [b"None", b"None", b"None", b"0"]
+
+
+@pytest.mark.parametrize("template", ["{team}", "digest-{team}", "{team}-{day}"])
+def test_none_in_every_field_is_no_id_however_the_call_is_spelled(option, template):
+    jobs = Jobs()
+    task = jobs.task(name="digest", **{option: template})(lambda team=None, day=None: None)
+    with jobs.testing() as recorded:
+        for _ in range(2):
+            task.enqueue()
+            task.enqueue(None)
+            task.enqueue(team=None, day=None)
+    assert len(recorded.calls) == 6
 
 
 @pytest.mark.parametrize(
-    ("options", "count"), [({"unique": "{team}"}, 1), ({"dedup_id": "digest-{team}"}, 1), ({"dedup_id": "{team}"}, 2)]
+    ("template", "args", "kwargs"),
+    [
+        ("{shop}-{request}", ("secret",), {}),
+        ("{shop}-{request}", ("secret", None), {}),
+        ("{shop}-{request}", (), {"request": "secret"}),
+        ("{shop}-{request[id]}", ("secret", {"id": None}), {}),
+    ],
 )
-def test_none_is_a_value_in_a_call_that_passes_nothing_else(options, count):
+def test_none_in_some_fields_is_refused(option, template, args, kwargs):
     jobs = Jobs()
-    task = jobs.task(name="digest", **options)(lambda team=None: None)
-    with jobs.testing() as recorded:
-        task.enqueue()
-        task.enqueue(None)
-    assert len(recorded.calls) == count
-
-
-@pytest.mark.parametrize("option", ["dedup_id", "unique"])
-def test_none_for_another_parameter_makes_another_call(option):
-    jobs = Jobs()
-    declare = jobs.task(name="export", **{option: "export-{request_id}"})
-    task = declare(lambda request_id=None, limit=10, days=7: None)
-    with jobs.testing() as recorded:
-        task.enqueue()
-        task.enqueue(None, None)
-        task.enqueue(days=None)
-    assert len(recorded.calls) == 3
-
-
-def test_none_as_the_value_of_a_dedup_id_gets_a_warning(caplog):
-    jobs = Jobs()
-    task = jobs.task(name="sync", dedup_id="sync-{request_id}")(lambda request_id=None: None)
-    with jobs.testing():
-        task.enqueue()
-        task.enqueue()
-    [warning] = caplog.messages
-    assert "are duplicates" in warning
+    task = jobs.task(name="pay", **{option: template})(lambda shop=None, request=None: None)
+    with jobs.testing() as recorded, pytest.raises(InvalidCall, match="has None in some fields") as refused:
+        task.enqueue(*args, **kwargs)
+    assert not recorded.calls
+    assert "secret" not in str(refused.value)

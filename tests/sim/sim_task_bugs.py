@@ -12,6 +12,7 @@ from raftq.jobs.calls.job_state import JobState
 from raftq.jobs.calls.records import ResultLogs
 from raftq.jobs.core import arguments, attempts
 from raftq.jobs.core.abort_watch import AbortWatch
+from raftq.jobs.core.deduplication import DeduplicatedCall
 from raftq.jobs.core.progress_store import AttemptProgress
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.definitions import TaskDefinition
@@ -128,6 +129,9 @@ INVENTED_BUGS = {
     ),
     "a key is dropped": PlantedBug(TaskDefinition, "key", returning(None), "a key's jobs run in turn"),
     "a dedup id is dropped": PlantedBug(TaskDefinition, "dedup_id", returning(None), "a dedup id has one job", seed=2),
+    "a cancelled job keeps its dedup id": PlantedBug(
+        DeduplicatedCall, "_is_replaced", resolving_to(False), "a cancelled job swallows no call", seed=2
+    ),
     "a delay is dropped": PlantedBug(Task, "using", lambda task, **_: task, "no early start"),
     "a job that has begun absorbs a call": PlantedBug(
         UniqueSender, "_serves", resolving_to(True), "a unique call is followed by a run", seed=3

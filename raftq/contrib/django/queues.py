@@ -106,6 +106,7 @@ class BackendQueues:
                 argument_names=names,
                 other_parameters=others,
                 is_stored_work=is_stored_work,
+                is_repeatable=is_repeatable,
                 checks_key=checks_key,
             )
             return self.thread.run(self.queues.send_once(outgoing))

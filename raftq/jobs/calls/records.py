@@ -16,6 +16,7 @@ from raftq.base.task_groups import together
 from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound, RaftqError
 from raftq.jobs.calls.decoding import abridged, decode_record
+from raftq.jobs.calls.flows.plan import FLOW_TASK
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_state import JobState, Status, job_state
 from raftq.jobs.calls.log_names import RESULTS_LOG
@@ -135,7 +136,8 @@ def state_at(
     """Return the state of the job at a position, from the records under its keys."""
     own, copies = [], []
     for record in records:
-        if record.call_id not in {None, call_id}:
+        # The record of a flow names its token, which is not its call's id if it has a dedup id.
+        if record.call_id not in {None, call_id} and record.task != FLOW_TASK:
             continue
         if record.place is None or record.place == place:
             own.append(record)

@@ -8,6 +8,7 @@ decorators     follows a call's arguments through a task's decorators
 settings       the names and options of an application's queues
 wanted         derives a queue's options from the settings, the tasks and the schedules
 queues         sends calls, and creates queues on first use
+deduplication  sends a call again whose dedup id belongs to a cancelled or expired job
 result_log     the log that stores results
 note_writers   records a worker's schedules and the source lines of failures, for the CLI and the UI
 monitor        connects a worker to the logs of aborts and of progress

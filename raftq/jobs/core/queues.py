@@ -13,6 +13,7 @@ import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftq import QueueClient, QueueSummary, Receipt
@@ -21,6 +22,7 @@ from raftq.base.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX, SECOND
 from raftq.base.queue_options import KEY_OPTIONS, OPTIONS
 from raftq.base.reserved_names import APPLICATION_LABEL
 from raftq.base.single_flight import SingleFlight
+from raftq.base.task_groups import at_most
 from raftq.base.text.parsing import Size, parse_size
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.sending import OneMessage
@@ -32,6 +34,7 @@ from raftq.jobs.calls.format import Call, body_with_digest, level_of, shortest_b
 from raftq.jobs.calls.log_encryption import must_encrypt
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.calls.queue_lookup import once_created
+from raftq.jobs.core.deduplication import DeduplicatedCall, doubtful
 from raftq.jobs.core.settings import Settings
 
 REFRESH_SECONDS: Final = 10.0
@@ -42,6 +45,8 @@ _INSTANT_SECONDS: Final = 1 / SECOND
 
 _REFRESH_WAIT_SECONDS: Final = 2.0
 """The call is stored by then, so an outage of the metadata must not hold up its sender for long."""
+
+_RESENDS_AT_ONCE: Final = 64
 
 _MAY_BE_OUTDATED: Final = (QueueNotFound, InvalidArgument)
 """After these errors of a send, the queue may be gone, or have been replaced."""
@@ -77,6 +82,13 @@ class OutgoingCall(NamedTuple):
     """These two are as in `Call`. They are added to `body` only if it stays within the size limit."""
     is_stored_work: bool = False
     """Whether it only continues what is stored in the clear already, so that a plain queue takes it despite a key."""
+    is_repeatable: bool = False
+    """Whether this very call may be sent more than once, as a row of an outbox is. Stored work always may."""
+
+    @property
+    def has_task_id(self) -> bool:
+        """Whether it is sent under its task's `dedup_id`, and not a token or the id of the call."""
+        return self.call.dedup_id is not None and self.unique is None
 
 
 class TaskQueues:
@@ -121,7 +133,21 @@ class TaskQueues:
     async def _send(self, outgoing: OutgoingCall) -> Receipt:
         queue = await self.summary(outgoing.queue_name)
         body, key, headers, options = self.message_in(queue, outgoing)
-        return await self.client.send(queue.name, body, key=key, headers=headers, **options)
+        send = partial(self.client.send, queue.name, body, key=key, headers=headers, **options)
+        if not outgoing.has_task_id:
+            return await send()
+        resent_call_id = outgoing.call.id if outgoing.is_repeatable or outgoing.is_stored_work else None
+        call = self._deduplicated(queue, outgoing)
+        # No other mode of `acks` reports a duplicate.
+        return await call.send(lambda dedup_id: send(dedup_id=dedup_id, acks="quorum"), resent_call_id=resent_call_id)
+
+    async def would_replace(self, outgoing: OutgoingCall) -> bool:
+        """Return whether the call's `dedup_id` belongs to a job that has ended unhandled. Raises: RaftqError."""
+        return await self._deduplicated(await self.summary(outgoing.queue_name), outgoing).would_replace()
+
+    def _deduplicated(self, queue: QueueSummary, outgoing: OutgoingCall) -> DeduplicatedCall:
+        assert outgoing.dedup_id is not None
+        return DeduplicatedCall(self.client, queue.name, key=_key_in(queue, outgoing), dedup_id=outgoing.dedup_id)
 
     def message_in(self, queue: QueueSummary, outgoing: OutgoingCall) -> OneMessage:
         """Build the message that carries a call in this queue, on any thread. Raises: InvalidArgument."""
@@ -141,8 +167,35 @@ class TaskQueues:
         """Return each call's receipt or error. It tries again only if none can have been stored."""
         results = await self._send_many_once(queue_name, calls)
         if all(isinstance(each, RaftqError) and deserves_second_try(each) for each in results):
-            return await self._send_many_once(queue_name, calls)
+            results = await self._send_many_once(queue_name, calls)
+        await self._resend_swallowed(queue_name, calls, results)
         return results
+
+    async def _resend_swallowed(
+        self, queue_name: str, calls: Sequence[OutgoingCall], results: list[Receipt | RaftqError]
+    ) -> None:
+        """Send by itself each call that may duplicate a cancelled or expired job, and update its result."""
+        duplicates = {
+            position: result
+            for position, result in enumerate(results)
+            if isinstance(result, Receipt) and result.duplicate and calls[position].has_task_id
+        }
+        if not duplicates:
+            return
+
+        async def resend(position: int) -> None:
+            try:
+                results[position] = await self.send(calls[position])
+            except RaftqError as error:
+                results[position] = error
+
+        try:
+            are_doubtful = await doubtful(self.client, self.settings.queue(queue_name), list(duplicates.values()))
+        except RaftqError as error:
+            for position in duplicates:
+                results[position] = error
+        else:
+            await at_most(_RESENDS_AT_ONCE, map(resend, compress(duplicates, are_doubtful)))
 
     async def _send_many_once(self, queue_name: str, calls: Sequence[OutgoingCall]) -> list[Receipt | RaftqError]:
         try:

@@ -159,6 +159,7 @@ class Settings:
         return {
             "delivery_limit": None,
             "priorities": 1,
+            "dedup_window": DEDUP_SECONDS_MIN,
             "max_message_bytes": PLAN_BYTES_MAX,
             "encrypted": has_encrypted_sibling or self.encrypts_logs,
         }

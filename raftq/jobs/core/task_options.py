@@ -26,7 +26,7 @@ from raftq.jobs.core.binding import (
     parameters_reached,
     sent_parameters,
 )
-from raftq.jobs.core.template_fields import arguments_in, field_values, is_single_field, numbered_values
+from raftq.jobs.core.template_fields import arguments_in, field_values, numbered_values
 from raftq.jobs.values.templates import numbered_enum
 from raftq.jobs.values.value_free import value_free_text, with_value_free
 from raftq.worker.loading import signature_of
@@ -178,8 +178,7 @@ class DeclaredTask:
         values = self._values(template, name, args, kwargs)
         if name != "key":
             self._refuse_numbered_enums(name, field_values(template, values))
-            means_none = self._is_none_a_value(template, name, args, kwargs)
-            if self._is_missing(template, name, values, means_none=means_none):
+            if self._is_missing(template, name, values):
                 return None
         return self._format(template, numbered_values(values), values, [*args, *kwargs.values()])
 
@@ -192,28 +191,19 @@ class DeclaredTask:
             )
             raise with_value_free(UnsafeTemplate(problem), problem)
 
-    def _is_none_a_value(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        """Whether None in an id says what the call is about, as in `digest(team=None)` for all teams.
+    def _is_missing(self, template: str, name: str, values: Mapping[str, Any]) -> bool:
+        """Return whether every field of an id is None. The text "None" would make duplicates of different calls.
 
-        It does if the call passes no other argument, so that only equal calls share the id. But a `dedup_id`
-        that is just one field is an idempotency key, and equal calls without one must all run.
+        Raises: UnsafeTemplate if only some are.
         """
-        if any(argument is not None for argument in [*args, *kwargs.values()]):
-            return False
-        if name == "dedup_id" and is_single_field(template):
-            return False
-        # Markers in place of the arguments show how many of them the template names.
-        marker = object()
-        marked = self._values(template, name, [marker] * len(args), dict.fromkeys(kwargs, marker))
-        return sum(value is marker for value in marked.values()) == len(args) + len(kwargs)
-
-    def _is_missing(self, template: str, name: str, values: Mapping[str, Any], *, means_none: bool = False) -> bool:
-        """Whether every field of an id is None. The text "None" would make duplicates of all such calls."""
         are_none = [value is None for value in field_values(template, values)]
-        is_missing = all(are_none) and not means_none
-        if any(are_none) and not is_single_field(template):
-            _warn_of_none(self.function, self.name, name, is_missing=is_missing)
-        return is_missing
+        if any(are_none) and not all(are_none):
+            problem = (
+                f"the {name} of {self.name}, {template!r}, has None in some fields, so different calls could be "
+                "dropped as duplicates. Give those a value, or use a function that returns the id, or None for no id"
+            )
+            raise with_value_free(UnsafeTemplate(problem), problem)
+        return all(are_none)
 
     def _values(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments that a template names. Raises: TypeError, UnsafeTemplate."""
@@ -247,15 +237,3 @@ def key_bytes(value: object, name: str) -> bytes | None:
 def _signature_of_calls(function: Callable[..., Any], takes_context: bool) -> Signature:
     parameters = list(signature_of(function, follow_wrapped=True).parameters.values())
     return Signature(parameters[1:] if takes_context else parameters)
-
-
-@lru_cache(1024)
-def _warn_of_none(_function: object, task_name: str, option: str, *, is_missing: bool) -> None:
-    log.warning(
-        "the %s of %s has only None in its fields, so such a call is never a duplicate"
-        if is_missing
-        else "the %s of %s has None in a field, so calls that agree in the other fields are "
-        "duplicates. If they are not, replace the template by a function that returns None",
-        option,
-        task_name,
-    )

@@ -37,11 +37,6 @@ def field_values(template: str, values: Mapping[str, Any]) -> list[Any]:
     ]
 
 
-def is_single_field(template: str) -> bool:
-    """Whether the template has one field, and no text around it."""
-    return [text for text, *_ in Formatter().parse(template)] == [""]
-
-
 def determines(template: object, other: object) -> bool:
     """Whether calls that agree in one template are sure to agree in the other."""
     if template == other or isinstance(other, bytes):

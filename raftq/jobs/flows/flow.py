@@ -7,9 +7,11 @@ import msgspec
 
 from raftq.base.text.parsing import parse_size, shown
 from raftq.errors import InvalidArgument, MessageTooLarge
-from raftq.jobs.calls.flows.plan import CALLS_MAX, FORMAT, PLAN_BYTES_MAX, FlowPlan, PlannedCall
+from raftq.jobs.calls.flows.plan import CALLS_MAX, FLOW_TASK, FORMAT, PLAN_BYTES_MAX, FlowPlan, PlannedCall
+from raftq.jobs.calls.format import scoped_dedup_id
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.task_options import key_bytes
 from raftq.jobs.core.trace_headers import trace_headers
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.flows.planning import check_queue, check_task, planned, shortest
@@ -30,10 +32,14 @@ class Flow:
 
     Workers enqueue each step once all jobs of the previous one have succeeded. After an exception
     in the block, nothing is stored. If storing raises a `RaftqError`, its `outcome` says whether the
-    flow may be stored; it is never stored in part.
+    flow may be stored; it is never stored in part. With a `dedup_id`, it is safe to repeat the block.
     """
 
-    def __init__(self, tasks: TaskRegistry, settings: Settings, backend: Callable[[], JobBackend]) -> None:
+    def __init__(
+        self, tasks: TaskRegistry, settings: Settings, backend: Callable[[], JobBackend], dedup_id: object = None
+    ) -> None:
+        given_id = key_bytes(dedup_id, "dedup_id")
+        self._dedup_id = scoped_dedup_id(given_id, queue_name=FLOWS_QUEUE, task_name=FLOW_TASK) if given_id else None
         self._tasks = tasks
         self._settings = settings
         self._backend = backend  # Returns the cluster's client, or the recorder of `Jobs.testing`.
@@ -163,7 +169,7 @@ class Flow:
         plan = self._close()
         if error_type is None:
             backend = self._backend()
-            self._job = Job(backend.run(backend.send_flow(plan)), backend, self._tasks)
+            self._job = Job(backend.run(backend.send_flow(plan, self._dedup_id)), backend, self._tasks)
 
     async def __aenter__(self) -> Self:
         # `add` cannot await. Its lookups would block the event loop, and any embedded node on it.
@@ -177,7 +183,7 @@ class Flow:
         plan = self._close()
         if error_type is None:
             backend = self._backend()
-            self._job = Job(await backend.run_async(backend.send_flow(plan)), backend, self._tasks)
+            self._job = Job(await backend.run_async(backend.send_flow(plan, self._dedup_id)), backend, self._tasks)
 
     def _close(self) -> FlowPlan:
         self._is_open = False

@@ -34,9 +34,11 @@ from raftq.jobs.calls.job_logs import ApplicationInfo, lend_key
 from raftq.jobs.calls.log_encryption import has_encrypted_log, has_encrypted_sibling, must_encrypt
 from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG, create_command
 from raftq.jobs.calls.ownership import by_name
+from raftq.jobs.core.deduplication import DeduplicatedCall
 from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.queues import NewLog, TaskQueues, deserves_second_try, provide_log
 from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.settings import DEDUP_SECONDS_MIN
 from raftq.jobs.definitions import KEEP_RESULT, TaskRegistry
 from raftq.jobs.flows.planning import lacks_window, plan_body
 
@@ -97,9 +99,9 @@ class FlowSender:
         grant = CachedPermission(self._client, permission, self._application.prefix + queue_name)
         return self._grants.setdefault((permission, queue_name), grant)
 
-    async def send(self, plan: FlowPlan) -> tuple[Call, Receipt]:
-        """Return once the cluster has stored the plan."""
-        call = Call(task=FLOW_TASK, id=ambient.random_hex(16), options={KEEP_RESULT: True})
+    async def send(self, plan: FlowPlan, dedup_id: str | None) -> tuple[Call, Receipt]:
+        """Return once the cluster has stored the plan, or has an earlier one with this id."""
+        call = Call(task=FLOW_TASK, id=ambient.random_hex(16), dedup_id=dedup_id, options={KEEP_RESULT: True})
         try:
             return call, await self._send_once(call, plan)
         except RaftqError as error:
@@ -124,7 +126,28 @@ class FlowSender:
         elif encrypted:
             raise unencrypted(flows.name, self._application.prefix + encrypted[0])
         plan = replace(plan, encrypted_queues=encrypted, journal_id=self._journal_id)
-        return await self._client.send(flows.name, plan_body(call, plan, flows.config), acks="quorum")
+        send = partial(self._client.send, flows.name, plan_body(call, plan, flows.config), acks="quorum")
+        if call.dedup_id is None:
+            return await send()
+        await self._prepare_for_ids(flows)
+        flow = DeduplicatedCall(self._client, flows.name, key=None, dedup_id=call.dedup_id)
+        return await flow.send(lambda dedup_id: send(dedup_id=dedup_id))
+
+    async def _prepare_for_ids(self, flows: QueueSummary) -> None:
+        """Give the queue of flows a dedup window if it has none."""
+        if flows.config.get("dead_letter_queue"):
+            # The journal's key of such a flow depends on its position, and a retry from there gives it another.
+            raise InvalidArgument(
+                f"{flows.name!r} has a dead_letter_queue, from which a flow with a dedup_id would start over; "
+                "remove that option, or the id"
+            )
+        if flows.config.get("dedup_window_us"):
+            return
+        self._queues.forget(FLOWS_QUEUE)
+        if not await self._grant("manage", FLOWS_QUEUE).is_given():
+            command = queue_command("update", flows.name, "--dedup-window", "1d")
+            raise InvalidArgument(f"a flow's dedup_id needs a dedup_window on {flows.name!r}; run `{command}`")
+        await self._client.update_queue(flows.name, dedup_window=DEDUP_SECONDS_MIN)
 
     async def _check_members(self, plan: FlowPlan) -> tuple[str, ...]:
         """Create the members' queues, and return the names of the encrypted ones."""

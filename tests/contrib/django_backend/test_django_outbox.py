@@ -40,6 +40,7 @@ from raftq.contrib.django.outbox import databases, relay, sending
 from raftq.contrib.django.outbox.models import OutboxTask
 from raftq.contrib.django.outbox.rows import OutboxRows
 from raftq.contrib.django.queues import BackendQueues
+from raftq.embedded import Node
 from raftq.worker.soft_limits import SoftLimit
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
@@ -362,6 +363,30 @@ def test_a_dedup_id_follows_its_argument_through_a_decorator(with_outbox, stored
         for user in (1, 2, 1):
             greet.enqueue(user, "hello")
     assert stored() == [1, "hello", 2, "hello"]
+
+
+def test_a_purged_task_gives_way_to_the_next_call_and_not_to_its_own_row(with_outbox, client, prefix, stored):
+    with with_outbox(tasks={pack.module_path: {"dedup_id": "{order[0]}"}}):
+        with failing(OutboxRows, "delete", db.OperationalError()):
+            pack.enqueue("a1")
+        assert client.purge_queue(prefix + "default") == 1
+        assert rows.update(relay_at=Now() - timedelta(seconds=1)) == 1
+        relay_once()
+        assert not rows.exists()
+        assert stored() == []
+        for order in ("a2", "a3"):
+            pack.enqueue(order)
+        assert stored() == ["a2"]
+
+
+def test_a_purged_task_of_a_federation_gives_way(configured, prefix, tmp_path):
+    with Node(data=tmp_path) as node, raftq.FederatedClient(node.url) as federation:
+        federation.add_cluster("east", node.url)
+        with configured(url=node.url, federation=True, tasks={pack.module_path: {"dedup_id": "{order}"}}):
+            for _ in range(4):
+                pack.enqueue(1)
+                pack.enqueue(1)
+                assert federation.purge_queue(prefix + "default") == 1
 
 
 def keyed_by_first_letter(**queue_options):

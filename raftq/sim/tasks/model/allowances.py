@@ -42,7 +42,6 @@ class Allowance(Enum):
     MIRROR_IGNORES_RUN_NOW = _TASKS, "keep a scheduled job's original time"
 
     # Dedup ids and unique jobs.
-    DEDUP_ID_OUTLASTS_CANCEL = _TASKS, "even if its job was cancelled"
     DECORATOR_SPLITS_ID = _TASKS, "so a duplicate can run"
     RENUMBERED_ID_DROPS_CALL = _TASKS, "an original that is still stored"
     CANCEL_TAKES_ABSORBED_CALLS = _TASKS, "also cancels the calls that it has absorbed"

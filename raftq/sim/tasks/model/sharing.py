@@ -21,7 +21,7 @@ def check_sharing(history: History, verdict: Verdict) -> None:
             if declared.has_key:
                 _check_key(history, verdict, earlier, later)
             if declared.has_dedup_id:
-                _check_dedup_id(history, verdict, earlier, later)
+                _check_dedup_id(history, verdict, earlier, later, calls)
         if declared.is_unique:
             for call in calls:
                 _check_unique_runs(history, verdict, call)
@@ -50,16 +50,19 @@ def _check_key(history: History, verdict: Verdict, earlier: Call, later: Call) -
         verdict.require("a key's jobs run in turn", is_in_turn, first, second)
 
 
-def _check_dedup_id(history: History, verdict: Verdict, earlier: Call, later: Call) -> None:
-    opened = min(each.began for each in history.sharing_job(earlier))
+def _check_dedup_id(history: History, verdict: Verdict, earlier: Call, later: Call, calls: list[Call]) -> None:
     is_same_job = earlier.job_id == later.job_id
-    if later.ended - opened < DAY:
+    commands = causes.commands_for(history, earlier)
+    if any(each.is_stop and each.is_confirmed and each.ended < later.began for each in commands):
+        verdict.require("a cancelled job swallows no call", not is_same_job, earlier, later)
+    if causes.is_asked_to_stop(history, earlier, later.ended) or causes.is_asked_to_stop(history, later, earlier.ended):
+        return
+    opened = min(each.began for each in history.sharing_job(earlier))
+    # The window of an id begins with its first job, also if that was cancelled.
+    stopped = [each for each in calls if causes.is_asked_to_stop(history, each, earlier.ended)]
+    window_began = min([opened, *(each.began for each in stopped if each.ended > opened - DAY)])
+    if later.ended - window_began < DAY:
         verdict.require("a dedup id has one job", is_same_job, earlier, later)
-        is_cancelled = any(
-            command.is_stop and command.is_confirmed and command.ended < later.began
-            for command in causes.commands_for(history, earlier)
-        )
-        verdict.allows(Allowance.DEDUP_ID_OUTLASTS_CANCEL, is_same_job and is_cancelled)
         have_both_run = history.runs_of(earlier.token) and history.runs_of(later.token)
         verdict.require("a dedup id has one job", not have_both_run, earlier, later)
     elif later.began - opened > 2 * DAY:
