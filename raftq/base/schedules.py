@@ -52,7 +52,7 @@ class ScheduleRecord(Struct, frozen=True, array_like=True):
 
     @property
     def queue(self) -> str:
-        return self.key.partition(" ")[0]
+        return queue_of(self.key)
 
     @property
     def name(self) -> str:
@@ -79,3 +79,7 @@ class ScheduleRecord(Struct, frozen=True, array_like=True):
 
 def key_of(queue: str, name: str) -> str:
     return f"{queue} {name}"
+
+
+def queue_of(key: str) -> str:
+    return key.partition(" ")[0]

@@ -40,6 +40,7 @@ from raftq.broker.server.admin import (
     messages,
     offsets,
     originals,
+    schedules,
     sessions,
     waking,
 )
@@ -153,6 +154,7 @@ _HANDLER_MODULES = (
     messages,
     offsets,
     originals,
+    schedules,
     sessions,
     standby_queues,
     filter_changes,

@@ -14,6 +14,7 @@ The interface is the names in each module's `__all__`:
 - `waiting`, `waking`: wait until messages are finished, and end their delays.
 - `messages`: copy messages, and choose how they are acked.
 - `deliveries`: schedule, watch and lease deliveries whose handlers run elsewhere.
+- `schedules`: read and write the cluster's records of schedules.
 - `threads`: call the client from other threads.
 - `serving`: manage the clients and the reads of many users.
 

@@ -21,5 +21,6 @@ talks to the cluster as a client; see docs/decisions/0020-online-backup.md.
     placement    restores queues that share transactions into the same groups
     unfinished   finds the restores that have not finished
     users        restores users, quotas and settings
+    schedules    copies the records of schedules, also for a standby
     next_steps   what is left to do after a restore, a promotion or a recovery
 """

@@ -14,6 +14,8 @@ from functools import partial
 from itertools import takewhile
 from typing import Final
 
+from msgspec import UNSET
+
 from raftq.base.env.offload import offload
 from raftq.base.ids import GroupId
 from raftq.base.limits import SECOND
@@ -334,6 +336,7 @@ class _BackupRun:
             protection,
             # The backups from which queues are being restored.
             backups_of(await restore_notes(self._cluster, catalog)),
+            schedules=catalog.get("schedules", UNSET),
         )
 
     async def _each(self, phase: str, steps: Sequence[Callable[[], Awaitable[None]]]) -> None:

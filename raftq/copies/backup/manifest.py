@@ -109,6 +109,8 @@ class Manifest(_Versioned):
     """The backups that the restores of those queues need."""
     follows: int = 0
     """The time in the id of the backup before it."""
+    schedules: list[list[Any]] | UnsetType = UNSET
+    """The records of schedules, as the catalog has them."""
 
     @property
     def name(self) -> str:

@@ -39,6 +39,7 @@ from raftq.copies.backup.manifest import Manifest, SavedQueue
 from raftq.copies.backup.next_steps import Credential, NextStep, after_restore
 from raftq.copies.backup.placement import RestorePlacement
 from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.schedules import copy_schedules
 from raftq.copies.backup.source import STREAM_BITS, SavedSource, has_other_loss, keeps_expiries
 from raftq.copies.backup.survey import SurveyedQueues, survey_queues
 from raftq.copies.backup.times import IfExpired, check_clock, would_expire
@@ -188,6 +189,7 @@ async def restore(
     new_names = {each.saved.name: each.name for each in targets}
     if with_users is not False and is_secured:
         await users.restore_quotas(cluster, saved_users, new_names)
+    await copy_schedules(client, manifest.schedules or [], new_names)
     await run.fill(targets, accounts, keeps_dead_letter_queue=keeps_dead_letter_queue)
     if is_whole:
         result.settings = await users.restore_settings(cluster, manifest, catalog)

@@ -11,15 +11,17 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from raftq.base import levels
 from raftq.base.ids import KEPT_RUN, GroupId
 from raftq.base.limits import MIB, SECOND
+from raftq.base.schedules import queue_of
 from raftq.base.task_groups import at_most, together
 from raftq.base.wire import operations as ops
 from raftq.copies.backup.cluster import ClusterRequests, renewing
 from raftq.copies.backup.cut import ConsistentCut, FreezeTimeout, Key, partitions_by_group
+from raftq.copies.backup.schedules import copy_schedules
 from raftq.copies.standby.continuity import CannotFollow, Diverged, PrimaryHistory
 from raftq.copies.standby.notices import REVISIONS_AT_ONCE, WatchedQueue
 from raftq.copies.standby.partition import FollowedPartition
@@ -94,6 +96,7 @@ class MirrorRun:
         self._mark: ops.HistoryMark | None = None
         """The mark that the primary has set after the last cut."""
         self._target_level = 0
+        self._copied_schedules: dict[str, list[Any]] = {}
         self._missing_since: dict[int, int] = {}
         """By the primary's ids, the queues that the last cuts have missed."""
         self._dropped: list[ops.CatalogQueue] = []
@@ -120,11 +123,20 @@ class MirrorRun:
             elif not self._followed:
                 self._space.note_caught_up()
             pause = self._now() - began
+        await self._copy_schedules(catalog)
         await self._keep_diverged()
         for queue in self._dropped:
             self._progress.queues.pop(queue["name"], None)
         self._progress.orphans = await queues.delete_removed(catalog, self._dropped)
         return max(PAUSE_MICROS, pause)
+
+    async def _copy_schedules(self, catalog: ops.Catalog) -> None:
+        """Copy the records that have changed. The catalog is not newer than the checkpoint, which has their ticks."""
+        names = {each.source["name"]: each.row["name"] for each in self._followed.values()}
+        rows = {row[0]: row for row in catalog.get("schedules", []) if queue_of(row[0]) in names}
+        changed = [row for key, row in rows.items() if self._copied_schedules.get(key) != row]
+        await copy_schedules(self._target.client, changed, names)
+        self._copied_schedules = rows
 
     def watched(self) -> list[WatchedQueue]:
         return [

@@ -13,6 +13,7 @@ from metadata_driver import apply_header, create_groups, create_queue, new_machi
 from raftq.base.limits import MAX_CBOR_BYTES
 from raftq.base.placement.federation import ClusterRecord, Destination, Layout, QueueRecord
 from raftq.base.placement.shards import ShardMap
+from raftq.base.schedules import ScheduleRecord, Tick
 from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.broker.metadata import (
     CreateGroup,
@@ -131,6 +132,10 @@ COMMANDS = {
     "commit_standbys": commands.CommitStandbys(7, 3, 9, ((1, (5, 0)),)),
     "commit_standbys_with_mark": commands.CommitStandbys(7, 3, 9, ((1, (5, 0)),), mark=(2**61, 12)),
     "mark_history": commands.MarkHistory(epoch=2**61),
+    "put_schedule": commands.PutSchedule(
+        ScheduleRecord("q bill", "shop.", "t", "0 6 * * *", 0, 3600, 1, Tick(4, "q", 5, 6, True, (0, 7)), (2, 3), 8, 9),
+        replaces="r bill",
+    ),
     "promote_standbys": commands.PromoteStandbys((1, 2), at_least=9, force=False),
     "restore_user": commands.RestoreUser(
         account=Account("app", 3, "v", (("send", "orders*"),)),

@@ -7,6 +7,7 @@
     seeks         moving a subscription back or forth
     consumers     who receives from a subscription, and holds its messages
     chosen        skipping and redelivering chosen messages
+    schedules     the last ticks of recurring messages
     deaths        the dead letters that workers have yet to report
     sessions      consumer sessions, producers and leases
     cluster       routes, status and membership
@@ -51,6 +52,7 @@ from raftq.base.wire.operations.logs import *
 from raftq.base.wire.operations.moves import *
 from raftq.base.wire.operations.policies import *
 from raftq.base.wire.operations.queues import *
+from raftq.base.wire.operations.schedules import *
 from raftq.base.wire.operations.seeks import *
 from raftq.base.wire.operations.sessions import *
 from raftq.base.wire.operations.standbys import *

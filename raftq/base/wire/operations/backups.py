@@ -80,7 +80,7 @@ class Catalog(TypedDict):
     `imported` names those that have arrived, as far as each queue's own history of moves goes back.
     The queues in `deleting` may still have messages for their dead-letter queues.
     `forwarding` has those of them whose delete is forced, each with the name of its dead-letter queue.
-    Those in `creating` may lack some of their partitions.
+    Those in `creating` may lack some of their partitions. `schedules` has the records of `list_schedules`.
     """
 
     cluster: str
@@ -94,6 +94,7 @@ class Catalog(TypedDict):
     creating: list[QueueId]
     next_queue: int
     settings: dict[str, Any]
+    schedules: NotRequired[list[list[Any]]]
 
 
 BACKUP_CATALOG = Operation(

@@ -1,6 +1,6 @@
 """The handlers of CONTROL operations: queue and cluster administration, status and diagnostics.
 
-queues            queues, queue_names, colocation, create_pacing, declared_config, growth, federation
+queues            queues, queue_names, colocation, create_pacing, declared_config, growth, federation, schedules
 their contents    messages, sweep, originals, offsets, all_readers, waking, chosen_messages, deaths
 sessions          sessions, tenants
 cluster           cluster, join, discovery, scaling, abandon, stop_notices, feature_level

@@ -173,6 +173,8 @@ def _catalog_of(metadata: MetadataMachine, cluster: int) -> Iterator[bytes]:
             importing.add(row.parts[0].queue)
         elif not row.is_finished:
             catalog["obstacle"] = f"move {row.move} has not finished; see `raftq queue moves`"
+    if metadata.schedules:
+        catalog["schedules"] = msgspec.to_builtins([row for _, row in sorted(metadata.schedules.items())])
     uses, queues = dict(metadata.transaction_use), metadata.queues()
     histories = metadata.queue_history.copy()
     pending, separator = b'{"queues":[', b""
