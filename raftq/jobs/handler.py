@@ -33,7 +33,7 @@ from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.startup import prepare_queues, prepare_results
 from raftq.jobs.core.task_options import TaskOptions, sent_options
-from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread
+from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread, require_stoppable, unenforced_limit
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry
 from raftq.jobs.failure import Failure, failure_in
 from raftq.jobs.flows.consumer import FlowConsumer
@@ -95,6 +95,7 @@ class JobHandler(SupervisedHandler):
         self._check_blocking: Callable[[], None] = lambda: None
         self._notes: NoteWriters | None = None  # Records schedules and failures for tools.
         self._on_failure: FailureSender | None = None
+        self._has_processes = True  # A handler process never calls `open`.
         self._key_names = settings.key_names()
         self._encryption: dict[int, bool] = {}
         """By id, whether each of the worker's queues is encrypted. A handler process knows none."""
@@ -124,6 +125,8 @@ class JobHandler(SupervisedHandler):
         own_tasks = work.tasks_on(*work.queue_names)
         if not facts.has_main_thread:
             require_main_thread(own_tasks)
+        require_stoppable(work, settings)
+        self._has_processes = facts.has_processes
         queues = TaskQueues(client, settings, partial(self._tasks.new_queue, settings))
         await prepare_queues(queues, work)
         for queue in filter(None, map(queues.known, work.queue_names)):
@@ -271,6 +274,9 @@ class JobHandler(SupervisedHandler):
             problem = self._tasks.why_unknown(call.task)
             self._wait_for_newer_worker(call, message, problem)
             raise UnknownTask(problem)
+        if unenforced := unenforced_limit(task, can_stop=self._has_processes or task.is_async):
+            self._wait_for_newer_worker(call, message, unenforced)
+            raise InvalidArgument(unenforced)
         verdict = self._tasks.judge(call, partial(self._is_encrypted, call, message))
         if verdict.wait_reason:
             self._wait_for_newer_worker(call, message, verdict.wait_reason)

@@ -47,7 +47,7 @@ def crashes(text):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-@task(max_handling_time=0.2)
+@task(max_handling_time=0.2 if os.environ.get("HAS_PROCESSES") else None)
 def hangs(text):
     time.sleep(600)
 

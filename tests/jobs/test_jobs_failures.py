@@ -109,9 +109,9 @@ def test_the_logged_pause_is_the_true_one(jobs, caplog):
 
 def test_a_task_that_cannot_be_stopped_dies_once(jobs, caplog):
     release = threading.Event()
-    charge, noted = declare(jobs, lambda order: release.wait(), delivery_limit=1, max_handling_time=0.05)
+    charge, noted = declare(jobs, lambda order: release.wait(), delivery_limit=1)
     job = charge.enqueue(1)
-    with working(jobs):
+    with working(jobs, max_handling_time=0.05):
         wait_until_dead(job)
         release.set()
         until(lambda: noted)

@@ -40,9 +40,11 @@ def python(cluster, prefix, tmp_path):
 
 
 @pytest.fixture
-def work(python):
+def work(python, monkeypatch):
     def work(*flags, status=0):
         """Return the records of the log, and what `on_failure` has printed."""
+        if any("--processes" in flag for flag in flags):
+            monkeypatch.setenv("HAS_PROCESSES", "1")
         command = "raftq", "worker", "--app=failing_app", "--burst", "--log-json"
         done = python("-m", *command, *flags, status=status)
         noted = [line.split()[1] for line in done.stdout.splitlines() if line.startswith("noted")]

@@ -363,15 +363,13 @@ def test_an_async_task_is_cancelled_at_its_limit(jobs, limit):
 
 def test_a_plain_task_that_outlives_its_limit_leaves_no_result(jobs, client, prefix, caplog):
     gate = threading.Event()
-    job = jobs.task(name="stuck", keep_result=True, delivery_limit=1, max_handling_time="50ms")(
-        lambda: gate.wait(WAIT)
-    ).enqueue()
-    with working(jobs):
+    job = jobs.task(name="stuck", keep_result=True, delivery_limit=1)(lambda: gate.wait(WAIT)).enqueue()
+    with working(jobs, max_handling_time="50ms"):
         failure_of(job)
         gate.set()
     client.delete_queue(f"{prefix}default", force=True)
     assert failure_of(job).error == "handled for more than 0.05 s"
-    assert "cannot enforce the max_handling_time of stuck" in caplog.text
+    assert "cannot stop stuck" in caplog.text
 
 
 @pytest.mark.parametrize("concurrency", [1, 2])

@@ -32,6 +32,7 @@ from raftq.contrib.django.log_records import store_ending
 from raftq.contrib.django.logs import prepare_logging
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
 from raftq.contrib.django.time_limits import call_within
+from raftq.errors import InvalidArgument
 from raftq.federation.internal.workers import WorkerClient
 from raftq.jobs.calls.format import Call, MalformedTask, call_id, decode
 from raftq.jobs.core.arguments import judge_call, misfit_behind
@@ -41,6 +42,7 @@ from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import NoteWriters
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.time_limits import unenforced_limit
 from raftq.jobs.core.workload import Workload
 from raftq.worker.control import JobControl
 from raftq.worker.flags import parse_function
@@ -84,6 +86,7 @@ class TaskHandler(SupervisedHandler):
         self._jobs: dict[BaseMessage, _RunningJob] = {}
         self._results: ResultLog | None = None
         self._notes: NoteWriters | None = None  # Records schedules and failures for tools.
+        self._has_processes = True  # A handler process never calls `open`.
         self.work: Workload | None = None
         """What the worker consumes and sends. A handler process has none."""
         self.time_limits: dict[str, float] = {}
@@ -95,7 +98,7 @@ class TaskHandler(SupervisedHandler):
         return type(self), (self._alias, self._overrides), {"time_limits": self.time_limits}
 
     async def open(self, client: QueueClient[Any], facts: WorkerFacts) -> None:
-        del facts  # The command has checked them, and has created the queues.
+        self._has_processes = facts.has_processes  # The command has checked the rest, and has created the queues.
         settings = self.backend.settings
         if settings.results is True:
             assert isinstance(client, BaseClient), "the settings refuse that with a federation"
@@ -158,12 +161,16 @@ class TaskHandler(SupervisedHandler):
             self._wait_for_newer_worker(call, message, str(error))
             raise
         declaration = self.backend.settings.declaration(attempt.result.task)
+        if unenforced := unenforced_limit(declaration, can_stop=self._has_processes):
+            self._wait_for_newer_worker(call, message, unenforced)
         # Django does not check a call when it is enqueued, so a missing argument is most likely a bug.
         verdict = judge_call(declaration, call, may_lack_arguments=True)
         if verdict.wait_reason:
             self._wait_for_newer_worker(call, message, verdict.wait_reason)
         attempt.settlement = job.settlement
         job.attempt = attempt
+        if unenforced:
+            raise InvalidArgument(unenforced)
         self._run(attempt, verdict.accepted_call(), message)
 
     def _wait_for_newer_worker(self, call: Call, message: BlockingMessage, problem: str) -> None:

@@ -14,6 +14,7 @@ from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.queues import ignored_key, is_ordered_by_key, uses_keys
 from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, Settings
 from raftq.jobs.core.task_options import DeclaredTask
+from raftq.jobs.core.time_limits import unstoppable_on
 from raftq.jobs.core.wanted import QueueUse, queue_raises
 from raftq.jobs.core.workload import Workload
 
@@ -29,6 +30,8 @@ def queue_findings(queue: QueueSummary, settings: Settings, work: Workload) -> I
     if work.may_get_own_key(queue):  # A call without a key gets a unique one there.
         yield from _keyless_tenants(queue, use.tasks)
     if name in work.queue_names:
+        if problem := unstoppable_on(name, work, settings):
+            yield Finding("problem", "time_limit", queue.name, problem)
         yield from _time_limits(queue, work.tasks_on(name), work)
 
 
@@ -106,7 +109,7 @@ def _time_limits(queue: QueueSummary, tasks: Sequence[DeclaredTask], work: Workl
     for task in tasks:
         hard_limit = task.options.max_handling_time or work.time_limit(queue)
         soft_limit = task.options.soft_time_limit
-        if hard_limit and not work.can_stop(task):
+        if hard_limit and not task.options.max_handling_time and not work.can_stop(task):
             unenforced.append(task.name)
         if hard_limit and soft_limit and soft_limit >= hard_limit:
             text = (
@@ -116,7 +119,7 @@ def _time_limits(queue: QueueSummary, tasks: Sequence[DeclaredTask], work: Workl
             yield Finding("note", "time_limit", queue.name, text)
     if unenforced:
         text = (
-            f"this worker cannot enforce the max_handling_time of {', '.join(unenforced)} without "
-            "--processes. A task that exceeds it counts as failed, although it runs on"
+            f"without --processes, this worker cannot stop {', '.join(unenforced)} at its own or the queue's "
+            "max_handling_time. Unless the queue is ordered by key, it then retries a task that still runs"
         )
         yield Finding("note", "time_limit", queue.name, text)

@@ -192,12 +192,13 @@ def test_a_worker_without_the_main_thread_refuses_a_plain_task(configured, flags
         pass
 
 
-def test_a_task_from_another_queue_runs_without_its_limit(configured, caplog):
-    tasks = {plain.module_path: {"soft_time_limit": 1}}
-    with configured(tasks=tasks), working("--queue=mail") as worker:
+@pytest.mark.parametrize("limit", ["soft_time_limit", "max_handling_time"])
+def test_a_task_from_another_queue_does_not_run_without_its_limit(configured, caplog, limit):
+    with configured(tasks={plain.module_path: {limit: 1}}), working("--queue=mail") as worker:
         plain.using(queue_name="mail").enqueue("a")
-        until(lambda: worker.stats.succeeded)
-    assert "plain runs without its soft_time_limit" in caplog.text
+        until(lambda: "waits for another worker" in caplog.text)
+    assert limit in caplog.text
+    assert (worker.stats.succeeded, worker.stats.failed) == (0, 0)
 
 
 @pytest.mark.parametrize("value", [0, -1, "soon", 5, "1m"])
@@ -206,12 +207,18 @@ def test_a_soft_limit_is_a_duration_below_the_hard_one(value):
         TaskOptions.read({"soft_time_limit": value, "max_handling_time": 5})
 
 
-def test_a_worker_warns_of_limits_that_it_cannot_enforce(configured, caplog):
-    tasks = {hangs.module_path: {"max_handling_time": 5}, hangs_async.module_path: {"soft_time_limit": 9}}
-    with configured(tasks=tasks):
+@pytest.mark.parametrize("task", [hangs, hangs_async])
+def test_a_worker_refuses_a_declared_limit_that_it_cannot_enforce(configured, task):
+    with configured(tasks={task.module_path: {"max_handling_time": 5}}):
         with working("--queue=mail"):
-            assert "max_handling_time" not in caplog.text
-        with working():
-            assert f"the max_handling_time of {hangs.module_path} without" in caplog.text
-        with working("--max-handling-time=9"):
-            assert "soft_time_limit of 9 s leaves no time to clean up" in caplog.text
+            pass
+        with (
+            pytest.raises(raftq.InvalidArgument, match=rf"{task.name} at .* max_handling_time.*--processes"),
+            working(),
+        ):
+            pass
+
+
+def test_a_worker_warns_of_a_soft_limit_beyond_its_own(configured, caplog):
+    with configured(tasks={hangs_async.module_path: {"soft_time_limit": 9}}), working("--max-handling-time=9"):
+        assert "soft_time_limit of 9 s leaves no time to clean up" in caplog.text

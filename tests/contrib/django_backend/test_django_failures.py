@@ -31,12 +31,15 @@ def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, r
         {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "db")},
         url=raftq_cluster.url,
         queue_options={"delivery_limit": 1},
-        tasks={"shop.unruly.hangs": {"max_handling_time": 0.5}, "shop.unruly.lingers": {"soft_time_limit": 0.2}},
+        tasks={
+            "shop.unruly.hangs": {"max_handling_time": 0.5} if flags else {},
+            "shop.unruly.lingers": {"soft_time_limit": 0.2},
+        },
     )
     (tmp_path / "mailing.py").write_text(SETTINGS)
     failures = {"raises": "ValueError", "lingers": "TimeoutError", "dies": "ProcessDied", "hangs": "TimeoutError"}
     if not flags:
-        del failures["dies"]
+        del failures["dies"], failures["hangs"]
     settings = "--settings=mailing", f"--pythonpath={tmp_path}"
     hook = "--on-start=shop.unruly:start"
     with shop.worker(*flags, *settings, hook, "--shutdown-timeout=0") as worker:
@@ -45,14 +48,12 @@ def test_every_failure_is_signalled_logged_and_mailed(tmp_path, raftq_cluster, r
             raftq_client.send("default", json.dumps({"task": f"shop.unruly.{name}"}).encode())
             shop.wait_for_log(f"finished {name}")
         until(lambda: len(raftq_client.dead_letters("default")) == len(failures))
-        if flags:  # Otherwise `hangs` still has the slot. To be abandoned is no failure.
-            raftq_client.send("default", b'{"task": "shop.unruly.waits"}')
-            shop.wait_for_log("waiting\n")
+        raftq_client.send("default", b'{"task": "shop.unruly.waits"}')  # To be abandoned is no failure.
+        shop.wait_for_log("waiting\n")
         worker.terminate()
         assert worker.wait(60) == 1
     log = shop.log.read_text()
     assert "cleaned up\n" in log
-    assert ("cannot enforce the max_handling_time" in log) == (not flags)
     assert re.findall(r"finished (\w+) \['?(\w*)", log) == [("uses_loop", ""), ("uses_signals", ""), *failures.items()]
     assert re.findall(r"the handler failed on shop\.unruly\.(\w+)", log) == list(failures)
     mail = "".join(each.read_text() for each in tmp_path.glob("mail/*"))

@@ -78,10 +78,10 @@ def test_a_task_waits_for_its_result_to_be_stored(configured, work, client, pref
 
 
 def test_a_task_that_cannot_be_stopped_has_failed(configured, work, client, prefix):
-    tasks = {work.module_path: {"max_handling_time": "100ms", "delivery_limit": 1}}
+    tasks = {work.module_path: {"delivery_limit": 1}}
     with configured(results=True, tasks=tasks):
         result = work.enqueue("gated")
-        with working():
+        with working("--max-handling-time=100ms"):
             called()
             until(lambda: client.describe_queue(f"{prefix}default").dead)
             gate.set()

@@ -284,14 +284,14 @@ def test_a_task_has_its_own_attempts_or_else_the_queues(configured, client, queu
 
 
 def test_a_task_out_of_time_gets_its_backoff_and_ends_once(configured, client, queue):
-    tasks = {held.module_path: {"max_handling_time": "300ms", "backoff": "2h"}}
+    tasks = {held.module_path: {"backoff": "2h"}}
     seen = []
     with (
         configured(tasks=tasks, results="default"),
         receiving(signals.task_finished, lambda task_result, **_: seen.append(task_result.status)),
     ):
         result = held.enqueue()
-        with working():
+        with working("--max-handling-time=300ms"):
             called()
             until(lambda: client.describe_queue(queue).delayed)
             gate.set()

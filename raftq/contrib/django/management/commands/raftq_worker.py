@@ -38,7 +38,7 @@ from raftq.jobs.checking.assess import assess
 from raftq.jobs.checking.gather import gather
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.startup import prepare_queues, prepare_results
-from raftq.jobs.core.time_limits import require_main_thread
+from raftq.jobs.core.time_limits import require_main_thread, require_stoppable
 from raftq.jobs.core.workload import Workload
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
@@ -247,6 +247,7 @@ def _prepare(
     backend: RaftqBackend = handler.backend
     options = deployment.settings
     work = deployment.work
+    require_stoppable(work, options)
     stack.enter_context(worker.serving_admin())  # Creating the queues waits through an outage.
     handler.work = work
     handler.time_limits = _prepare_queues(backend, work, service or ServiceManager())
