@@ -134,10 +134,16 @@ def real_waits(url: str, calls: Sequence[Call], slots: int, directory: Path) -> 
         begun = time.monotonic()
         for at, together in groupby(calls, attrgetter("at")):
             time.sleep(max(begun + at - time.monotonic(), 0))
+            keyed = []
             with jobs.batch() as batch:
                 for call in together:
-                    task = work.using(delay=call.delay or None, key=call.key)
-                    batch.add(task, call.seconds, call.delay)
+                    if call.key is None:
+                        batch.add(work.using(delay=call.delay or None), call.seconds, call.delay)
+                    else:
+                        keyed.append(call)
+            if keyed:  # The worker keeps a key's jobs apart in a queue without order, where `enqueue` takes no key.
+                bodies = [json.dumps({"task": "work", "args": [call.seconds, 0]}).encode() for call in keyed]
+                client.send_many(QUEUE, bodies, keys=[str(call.key).encode() for call in keyed])
         _until(lambda: not client.describe_queue(QUEUE).depth, "the jobs to end")
         return [float(line) for line in notes.read_text().splitlines()]
 

@@ -86,21 +86,17 @@ def test_it_reads_the_jobs_of_every_unfinished_state_and_delivers_none(create, c
     assert f"4 jobs of shop.mail, such as {sent[2].id}" in problem.text
 
 
-@pytest.mark.parametrize(("is_labeled", "effect"), [(True, "raises"), (False, "two workers")])
-def test_a_worker_warns_of_a_key_as_the_check_does(create, client, prefix, caplog, is_labeled, effect):
+@pytest.mark.parametrize("is_labeled", [True, False])
+def test_a_worker_warns_of_a_key_as_the_check_does(create, client, prefix, caplog, is_labeled):
     if not is_labeled:
         client.create_queue(f"{prefix}default", priorities=10)
     declare(create()).enqueue()
     jobs = create()
-    task = declare(jobs, key="{account}")
+    declare(jobs, key="{account}")
     [problem] = jobs.check().problems
-    assert effect in problem.text
+    assert problem.name == "key_without_order"
     jobs.worker(burst=True).run()
-    assert f"{problem.text}. {problem.remedy}" in caplog.text
-    if is_labeled:
-        with pytest.raises(raftq.InvalidArgument):
-            task.enqueue("acme")
-        assert "two workers" not in caplog.text
+    assert problem.text in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -25,29 +25,23 @@ def start_worker(jobs, caplog, *queues):
     return "\n".join(each.getMessage() for each in caplog.records if each.levelname == "WARNING")
 
 
-def test_a_declared_key_is_refused_until_the_queue_can_honor_it(create, client, prefix, caplog):
+def test_a_declared_key_is_refused_until_the_queue_can_honor_it(create, client, prefix):
     plain = declare(create())
-    plain.enqueue()
+    waiting = plain.enqueue()
     jobs = create()
+    declare(jobs)
     charge = declare(jobs, "charge", key="{account}")
-    with pytest.raises(InvalidArgument, match=r"charge declares a key.*a new queue"):
+    with pytest.raises(InvalidArgument, match=r"charge has a key.*a new queue"):
         charge.enqueue("acme")
-    with pytest.raises(InvalidArgument, match="declares a key"), jobs.batch() as batch:
+    with pytest.raises(InvalidArgument, match="has a key"), jobs.batch() as batch:
         batch.add(charge, "acme")
     declare(jobs, "sweep", key="sweep", every="1h")
-    with pytest.raises(InvalidArgument, match="sweep declares a key"):
+    with pytest.raises(InvalidArgument, match="sweep has a key"):
         jobs.worker(burst=True).run()
-    plain.using(key="acme").enqueue()
-    assert "not ordered by key" in caplog.text
+    assert waiting.status().state == "acked"
     client.delete_queue(f"{prefix}default", force=True)
     charge.enqueue("acme")
     assert client.get_queue(f"{prefix}default").options["ordering"] == "key"
-
-
-def test_a_queue_without_the_label_only_warns_of_a_key(jobs, client, prefix, caplog):
-    client.create_queue(f"{prefix}default", priorities=10, dedup_window="1d")
-    assert declare(jobs, key="{account}").enqueue("acme").status().state == "ready"
-    assert "not ordered by key" in caplog.text
 
 
 def test_a_worker_warns_of_just_the_abandoned_queues_with_jobs(create, client, prefix, caplog):

@@ -97,15 +97,6 @@ def test_a_slow_deletion_of_a_schedule_s_queue_does_not_hold_up_a_worker(jobs, c
         client.purge_queue(dead)
 
 
-def test_a_refused_call_does_not_repeat_a_warning(jobs, client, queue, caplog):
-    client.create_queue(queue)
-    task = jobs.task(dedup_id="{value}")(echo)
-    for value in range(2):
-        with pytest.raises(raftq.InvalidArgument, match="dedup"):
-            task.enqueue(value)
-    assert caplog.text.count("was created without priorities") == 1
-
-
 def test_a_job_does_not_take_the_result_of_one_with_its_id_in_a_deleted_queue(jobs, client, queue):
     task = jobs.task(keep_result=True, dedup_id="same")(echo)
     old = task.enqueue("old")

@@ -10,6 +10,7 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.server.connection.writer import ResponseWriter
 from raftq.errors import ConnectionFailed
 from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.wanted import QueueUse, new_queue
 from raftq.sim.faults.mutations import planted
 
 LONG = 20_000_000
@@ -160,7 +161,7 @@ def test_jobs_for_waiting_workers_are_answered_early(partitions, workers, priori
 
 
 def test_a_queue_with_the_default_options_of_tasks_is_answered_early(world):
-    site = Site(world, **Settings().new_queue("q"))
+    site = Site(world, **new_queue(Settings(), "q", QueueUse()))
     heard = site.wait()
     site.publish(priority=1)
     assert bodies_of(site.worker.delivered(heard)) == [b"job"]
