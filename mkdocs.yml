@@ -36,6 +36,7 @@ nav:
   - Use queues:
       - Send and receive: guide/queues.md
       - Send to several services: guide/topics.md
+      - Request and reply: guide/request-reply.md
       - Rewind one service: guide/seek.md
       - A message's life: guide/message-life.md
       - Run workers: guide/workers.md

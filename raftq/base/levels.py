@@ -243,3 +243,5 @@ SCHEDULES: Final = Rule(10, "remembering the ticks of schedules")
 """The metadata has a record of each schedule of recurring messages."""
 DEATH_REPORTS: Final = Rule(10, "reporting deaths")
 """A partition records which dead letters workers have dealt with. All earlier ones count as such."""
+QUEUE_EXPIRY: Final = Rule(10, "a queue's expires_after")
+"""The metadata records when a queue was last used, and deletes it once it has been unused for that long."""

@@ -173,7 +173,7 @@ GROUPS: Final = (
 
 # Why some options are not copied:
 # - A mirror's target has its own consumers and capacity, and may be at a lower feature level. It
-#   takes no backlog limit, fairness, delivery limit or pause.
+#   takes no backlog limit, fairness, delivery limit, pause or expiry.
 # - A replay's target may have no consumers yet, so limits on backlog, age and retention would refuse
 #   or drop its messages. Delivery limits and a pause would hold back the consumers that it does have.
 # - Neither takes the source's placement or dead-letter queue, and a replay's target can be deleted.
@@ -328,6 +328,10 @@ _TABLE: Final = (
     Option("implicit_limit", "Limit is the default", _DELIVERY, _FLAG,
            help="Use the default delivery limit, with its exceptions. Naming a limit switches this off.",
            needs=levels.DEFAULT_RETRIES, mirror="follows", replay=True),
+    Option("expires_after", "Delete when unused for", _TIMING, _duration(limits.DELAY_MICROS_MAX),
+           help="Delete the queue and its messages once nobody has received from it, read it or declared it "
+                "for this long. Sends do not count.",
+           needs=levels.QUEUE_EXPIRY, mirror="never", replay=False, unset="Never"),
 )
 # fmt: on
 

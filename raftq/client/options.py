@@ -165,6 +165,7 @@ class QueueOptions(TypedDict, total=False):
     forget_keys: bool
     max_backoff: Duration | None
     implicit_limit: bool
+    expires_after: Duration | None
     labels: Mapping[str, str | None]
 
 

@@ -50,6 +50,7 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.federation.chosen_messages import Change, change_in_parts
+from raftq.federation.clusters.expired import drop_if_expired, expiry_mark
 from raftq.federation.clusters.health import least_utilized
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.tenancy import create_copy, create_part
@@ -151,6 +152,11 @@ def _check_can_split(name: str, config: Mapping[str, Any]) -> None:
             f"queue {name!r} cannot be split over clusters with index_keys: a key's version is kept "
             "in one place; use one cluster"
         )
+    if config.get("expires_after"):
+        raise InvalidArgument(
+            f"queue {name!r} cannot be split over clusters with expires_after: one part could expire "
+            "while another is in use; use one cluster"
+        )
 
 
 async def extend_dead_letter_queue(registry: Registry, config: Mapping[str, Any], clusters: Sequence[str]) -> None:
@@ -163,7 +169,7 @@ async def extend_dead_letter_queue(registry: Registry, config: Mapping[str, Any]
             raise moving_error(name, queue.layout)
         first = registry.member(queue.layout.slots[0])  # Keys hash to slots; each names a cluster.
         model = await first.describe_queue(name)
-        _check_can_split(name, model.config)
+        _check_can_split(name, model.options)
         check_unfiltered(name, model.filters)
         await extend_dead_letter_queue(registry, model.config, [member.name])
         part = await member.run(create_part(first, member, name, exported_options(model.config)))
@@ -218,8 +224,12 @@ class QueueAdministration:
         clusters = requested = None if clusters is None else list(clusters)
         with suppress(QueueNotFound):
             known = await registry.fetch(name)
-        if known is not None:
-            return await self._confirm(known, clusters, prefer, options, exist_ok)
+        if known is not None and not await drop_if_expired(registry, known):
+            try:
+                return await self._confirm(known, clusters, prefer, options, exist_ok)
+            except (QueueNotFound, Busy):
+                if not known.layout.expires:  # Otherwise it has just expired.
+                    raise
         if clusters is None and (neighbor := options.get("colocate_with")):
             clusters = (await registry.fetch(neighbor)).layout.writable
         clusters = sorted(requested or await self._place(name, clusters))
@@ -246,7 +256,7 @@ class QueueAdministration:
             with after_effect():
                 await self._share_subscriptions(name, registry.member(min(adopted)), new)
         parts = {cluster: part.id for cluster, part in zip(clusters, made, strict=True)}
-        layout = Layout(parts, tuple(clusters), prefer)
+        layout = Layout(parts, tuple(clusters), prefer, expires=expiry_mark(made[0]))
         with after_effect(), suppress(Busy):
             return _summary(QueueRecord(name, await registry.write(name, 0, layout), layout), made[0])
         known = await registry.fetch(name)  # Another client was first, and chose other clusters.
@@ -317,7 +327,10 @@ class QueueAdministration:
         async def confirm(member: MemberClient) -> QueueSummary:
             part = await member.get_queue(queue.name)
             if not layout.move:
-                return await member.create_queue(queue.name, exist_ok=exist_ok, **options)
+                declared = await member.create_queue(queue.name, exist_ok=exist_ok, **options)
+                if layout.expires and declared.id != layout.parts[member.name]:  # It has expired, and is new.
+                    await self._registry.update(queue, parts={member.name: declared.id})
+                return declared
             if exist_ok:
                 given = read_queue_options(options)
                 check_kind(part, given)
@@ -357,8 +370,9 @@ class QueueAdministration:
             for member in map(registry.member, names):
                 try:
                     return queue, await member.run(work(member))
-                except (ConnectionFailed, QueueNotFound):
-                    if registry.now() > deadline:
+                except (ConnectionFailed, QueueNotFound) as error:
+                    is_missing = isinstance(error, QueueNotFound)
+                    if registry.now() > deadline or (is_missing and await drop_if_expired(registry, queue)):
                         raise
             await asyncio.sleep(REFRESH_SECONDS / 5)
 
@@ -384,9 +398,13 @@ class QueueAdministration:
         clusters = sorted({name for queue in queues for name in queue.layout.parts})
         listed = await self._on_available(clusters, lambda member: ControlRequests(member).known_queues())
         parts = {(cluster, part.id): part for cluster, some in listed.items() for part in some}
-        return [
-            _summary(queue, next(filter(None, map(parts.get, queue.layout.parts.items())), None)) for queue in queues
-        ]
+        summaries = []
+        for queue in queues:
+            part = next(filter(None, map(parts.get, queue.layout.parts.items())), None)
+            is_missing = part is None and listed.keys() >= queue.layout.parts.keys()
+            if not (is_missing and await drop_if_expired(self._registry, queue)):
+                summaries.append(_summary(queue, part))
+        return summaries
 
     async def describe_queue(self, name: str, *, subscription: str = DEFAULT_SUBSCRIPTION) -> FederatedDescription:
         """Count a subscription's messages over the available parts."""
@@ -428,10 +446,15 @@ class QueueAdministration:
         """Change options on every part."""
         options = own_argument(options)
         members = await self._parts(name)
+        if len(members) > 1:
+            _check_can_split(name, {"expires_after": options.get("expires_after")})
         await extend_dead_letter_queue(self._registry, options, [each.name for each in members])
         parts = await apply_all(each.update_queue(name, **options) for each in members)
         with after_effect():
-            return _summary(await self._registry.lookup(name), parts[0])
+            queue = await self._registry.lookup(name)
+            if queue.layout.expires != expiry_mark(parts[0]):
+                queue = await self._registry.update(queue, expires=expiry_mark(parts[0]))
+            return _summary(queue, parts[0])
 
     async def pause_queue(self, name: str, *, subscription: str | None = None) -> FederatedQueue:
         """Stop the deliveries of every part of the queue `name`, or only those of its `subscription`. Sends go on.

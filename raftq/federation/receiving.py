@@ -20,6 +20,7 @@ from raftq.base.task_groups import race
 from raftq.client.consuming.receive import WAITING_CALLS_MAX, WATCH_SECONDS_MAX
 from raftq.client.transport.wait_queue import TimedSemaphore
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
+from raftq.federation.clusters.expired import drop_if_expired
 from raftq.federation.clusters.registry import REFRESH_SECONDS, Registry
 from raftq.federation.member import MemberClient
 from raftq.federation.subscriptions import PartSubscriptions, PausedSubscriptions
@@ -98,7 +99,7 @@ class FederatedReceiver:
                     responded = now
                     if found or left <= 0:
                         return found
-                elif now >= responded + registry.timeout:
+                elif now >= responded + registry.timeout or await self._has_expired(queue, problem):
                     raise problem
                 if working and not has_place:
                     must_queue = places.is_full
@@ -110,6 +111,10 @@ class FederatedReceiver:
         finally:
             if has_place:
                 places.release()
+
+    async def _has_expired(self, queue: str, error: RaftqError) -> bool:
+        registry = self._registry
+        return isinstance(error, QueueNotFound) and await drop_if_expired(registry, await registry.lookup(queue))
 
     async def _has_moved(self, queue: str, layout: Layout, error: RaftqError) -> bool:
         """Whether a subscription is missing only because a move has removed it from a part of an outdated layout."""

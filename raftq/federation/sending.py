@@ -17,6 +17,7 @@ from raftq.client.producing.many import Results
 from raftq.client.producing.producer import DEFAULT_WINDOW
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
+from raftq.federation.clusters.expired import drop_if_expired
 from raftq.federation.clusters.registry import Registry
 from raftq.federation.member import MemberClient, ProducerKey
 from raftq.federation.part_producer import MovedReceipts
@@ -188,6 +189,8 @@ class FederatedSender:
                     raise call.refused[min(call.refused)]
                 if not left:
                     return FederatedReceipts(count, call.done)
+                if isinstance(call.error, QueueNotFound) and layout.expires:
+                    call.is_final = await drop_if_expired(registry, await registry.lookup(queue))
                 if call.is_final or registry.now() >= deadline:
                     raise call.error or self._blocked(queue, layout)
                 call.error = None

@@ -18,7 +18,7 @@ from raftq.bench.load import generator
 from raftq.bench.load.bodies import read_stamp
 from raftq.bench.load.processes import local_processes
 from raftq.bench.load.protocol import Target
-from raftq.bench.load.queues import count_messages
+from raftq.bench.load.queues import count_messages, own_queues
 from raftq.bench.load.receiving import receive
 from raftq.bench.load.run import run_load
 from raftq.bench.load.workload import Workload
@@ -240,6 +240,31 @@ def test_an_interrupt_removes_the_queues_and_the_temporary_nodes(number, is_loca
             process.kill()
     assert (process.returncode, errors) == (130, "")
     assert not list(tmp_path.iterdir())
+
+
+def test_the_queues_outlast_a_run_without_consumers_and_expire_after_a_kill(node):
+    async def expiries():
+        async with node.client() as client:
+            return {queue.name: queue.options.get("expires_after") for queue in await client.list_queues()}
+
+    async def of_a_default_run():
+        async with node.client() as client, own_queues(client, Workload()) as (name,):
+            return (await expiries())[name]
+
+    assert asyncio.run(of_a_default_run()) == 60
+    command = [sys.executable, "-m", "raftq", "bench", "load", "--rate", "10", "--seconds", "600"]
+    options = ["--consumers", "0", "--expires-after", "4s"]
+    with subprocess.Popen([*command, *options], text=True, stdout=subprocess.PIPE) as process:
+        try:
+            for _ in range(10):  # A line for each second.
+                assert process.stdout.readline()
+            assert set(asyncio.run(expiries()).values()) == {None, 4}
+        finally:
+            process.kill()
+    deadline = time.monotonic() + 60
+    while len(asyncio.run(expiries())) > 1 and time.monotonic() < deadline:
+        time.sleep(0.2)
+    assert list(asyncio.run(expiries())) == ["orders"]
 
 
 def test_a_second_interrupt_does_not_keep_the_queues_from_being_deleted(node):

@@ -9,7 +9,7 @@ A part moves to another cluster by an *exact move*, which copies its partitions 
 from collections.abc import Iterable
 from typing import Annotated, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from xxhash import xxh3_64_hexdigest, xxh3_64_intdigest
 
 from raftq.base.reserved_names import LAYOUT_CURSOR_PREFIX, SUBSCRIBED_CURSOR_PREFIX
@@ -60,6 +60,8 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True):
     """Keys hash to slots. A move reassigns slots and never changes their number."""
     prefer: Preference = "order"
     move: Move | None = None
+    expires: bool | UnsetType = UNSET
+    """True if its one part has `expires_after`, so that the record ends with that part."""
 
     def __post_init__(self) -> None:
         if not self.parts.keys() >= set(self.slots):
@@ -83,7 +85,9 @@ class Layout(Struct, frozen=True, forbid_unknown_fields=True):
     def replacing(self, old: str, new: str, queue: int) -> "Layout":
         """Return the layout with the part `queue` on cluster `new` in place of that on `old`, and no move."""
         parts = {name: part for name, part in self.parts.items() if name != old} | {new: queue}
-        return Layout(parts, tuple(new if name == old else name for name in self.slots), self.prefer)
+        return Layout(
+            parts, tuple(new if name == old else name for name in self.slots), self.prefer, expires=self.expires
+        )
 
     @property
     def writable(self) -> list[str]:

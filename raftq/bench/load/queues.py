@@ -1,4 +1,7 @@
-"""Creates and deletes the queues of a load. Their names are random, so no existing queue is touched."""
+"""Creates and deletes the queues of a load. Their names are random, so no existing queue is touched.
+
+They expire, so that a killed run leaves nothing.
+"""
 
 import asyncio
 import secrets
@@ -6,14 +9,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from raftq.base.task_groups import shielded
+from raftq.base.task_groups import cancel_all, shielded
+from raftq.base.wire import operations as ops
 from raftq.bench.load.receiving import subscription_name
 from raftq.bench.load.workload import Workload
 from raftq.client.client import AsyncClient
+from raftq.client.internal.requests import ControlRequests
 from raftq.client.results import SubscriptionCounts
-from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StorageFull
+from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError, StorageFull, UnsupportedVersion
 
 _CONCURRENT_CALLS: Final = 16
+_EXPIRES_SECONDS: Final = 60
 _REPLICAS: Final = 3
 """The fewest copies of a message in a cluster of at least that many nodes."""
 
@@ -49,7 +55,7 @@ async def own_queues(client: AsyncClient, workload: Workload) -> AsyncIterator[t
     async def create(name: str) -> None:
         created.append(name)
         try:
-            await client.create_queue(name, **workload.create_options())
+            await _create(client, name, workload)
         except RaftqError as error:
             if error.outcome == "not_applied":
                 created.remove(name)
@@ -62,15 +68,44 @@ async def own_queues(client: AsyncClient, workload: Workload) -> AsyncIterator[t
             await client.delete_queue(name, force=True)
 
     await _check_disks(client, workload)
+    keeping = asyncio.create_task(_keep(client, created, _expires_seconds(workload)))
     try:
         await _for_each(names, create)
         yield names
     finally:
+        await cancel_all([keeping])
         try:
             await _for_each(created, delete)
         except RaftqError as error:
             text = f"the queues {prefix}-* are left; remove them with `raftq queue delete`: {error}"
             raise type(error)(text, outcome=error.outcome) from error
+
+
+def _expires_seconds(workload: Workload) -> float:
+    return float(workload.create_options().get("expires_after") or _EXPIRES_SECONDS)
+
+
+async def _create(client: AsyncClient, name: str, workload: Workload) -> None:
+    """Create a queue that expires, unless the cluster is too old for that."""
+    options = workload.create_options()
+    try:
+        await client.create_queue(name, **options | {"expires_after": _expires_seconds(workload)})
+    except (UnsupportedVersion, InvalidArgument) as error:
+        if "expires_after" not in str(error):
+            raise
+        await client.create_queue(name, **options)
+
+
+async def _keep(client: AsyncClient, names: Sequence[str], expires_seconds: float) -> None:
+    """Keep the queues from expiring while the run has no consumers. Sends are no use of a queue."""
+
+    async def renew(name: str) -> None:
+        with suppress(RaftqError):  # The load itself reports what is wrong.
+            await ControlRequests(client).call(ops.RENEW_QUEUE(name=name))
+
+    while True:
+        await asyncio.sleep(expires_seconds / 3)
+        await _for_each(names, renew)
 
 
 async def count_messages(client: AsyncClient, names: Sequence[str]) -> SubscriptionCounts:

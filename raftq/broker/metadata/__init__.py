@@ -12,6 +12,7 @@ alone and is idempotent, so any leader can resume it after a crash.
     nodes, membership              registering, replacing, joining, draining and removing nodes
     groups, moves, recoveries      creating groups; replacing, moving and recovering replicas
     queues, forwarding, history    queue life cycle; dead-letter sources; rows of past queues
+    expiry                         recording the use of queues, and deleting the unused ones
     partition_moves                starting and deciding the moves of partitions
     departures, standbys, backups  queues that leave the cluster; standby queues; a backup's lock
     epochs                         the marks by which a standby learns that history has not gone back

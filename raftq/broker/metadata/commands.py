@@ -408,6 +408,25 @@ class DeleteQueue(Command, frozen=True, tag="delete_queue", omit_defaults=True):
     """Delete only the queue with this id, because the name may have been reused."""
 
 
+class RenewQueues(Command, frozen=True, tag="renew_queues"):
+    """Record that these queues were in use at the log time `at`, which puts off their expiry."""
+
+    needs = levels.QUEUE_EXPIRY
+
+    queues: tuple[AnyQueue, ...]
+    at: Version
+
+
+class ExpireQueue(Command, frozen=True, tag="expire_queue"):
+    """Delete a queue with its messages, if it still has this version and this record of use."""
+
+    needs = levels.QUEUE_EXPIRY
+
+    queue: AnyQueue
+    version: Version
+    used_at: Version
+
+
 class PartitionReady(Command, frozen=True, tag="partition_ready"):
     """The partition is configured as of `version`, or is sealed and empty."""
 
@@ -615,6 +634,8 @@ class PutFederationQueue(_FederationCommand, frozen=True, tag="put_federation_qu
     """The name of the requesting user."""
 
     def required_level(self) -> int:
+        if self.layout is not None and self.layout.expires is not msgspec.UNSET:
+            return levels.QUEUE_EXPIRY.level
         return (levels.TENANTS if isinstance(self.creator, str) else self.needs).level
 
 

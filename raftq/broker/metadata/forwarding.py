@@ -30,8 +30,9 @@ def missing_on_source(user: User, source: str, forwarder: Forwarder) -> str | No
     return forwarder.permission
 
 
-def remember_source(tables: Tables, source: Queue) -> None:
+def end_forwarding(tables: Tables, source: Queue) -> None:
     """Record that `source` stops forwarding. Its target may still store messages encrypted with its key."""
+    tables.restart_expiry(target_of(source))  # It may just have been given dead letters.
     target = tables.queue_named(target_of(source))
     if not levels.FORWARDING_USERS.at(tables.level) or target is None or not target.config.get("encrypted"):
         return

@@ -107,6 +107,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
     tables.next_queue = QueueId(tables.next_queue + 1)
     departures.name_reused(tables, queue.name)
     tables.put_queue(queue)
+    tables.restart_expiry(forwarding.target_of(queue))
     # A restored queue keeps the record of its use in transactions, so that moves do not split those.
     if (ties := command.ties) is not None and ties.reach:
         transactions.record(tables, RecordTransaction((queue.queue, QueueId(ties.used_with)), ties.reach))
@@ -173,11 +174,12 @@ def change(tables: Tables, queue: Queue, command: UpdateQueue | GrowQueue) -> Qu
         adding = _more_groups(tables, queue, more, _avoid(command), same_groups=command.same_groups)
         queue = replace(queue, adding=adding, has_grown=True)
     if is_redirected:
-        forwarding.remember_source(tables, queue)
+        forwarding.end_forwarding(tables, queue)
+        tables.restart_expiry(command.config.get(_DLQ) or "")
     if is_redirected or forwarder is not None:
         queue = replace(queue, forwarder=forwarder)
     state = _STATE_AFTER_UPDATE[queue.state]
-    queue = replace(queue, config=command.config, version=queue.version + 1, state=state)
+    queue = replace(queue, config=command.config, version=queue.version + 1, state=state, used_at=0)
     tables.put_queue(queue)
     return _reply(tables, queue)
 
@@ -391,7 +393,7 @@ def _record_report(tables: Tables, queue: Queue, partition: Partition) -> QueueR
     queue = replace(queue, reported=tuple(reported))
     if not queue.adding and all(version == queue.version for version in queue.reported):
         if queue.state == "deleting":
-            forwarding.remember_source(tables, queue)
+            forwarding.end_forwarding(tables, queue)
             tables.remove_queue(queue)
             return _deleted_reply(tables, queue.queue)
         if queue.state == "sealing":

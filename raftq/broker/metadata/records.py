@@ -279,6 +279,14 @@ class Queue(Struct, frozen=True, array_like=True):
     """How often one of its partitions has changed groups."""
     first_groups: tuple[GroupId, ...] = ()
     """The partitions' original groups (see `homes`), as recorded when a partition last moved."""
+    used_at: int = 0
+    """With `expires_after`: the log time of its last recorded use. At 0 its time starts over."""
+
+    @property
+    def expires_micros(self) -> int:
+        """Its `expires_after`; 0 if it has none, or is being deleted."""
+        micros = self.config.get("expires_after_us")
+        return micros if type(micros) is int and self.state != "deleting" else 0
 
     @property
     def homes(self) -> tuple[GroupId, ...]:

@@ -78,3 +78,4 @@ def promote(tables: Tables, command: commands.PromoteStandbys) -> None:
         tables.put_partition_move(PartitionMove(move, parts, "copying", (), f"cluster {row.source}"))
         partition_moves.end(tables, commands.EndMove(move, switch=True))
         tables.put_standby(replace(row, move=move))
+        tables.restart_expiry(queue.name)

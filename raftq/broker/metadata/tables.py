@@ -305,6 +305,12 @@ class Tables:
         self.queue_changes.append((before, queue))
         self.version += 1
 
+    def restart_expiry(self, name: str) -> None:
+        """Give the queue its whole `expires_after` again, if it has one. That cancels an expiry under way."""
+        queue = self.queue_named(name)
+        if queue is not None and queue.used_at:
+            self.put_queue(msgspec.structs.replace(queue, used_at=0))
+
     def put_federated_queue(self, record: QueueRecord, creator: str | None = None) -> None:
         """Store a federated queue's record. `creator` is recorded only if the record is new."""
         if before := self.federation_queues.get(record.name):

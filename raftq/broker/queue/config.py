@@ -123,6 +123,7 @@ class QueueConfig:
     forget_keys: bool = DEFAULTS["forget_keys"]
     max_backoff_us: int = DEFAULTS["max_backoff_us"]
     implicit_limit: bool = DEFAULTS["implicit_limit"]
+    expires_after_us: int = DEFAULTS["expires_after_us"]
     labels: dict[str, str] = field(default_factory=dict)
 
     @classmethod
@@ -303,7 +304,7 @@ _PREDICTABLE_OPTIONS: Final = frozenset((
     "retain_bytes", "audit_retention_us", "visibility_timeout_us", "max_handling_time_us",
     "delivery_limit", "dead_letter_queue", "on_expiry", "backoff_us", "max_message_bytes",
     "compression", "colocate_with", "acks", "dedicated", "protected", "labels", "priorities",
-    "dedup_window_us", "max_backoff_us", "implicit_limit",
+    "dedup_window_us", "max_backoff_us", "implicit_limit", "expires_after_us",
 ))  # fmt: skip
 """The options that predictions allow for. Any other, and so any new one, must have its default."""
 _delivery_options: Final = attrgetter(
@@ -406,6 +407,8 @@ def _consistent(config: QueueConfig) -> QueueConfig:
     _check_key_removal(config)
     if config.dedicated and config.colocate_with:
         raise InvalidArgument("give colocate_with or dedicated, not both")
+    if config.protected and config.expires_after_us:
+        raise InvalidArgument("a protected queue cannot expire: give protected or expires_after, and clear the other")
     if config.encrypted and config.compression != "none":
         raise InvalidArgument("compression cannot be combined with encrypted=True: encrypted data cannot be compressed")
     config = _consistent_order(_consistent_partitions(config))

@@ -28,7 +28,7 @@ _WATCHED: Final = ("queues", "departures", "standbys", "partition_moves")
 _ARRIVING: Final = f"label:{MOVE_LABEL}"
 _RESTORING: Final = f"label:{RESTORE_LABEL}"
 _SIZED: Final = "partition_size"
-_INDEXED_OPTIONS: Final = frozenset([_ARRIVING, _RESTORING, _SIZED])
+_INDEXED_OPTIONS: Final = frozenset([_ARRIVING, _RESTORING, _SIZED, "expires_after_us"])
 _NUMBERED: Final = re.compile(r"\bqueue (\d+)\b")
 _OTHER: Final = re.compile(r"<queue (\d+)>")
 """A queue that the request did not name."""
@@ -61,6 +61,8 @@ class MetadataView:
     def _clear(self) -> None:
         self._departed: dict[QueueId, QueueDeparture] = {}
         self._sized: dict[QueueId, Queue] = {}
+        self.expiring: dict[QueueId, Queue] = {}
+        """The queues with `expires_after` that are not being deleted."""
         self.closed: set[QueueId] = set()
         """Queues that refuse publishes: they left for another cluster, or arrive from one or from a backup."""
         self.restoring: dict[QueueId, str] = {}
@@ -138,7 +140,7 @@ class MetadataView:
             del self._deleted_names[next(iter(self._deleted_names))]
 
     def _index(self, machine: MetadataMachine, queue: QueueId) -> None:
-        for index in (self._departed, self._sized, self.homes, self.placements):
+        for index in (self._departed, self._sized, self.expiring, self.homes, self.placements):
             index.pop(queue, None)
         self.closed -= {queue}
         self.standbys -= {queue}
@@ -153,6 +155,8 @@ class MetadataView:
             self.closed |= {queue}
         if _SIZED in row.config:
             self._sized[queue] = row
+        if row.expires_micros:
+            self.expiring[queue] = row
         if row.placement:
             self.placements[queue] = row.placement
             self.homes[queue] = row.homes

@@ -77,6 +77,7 @@ from raftq.broker.server.controller.members import MembershipController
 from raftq.broker.server.controller.move_control import MoveControl
 from raftq.broker.server.controller.offers import RecoveryOffers
 from raftq.broker.server.controller.partition_moves import PartitionMover
+from raftq.broker.server.controller.queue_expiry import QueueExpiry
 from raftq.broker.server.controller.queue_history import QueueHistoryController
 from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.broker.server.controller.replica_search import ReplicaSearch
@@ -265,9 +266,10 @@ class Node:
         TransactionHandler(context, router, calls, stats, relay, admission)
         # The offsets that were left out when a standby (a copy of another cluster's queue) was promoted.
         self._skipped_offsets = add(SkippedOffsets(context))
-        ReadHandler(context, router, self._skipped_offsets.has_none)
+        queue_use = add(self.receive_handler.queue_use)
+        ReadHandler(context, router, queue_use, self._skipped_offsets.has_none)
         indexer = KeyIndexer(context)
-        add(ReadKeyOperation(indexer, self._skipped_offsets.of))
+        add(ReadKeyOperation(indexer, self._skipped_offsets.of, queue_use.prepare))
         removals = KeyRemovalFactory(context, indexer, self._skipped_offsets.of)
         self.erasure = add(ErasureDriver(context, calls))
         add(DeleteKeyOperation(removals, self.erasure.note_deletion))
@@ -323,6 +325,7 @@ class Node:
         restarts = GroupRestarts(context, calls, search)
         self.reconciler = Reconciler(context, router, calls, replicas, members, controller, offers, restarts)
         add(QueueHistoryController(context, router, calls))
+        add(QueueExpiry(context, router, calls))
         GroupCleanup(context)
         growth.QueueGrowth(context, router, calls)
         self.partition_mover = PartitionMover(context, router, calls)

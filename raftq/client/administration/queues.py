@@ -113,6 +113,7 @@ class Administration(ChosenMessages):
 
         `paused` applies only to a new queue: an existing one stays paused or running.
         So do the default retries: an existing queue keeps those that it was created with.
+        For a queue with `expires_after`, this counts as use.
 
         Args:
             name: The name of the queue.
@@ -154,6 +155,11 @@ class Administration(ChosenMessages):
         if queue.state in {"creating", "sealing", "deleting"}:
             return None
         check_kind(queue, config)
+        if queue.config.get("expires_after_us"):
+            try:
+                await self._call(ops.RENEW_QUEUE(name=name))
+            except QueueNotFound:
+                return None
         # No option shows that the queue it was colocated with has been recreated in other Raft groups.
         is_apart = refusal.reason == "not_colocated"
         log_differences(name, [str(refusal)] if is_apart else list(differences(queue, config)))

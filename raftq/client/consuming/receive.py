@@ -305,9 +305,12 @@ class Receiver(Generic[AnyMessage]):
         return self._policy.applied_to(info)
 
     async def renew_while(self, is_due: Callable[[], bool]) -> None:
-        """Keep the subscription from expiring whenever `is_due`. Returns if it has no expiry."""
-        name, expires_us = self._subscription, 0
-        while name != DEFAULT_SUBSCRIPTION:  # A queue begins with one that has no expiry.
+        """Keep the subscription and its queue from expiring whenever `is_due`. Returns if neither has an expiry."""
+        name = self._subscription
+        of_queue = self._info.config.get("expires_after_us", 0)
+        is_known = name == DEFAULT_SUBSCRIPTION  # A queue begins with one that has no expiry.
+        expires_us = of_queue if is_known else 0
+        while expires_us or not is_known:
             await asyncio.sleep(max(expires_us / SECOND_US / 4, RENEWAL_SECONDS_MIN))
             if not is_due():
                 continue
@@ -315,12 +318,13 @@ class Receiver(Generic[AnyMessage]):
                 _, problem = await self._watch(0.001, connect_seconds=GROUP_RETRY_SECONDS)
                 if isinstance(problem, Moved):
                     await self._follow_move(self._info, GROUP_RETRY_SECONDS)
-                if not expires_us:
+                if not is_known:
                     request = ops.DESCRIBE_QUEUE(name=self._info.name, after=-1)
                     reply = await self._router.call(request, GROUP_RETRY_SECONDS)
                     status = reply["outlooks"].get(name)
-                    if not (expires_us := status["expires_after_us"] if status else 0):
-                        return
+                    own = status["expires_after_us"] if status else 0
+                    expires_us = min(filter(None, (own, of_queue)), default=0)
+                    is_known = True
 
     @property
     def _placement(self) -> int:

@@ -38,7 +38,11 @@ _VALUES_BY_KIND: Final[Mapping[str, tuple[object, ...]]] = {
     "queue": (LINKED,),
 }
 """The small values take effect within a run. With the large ones, messages last until they are verified."""
-_VALUES_BY_NAME: Final[Mapping[str, tuple[object, ...]]] = {"max_messages": (12, 40), "min_partitions": (1,)}
+_VALUES_BY_NAME: Final[Mapping[str, tuple[object, ...]]] = {
+    "max_messages": (12, 40),
+    "min_partitions": (1,),
+    "expires_after": (86_400.0,),  # The samples must last. `expiring.py` has queues that do not.
+}
 """For the options with which the values of their kind would leave little to check."""
 
 _DRAWS: Final = 6

@@ -36,6 +36,7 @@ class QueueLayout(TypedDict):
     slots: list[str]
     prefer: str
     move: PartMove | None
+    expires: NotRequired[bool]
 
 
 class ShardMapFields(TypedDict):

@@ -5,7 +5,7 @@ to the group leaders, and joins their replies. A subscription's *copy* is its sh
 """
 
 from collections.abc import Collection
-from typing import Annotated, Any, Literal, NotRequired, TypedDict
+from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict
 
 from raftq.base.ids import GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId, Term
 from raftq.base.limits import KIB
@@ -310,6 +310,16 @@ STEP_SUBSCRIPTION = Operation("step_subscription", SubscriptionStep, Empty, "nod
 
 DROP_MARKERS = Operation("drop_markers", InGroup, Empty, "node", "group leader")
 """Deletes the pending markers of subscriptions that the partitions do not have."""
+
+RENEWED_QUEUES_MAX: Final = 256
+RenewQueues = TypedDict("RenewQueues", {"queues": list[QueueId]})
+RenewedQueues = TypedDict("RenewedQueues", {"deleted": list[QueueId]})
+RENEW_QUEUES = Operation("renew_queues", RenewQueues, RenewedQueues, "node", "metadata leader")
+"""Records a use of the queues that have `expires_after`. For those that are `deleted` it has come too late."""
+
+QueueUse = TypedDict("QueueUse", {"led_for_us": int, "unused_for_us": NotRequired[int]})
+SURVEY_QUEUE_USE = Operation("survey_queue_use", InGroup, QueueUse, "node", "group leader", linearizable=True)
+"""How long ago the group's leader was elected, and last saw the queue in use, if it has. Its next use is recorded."""
 
 
 class Subscribed(TypedDict):

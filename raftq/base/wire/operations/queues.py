@@ -96,6 +96,7 @@ class StoredConfig(TypedDict, total=False):
     forget_keys: bool
     max_backoff_us: int
     implicit_limit: bool
+    expires_after_us: int
 
 
 PartitionRoute = TypedDict("PartitionRoute", {"partition": int, "group": GroupId, "home": NotRequired[GroupId]})
@@ -174,6 +175,12 @@ Labelled = TypedDict("Labelled", {"queue": QueueDefinition | None})
 UPDATE_LABELS = Operation("update_labels", UpdateLabels, Labelled, "manage", "metadata leader", linearizable=True)
 """Changes a queue's labels by compare and swap. If a label differs from `expected`, nothing changes and `queue`
 is null. In both maps null means that there is no such label."""
+
+RENEW_QUEUE = Operation(
+    "renew_queue", QueueRequest, Empty, "authenticated", "metadata leader",
+    needs=levels.QUEUE_EXPIRY, linearizable=True,
+)  # fmt: skip
+"""Counts as a use of a queue with `expires_after`, for a caller who declares it but cannot create it."""
 
 
 class DeleteQueue(QueueRequest):

@@ -108,6 +108,8 @@ def configure(state: QueueGroupState, meta: Meta, command: Configure) -> Result[
         return Applied(UnsupportedVersion(f"{levels.REMOVAL.requirement}; upgrade every node"))
     if (config.max_backoff_us or config.implicit_limit) and not state.has(levels.DEFAULT_RETRIES):
         return Applied(UnsupportedVersion(f"{levels.DEFAULT_RETRIES.requirement}; upgrade every node"))
+    if config.expires_after_us and not state.has(levels.QUEUE_EXPIRY):
+        return Applied(UnsupportedVersion(f"{levels.QUEUE_EXPIRY.requirement}; upgrade every node"))
     if not state.has(levels.FAIR_QUEUES) and any(name in DELIVERY_OPTIONS for name in config.to_map()):
         return Applied(UnsupportedVersion("delivery limits need feature level 3; upgrade every node"))
     if refusal := _settings_unsupported(state, command):

@@ -43,6 +43,7 @@ from raftq.broker.server.admin.queue_names import list_names
 from raftq.broker.server.admin.retained import check_nothing_retained
 from raftq.broker.server.admin.tenants import creator_of
 from raftq.broker.server.context import NodeContext
+from raftq.broker.server.controller import queue_expiry
 from raftq.broker.server.controller.new_groups import surplus_nodes
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.fan_out import by_group
@@ -52,7 +53,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.broker.server.subscriptions import filter_label
 from raftq.broker.server.subscriptions.policy_changes import check_growth
-from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueExists, QueueNotEmpty
+from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueExists, QueueNotEmpty, UnsupportedVersion
 
 
 @dataclass
@@ -100,6 +101,7 @@ class QueueOperations:
     async def _create_queue(self, call: ServerCall, fields: ops.NewQueue) -> ops.Configured:
         name = fields["name"]
         config = QueueConfig.from_user(_options_of_new_queue(call, fields)).to_map()
+        _check_expiry(call, config)
         request, metadata = call.request, call.metadata
         if metadata.queue_by_name(name) is None:
             await self._wait_for_turn(call)
@@ -124,7 +126,8 @@ class QueueOperations:
         _check_new_groups(call, command)
         if call.metadata.queue_by_name(name) is None:
             queue_ids.check_next_is_unused(call)
-        return {"queue": await _once_active(call, name, await _declare(call, command, fields["config"]))}
+        reply = await _declare(call, command, fields["config"])
+        return {"queue": await _once_active(call, name, reply)}
 
     async def _wait_for_turn(self, call: ServerCall) -> None:
         """Wait as long as the pacing of creations demands.
@@ -177,6 +180,7 @@ class QueueOperations:
         new = old.updated(changes)
         # This keeps raftq's own label of the subscription names that have had a filter.
         config = filter_label.with_names_of(new.to_map(), present.config)
+        _check_expiry(call, config)
         user = _forwarding_user(call, changes)
         await _check_cost(call, present, old, new)
         if old.index_keys and old.is_log and not new.is_log:
@@ -263,6 +267,17 @@ def _options_of_new_queue(call: ServerCall, fields: ops.NewQueue) -> dict[str, A
     return fields["config"]
 
 
+def _check_expiry(call: ServerCall, config: dict[str, Any]) -> None:
+    """Refuse `expires_after` by its name below its feature level."""
+    if "expires_after_us" not in config or levels.QUEUE_EXPIRY.at(call.metadata.level):
+        return
+    if levels.QUEUE_EXPIRY.at(call.context.host.identity.level):
+        raise Busy("the feature level is being activated", retry_after=0.1)
+    raise UnsupportedVersion(
+        f"{levels.QUEUE_EXPIRY.requirement}; leave it out, or see in `raftq cluster status` what the level waits for"
+    )
+
+
 def _forwarding_user(call: ServerCall, changes: dict[str, Any]) -> int | UnsetType:
     """The caller, if the request names a dead-letter queue."""
     user = call.request.user_id
@@ -340,13 +355,14 @@ async def _declare(call: ServerCall, command: CreateQueue, options: dict[str, An
 
 
 async def _once_active(call: ServerCall, name: str, reply: QueueReply) -> ops.QueueDefinition:
-    """The queue, once its groups have applied its configuration."""
+    """The queue, once its groups have applied its configuration. This counts as its use."""
 
     def find() -> Queue | None:
         return call.metadata.queue_by_id(reply.queue)
 
     await call.until(lambda: (found := find()) is None or found.state == "active")
-    if (queue := find()) is None:
+    is_too_late = (queue := find()) and queue.expires_micros and await queue_expiry.renew(call, [queue.queue])
+    if queue is None or is_too_late:
         raise Busy(f"queue {name!r} was deleted meanwhile", retry_after=0.1)
     return shown_queue(call.context, queue)
 

@@ -94,6 +94,10 @@ class ReceiveDispatcher:
         subscriptions = queues.get(queue) if queues else None
         return subscriptions.get(name) if subscriptions else None
 
+    def has_waiters(self, group: GroupId, queue: QueueId) -> bool:
+        """Whether a receive waits on any subscription of the queue."""
+        return any(self._groups.get(group, {}).get(queue, {}).values())
+
     def subscriptions(self, only: Collection[QueueId] | None = None) -> Iterator[SubscriptionWaiters]:
         """Yield the waiters of each subscription: of all queues, or `only` of these."""
         for queues in self._groups.values():

@@ -24,6 +24,7 @@ from raftq.broker.server.handlers.withheld import readable_batches
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.response_sizes import read_need
 from raftq.broker.server.routing.router import Router
+from raftq.broker.server.subscriptions.queue_use import QueueUse
 from raftq.errors import QueueNotFound, RaftqError, ReplicaDamaged
 from raftq.log.host import Group
 from raftq.log.storage.reading import StoredBatch
@@ -39,13 +40,19 @@ class ReadHandler:
     """
 
     def __init__(
-        self, context: NodeContext, router: Router, has_nothing_skipped: Callable[[Group, QueueId, Partition], bool]
+        self,
+        context: NodeContext,
+        router: Router,
+        queue_use: QueueUse,
+        has_nothing_skipped: Callable[[Group, QueueId, Partition], bool],
     ) -> None:
         self._has_nothing_skipped = has_nothing_skipped
         self._context = context
         self._router = router
         self._waiting: dict[GroupId, dict[PartitionKey, Readers]] = {}
         """By group and partition. All readers of a partition wait at the same offset, its end."""
+        self._queue_use = queue_use
+        queue_use.waiters.append(self._has_readers)
         router.serve(FrameKind.READ, self.handle)
         context.events.applied.listen(self._applied)
         context.events.deposed.listen(self._deposed)
@@ -66,6 +73,9 @@ class ReadHandler:
         if group is None:
             forward_read(self._router, request, read, group_id)
             return
+        if self._queue_use.note(group, read.queue):
+            self._queue_use.record(group, read.queue, partial(self._resume, request))
+            return
         end = machine_of(group).next_offset(read.queue, read.partition)
         if end is None or read.offset < end:
             self._serve(group, request, read)
@@ -73,6 +83,18 @@ class ReadHandler:
             self._wait(group, request, read)
         else:
             self._serve_confirmed(group, request, read)
+
+    def _resume(self, request: Request, error: RaftqError | None) -> None:
+        if request.is_answered:
+            return
+        if error is None:
+            self._router.handle(request)
+        else:
+            request.fail(error)
+
+    def _has_readers(self, group: GroupId, queue: QueueId) -> bool:
+        waiting, row = self._waiting.get(group), self._context.metadata.expiring.get(queue)
+        return bool(waiting and row and any((queue, number) in waiting for number in range(len(row.groups))))
 
     def _serve_confirmed(self, group: Group, request: Request, read: reading.ReadRequest) -> None:
         def confirmed(error: object, _position: object) -> None:

@@ -33,6 +33,7 @@ from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.stats.node_stats import NodeStats
+from raftq.broker.server.subscriptions.queue_use import QueueUse
 from raftq.broker.server.subscriptions.upkeep import SubscriptionUpkeep, Work
 from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError, SessionExpired
 from raftq.log.host import Group
@@ -59,7 +60,9 @@ class ReceiveHandler:
         self._stats = stats
         self._recent = OpenBatches()
         self.dispatcher = ReceiveDispatcher(context, self._respond, self._prepare, arriving_bytes)
-        self.upkeep = SubscriptionUpkeep(context, calls, self.dispatcher.find)
+        self.queue_use = QueueUse(context, calls)
+        self.queue_use.waiters.append(self.dispatcher.has_waiters)
+        self.upkeep = SubscriptionUpkeep(context, calls, self.dispatcher.find, self.queue_use)
         self.delivery_ages = Histogram()
         router.serve(FrameKind.RECEIVE, self.handle)
         context.events.led.listen(self._led)

@@ -24,11 +24,12 @@ Rules:
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftq.base.batch import DEDUP, Batch, read_header
+from raftq.base.ids import QueueId
 from raftq.base.limits import KIB, MIB, SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.unsettled import is_duplicate
@@ -113,9 +114,12 @@ class ReadKeyOperation:
 
     Batches may be stored and indexed there, but they are no part of the queue, and no version counts them.
     """
+    note_use: Callable[[Group, QueueId], Awaitable[None]]
+    """Keeps a queue with `expires_after` from expiring."""
 
     @serves(ops.READ_KEY)
     async def _read_key(self, call: ServerCall, fields: ops.ReadKey) -> ops.KeyPage:
+        await self.note_use(call.group, call.partition[0])
         partition = await indexed_partition(call, fields)
         reader = _BatchReader(self.indexer.of(call.group), partition)
         return await self._read(call, partition, fields, reader)
@@ -124,6 +128,7 @@ class ReadKeyOperation:
     async def _read_keys(self, call: ServerCall, fields: ops.ReadKeys) -> ops.KeyPages:
         """Read a page for each of the first keys, as many as fit the limits of a single `read_key` (rule 7)."""
         reads = ops.unpack_key_reads(fields)
+        await self.note_use(call.group, call.partition[0])
         partition = await indexed_partition(call, fields)
         reader = _BatchReader(self.indexer.of(call.group), partition)
         pages: list[ops.KeyPage] = []

@@ -6,6 +6,8 @@ no copy is deleted until all are pending. One rule therefore finishes any interr
 partition has a copy, keep them, and otherwise delete the pending ones. See decision 0031.
 
     upkeep          what a group's leader does for receivers and on its own: use, expiry and recovery
+    use             what counts as use and how its records are read, for subscriptions and queues alike
+    queue_use       notices the use of a queue that can expire as a whole
     unasked         decides whether a log's "default" keeps messages beyond `retain_seconds`
     coordinator     runs a change, on the leader of the queue's first partition
     existing        recognizes a complete subscription while a group is down

@@ -42,28 +42,26 @@ from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.eager import EagerSignal
 from raftq.broker.server.subscriptions.coordinator import change_subscription
 from raftq.broker.server.subscriptions.pending import orphaned_markers, token_of
+from raftq.broker.server.subscriptions.queue_use import Done, QueueUse
+from raftq.broker.server.subscriptions.use import (
+    GRACE_MICROS_MIN,
+    LOOKS_PER_INTERVAL,
+    is_occupied,
+    record_lifetime,
+    renewal_interval,
+    time_left_at_election,
+)
 from raftq.errors import RETRY_SOON_SECONDS, Busy, ConnectionFailed, NoQuorum, RaftqError
 from raftq.log.host import Group
 
-_RENEWAL_MICROS_MIN: Final = SECOND // 4
-_RENEWAL_MICROS_MAX: Final = 60 * SECOND
-_TICK_SLACK_MICROS: Final = SECOND // 2
-"""A receive that waits is renewed by a tick, which may be this late."""
-_GRACE_MICROS_MIN: Final = 5 * SECOND
-"""Receivers get this long to find a new leader."""
-_GRACE_MICROS_MAX: Final = 300 * SECOND
-"""If a subscription's time ran out while its group had no leader, it gets `expires_after` again, up to this."""
-_LOOKS_PER_INTERVAL: Final = 16
-"""A subscription in use is looked at this often in each renewal interval, to notice when the use ends."""
 _RECOVERY_MICROS: Final = 2 * SECOND
 """A change counts as interrupted once a queue has had pending copies for this long."""
 _SCANNED_PER_TICK: Final = 500
 """A new leader looks at this many queues in each tick, so that thousands do not stall the node."""
 
-Work = ops.SubscriptionGoal | Literal["renew", "ask", "tidy"]
+Work = ops.SubscriptionGoal | Literal["renew", "ask", "tidy", "keep"]
 """A change with this goal, a record of use, the first such record for a log's "default" (`unasked.py`),
-or the removal of markers that have no copy."""
-Done = Callable[[RaftqError | None], object]
+the removal of markers that have no copy, or a record of the whole queue's use (`queue_use.py`)."""
 
 
 @dataclass(slots=True)
@@ -91,8 +89,7 @@ class _SubscriptionUse:
 
     @property
     def interval(self) -> int:
-        """The renewal interval. A shorter one costs more commands, and a longer one delays expiry (rule 2)."""
-        return min(max(self.expires_micros // 4, _RENEWAL_MICROS_MIN), _RENEWAL_MICROS_MAX)
+        return renewal_interval(self.expires_micros)
 
     def needs_record(self, now: int, *, is_renewing: bool) -> bool:
         """Whether a use must be recorded, or had better be because others of its queue are (`is_renewing`)."""
@@ -136,11 +133,16 @@ class SubscriptionUpkeep:
     """
 
     def __init__(
-        self, context: NodeContext, calls: NodeCalls, waiters: Callable[[GroupId, QueueId, str], object]
+        self,
+        context: NodeContext,
+        calls: NodeCalls,
+        waiters: Callable[[GroupId, QueueId, str], object],
+        queue_use: QueueUse,
     ) -> None:
         self._context = context
         self._calls = calls
         self._waiters = waiters
+        self._queue_use = queue_use
         self._leaderships: dict[Group, _LeaderState] = {}
         self._running: dict[_UpkeepJob, list[Done]] = {}
         """The jobs under way, each with the callbacks of all who wait for it. So many receives share one job."""
@@ -156,7 +158,9 @@ class SubscriptionUpkeep:
         comes before a renewal, since it may be deleted. This runs for every receive.
         """
         work: Work | None = None
-        for partition in machine_of(group).partitions_of(queue):
+        partitions = machine_of(group).partitions_of(queue)
+        must_keep = partitions and partitions[0].config.expires_after_us and self._queue_use.note(group, queue)
+        for partition in partitions:
             subscription = partition.subscriptions.get(name)
             # A new copy may still be getting its backlog. In a seek, receives wait as for any message. If they
             # were refused, their retries would hold up the other consumers that share their session.
@@ -172,8 +176,8 @@ class SubscriptionUpkeep:
         if work == "renew":
             is_record_due = self._note_poll(group, queue, name)
             if not is_record_due:
-                return None
-        return work
+                work = None
+        return "keep" if must_keep and work is None else work
 
     def _note_poll(self, group: Group, queue: QueueId, name: str) -> bool:
         """Note a receive, and return whether the log needs a new record of use (rule 1)."""
@@ -203,6 +207,7 @@ class SubscriptionUpkeep:
 
     async def prepare(self, group: Group, queue: QueueId, name: str) -> None:
         """Wait until a receiver may be served. Raises: RaftqError."""
+        await self._queue_use.prepare(group, queue)
         work = self.needs(group, queue, name)
         if work is None:
             return
@@ -221,10 +226,12 @@ class SubscriptionUpkeep:
         """Record a use, if that is due. Raises: RaftqError."""
         if not group.leading:
             raise group.redirect()
-        if self.needs(group, queue, name) == "renew":  # `prepare` would do other work too.
+        if self.needs(group, queue, name) in {"renew", "keep"}:  # `prepare` would do other work too.
             await self.prepare(group, queue, name)
 
     def _do(self, work: Work, group: Group, queue: QueueId, name: str) -> Coroutine[Any, Any, Any]:
+        if work == "keep":
+            return self._queue_use.prepare(group, queue)
         if work == "tidy":
             partitions = machine_of(group).partitions_of(queue)
             numbers: list[int] = [partition.number for partition in partitions]
@@ -247,7 +254,7 @@ class SubscriptionUpkeep:
         is_due = self._context.now() >= use.idle_at and not use.may_be_in_use
         if not is_due or self._is_used(group, queue, name):
             return False
-        ran_out_at = use.recorded + use.interval + _TICK_SLACK_MICROS + use.expires_micros
+        ran_out_at = use.recorded + record_lifetime(use.expires_micros)
         return not any(_must_forward(partition, name, ran_out_at) for partition in _with_copy(group, queue, name))
 
     def _is_used(self, group: Group, queue: QueueId, name: str) -> bool:
@@ -256,13 +263,7 @@ class SubscriptionUpkeep:
             return True
         if _UpkeepJob("renew", group, queue, name) in self._running:
             return True  # A receive may be waiting for that record.
-        for partition in _with_copy(group, queue, name):
-            subscription = partition.subscriptions[name]
-            # It is busy while it has messages in flight, or some that wait for the delivery rate.
-            # While it is joining or paused, even live consumers get nothing from it.
-            if subscription.is_busy or subscription.is_joining or subscription.config.paused:
-                return True
-        return False
+        return any(is_occupied(partition.subscriptions[name]) for partition in _with_copy(group, queue, name))
 
     def _use(self, group: Group, queue: QueueId, name: str) -> _SubscriptionUse:
         """Return what is known of a subscription's use, brought up to date with the applied state."""
@@ -282,13 +283,8 @@ class SubscriptionUpkeep:
         if partitions != use.partitions:
             # Another leader may have served the last use, up to an interval after the record (rule 2).
             record_age = group.raft.log_time() - recorded
-            time_left = expires_micros + use.interval + _TICK_SLACK_MICROS - record_age
-            if time_left <= 0:
-                # Its receivers may have had no leader to turn to, so it gets its whole time again,
-                # up to a limit.
-                time_left = min(expires_micros, _GRACE_MICROS_MAX)
-            use.keep_until(now + min(expires_micros, time_left))
-            use.keep_until(leadership.since + _GRACE_MICROS_MIN)
+            use.keep_until(now + time_left_at_election(expires_micros, record_age))
+            use.keep_until(leadership.since + GRACE_MICROS_MIN)
             use.renew_at = now - record_age + use.interval
         elif recorded != use.recorded:
             # Times count from when this leader sees a new record, so that a slow commit uses none of them.
@@ -373,7 +369,7 @@ class SubscriptionUpkeep:
             return None
         use.has_skipped_looks = True
         use.keep_until(now + use.expires_micros)
-        return min(now + use.interval // _LOOKS_PER_INTERVAL, use.renew_at)
+        return min(now + use.interval // LOOKS_PER_INTERVAL, use.renew_at)
 
     def _renew_or_expire(self, group: Group, queue: QueueId, name: str, now: int, *, is_renewing: bool) -> int:
         """Renew or expire the subscription if that is due. Return when to look again."""
@@ -389,7 +385,7 @@ class SubscriptionUpkeep:
             self.start("renew", group, queue, name)
             return now
         if is_in_use:
-            return min(now + use.interval // _LOOKS_PER_INTERVAL, use.renew_at)
+            return min(now + use.interval // LOOKS_PER_INTERVAL, use.renew_at)
         if now >= max(use.idle_at, use.retry_at):
             use.retry_at = now + max(use.interval, SECOND)
             # Only a log may lose its last subscription. Any other queue's messages would be nobody's.
