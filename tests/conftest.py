@@ -18,6 +18,7 @@ from support import clean_start, collecting, default_run, scenarios, seeds, spar
 from support.affected.plugin import AffectedOnly
 
 from raftq.base.env.loop import loop_factory
+from raftq.client.internal.state import outside_of
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.session import session
 
@@ -329,3 +330,13 @@ def pytest_runtest_makereport():
     report = yield
     report.sections = [(title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections]
     return report
+
+
+@pytest.fixture
+def known_schedules(monkeypatch):
+    """The schedules of this process's workers are not new, so a starting worker catches up with their latest tick."""
+
+    async def just_before_latest_tick(past, schedule):
+        return schedule.timing.latest_tick(outside_of(past._client).clock.wall()) - 1
+
+    monkeypatch.setattr("raftq.worker.past_ticks.PastTicks.noted_at", just_before_latest_tick)

@@ -251,7 +251,7 @@ class Jobs:
             cron: Also run it without arguments at these times, as in a crontab.
             every: In place of `cron`: seconds between runs.
             timezone: The zone of `cron`. None means UTC.
-            catch_up: A starting worker enqueues the last missed run if it is younger than this; by default an hour.
+            catch_up: The latest missed run is skipped once it is this old. By default it runs after any outage.
 
         Raises:
             InvalidArgument: An option is not valid, or another task has the name.

@@ -169,6 +169,7 @@ class TaskDefinition(DeclaredTask):
         )
         if self.expires is not None:
             schedule.expires_us = round(self.expires * SECOND)
+        schedule.application, schedule.task = settings.queue_prefix, self.name
         return TaskSchedule(self.name, self.queue_name, self.priority, schedule)
 
 

@@ -40,6 +40,9 @@ Recurring messages:
     timing       computes when a schedule fires
     grants       checks an action's grants before its first write
     ticks        which tick (scheduled run) to send next
+    schedule_records  claims and confirms ticks in the cluster's record of their schedule
+    past_ticks   finds the ticks that no record has
+    legacy       reads the notes of schedules that earlier releases have written
     recurring    on the client's thread: checks the queue and the clock, and sends
     tick_filter  warns if the worker's own filter drops them
 

@@ -1,6 +1,7 @@
 """Sends the messages of a worker's schedules when they are due, on the client's thread.
 
 A tick is one scheduled time. Every worker sends every tick, with a dedup id, so the queue delivers it once.
+`schedule_records.py` covers what the queue cannot: a new schedule, another queue, and ticks beyond its dedup window.
 
 1. A tick is sent when it is due and not ahead, so nothing of a removed or changed schedule waits in
    the queue.
@@ -12,15 +13,15 @@ A tick is one scheduled time. Every worker sends every tick, with a dedup id, so
 
 import asyncio
 from collections.abc import Callable, Sequence
-from datetime import UTC
 from typing import Any, Final
 
-from raftq import AsyncClient, AsyncFederatedClient, FederatedQueue, QueueSummary, Receipt
+from raftq import AsyncClient, AsyncFederatedClient, FederatedQueue, QueueSummary
 from raftq.base.backoff import Backoff
 from raftq.base.env.clock import mocked_offset
 from raftq.base.filters import FilterValue
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, SECOND
 from raftq.base.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
+from raftq.base.schedules import Tick
 from raftq.base.task_groups import together
 from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
@@ -28,17 +29,16 @@ from raftq.client.internal.deliveries import Reconnector
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.state import keyring_of, outside_of
-from raftq.errors import InvalidArgument, QueueFull, RaftqError
+from raftq.errors import InvalidArgument, QueueFull, RaftqError, Timeout
 from raftq.federation.internal.requests import call_any_part, key_ranges, on_available_parts
 from raftq.federation.internal.workers import ClusterOptions
 from raftq.worker.grants import check_may_send
 from raftq.worker.logs import escape, log
+from raftq.worker.past_ticks import PastTicks
 from raftq.worker.schedule import Schedule
+from raftq.worker.schedule_records import IN_FLIGHT_US, SEND_SECONDS, TickLedger
 from raftq.worker.tick_filter import TickFilterWarning
-from raftq.worker.ticks import PendingTicks
-
-_SEND_SECONDS: Final = 30.0
-"""The client's timeout. A longer one could retry a tick after its id has left the window."""
+from raftq.worker.ticks import PendingTicks, first_start
 
 _CHECK_US: Final = 30 * SECOND
 """A long wait reads the cluster's time this often, in case a clock has stepped."""
@@ -60,7 +60,7 @@ class ScheduleSender:
         filter_warning: TickFilterWarning | None = None,
     ) -> None:
         # A message that goes to the client's `dead_letter_queue` loses its dedup id.
-        own: dict[str, Any] = {**options, "timeout": _SEND_SECONDS, "dead_letter_queue": None}
+        own: dict[str, Any] = {**options, "timeout": SEND_SECONDS, "dead_letter_queue": None}
         self._client = (
             AsyncClient(url, **own)
             if cluster_options is None
@@ -70,7 +70,8 @@ class ScheduleSender:
 
     async def open(self) -> None:
         """Wait for the cluster. Raises: RaftqError if a queue cannot take its schedule."""
-        await together(each.open() for each in self._senders)
+        past = PastTicks(self._client)
+        await together(each.open(past) for each in self._senders)
 
     async def run(self) -> None:
         """Send until it is cancelled. Errors are only logged, because the handlers can still work."""
@@ -109,13 +110,22 @@ class _TickSender:
         self._ranges: list[Callable[[bytes], bool]] = [lambda _id: True]
         """The ranges of dedup ids among which the ticks are divided. A schedule's `key` puts all in one."""
         self._has_logged_next_run = False
+        self._ledger = TickLedger(schedule, client, self._now)
+        self._start = 0
+        """Only later ticks are sent."""
 
-    async def open(self) -> None:
+    async def open(self, past: PastTicks) -> None:
         async def check() -> None:
-            await self._check_queue()
+            queue = await self._check_queue()
             await self._check_parts()
             if not self._schedule.key:
                 self._ranges = await key_ranges(self._client, self._schedule.queue)
+            await self._describe()
+            started_at = self._now() - (self._clock.monotonic() - self._started_at)
+            if queue.config.get("encrypted") and self._schedule.task:
+                self._schedule.task = self._schedule.name  # Like a tick's headers, the record is not encrypted.
+            done_until = await self._ledger.open(started_at, past, window_us=queue.config["dedup_window_us"])
+            self._start = first_start(self._schedule, started_at, done_until)
 
         try:
             await Reconnector(self._outside, self._schedule.queue, enabled=True).run(check)
@@ -136,9 +146,11 @@ class _TickSender:
             await check_may_send(self._client, queue)
 
     async def _describe(self) -> ops.Described:
-        """Return the raw description of the queue. Unlike that of `describe_queue`, it has the cluster's time."""
-        queue = self._schedule.queue
-        return await call_any_part(self._client, queue, ops.DESCRIBE_QUEUE(name=queue))
+        """Return the raw description of the queue, and follow the cluster's time, which it has."""
+        queue, asked_at = self._schedule.queue, self._clock.wall()
+        described = await call_any_part(self._client, queue, ops.DESCRIBE_QUEUE(name=queue))
+        self._follow_clock(described, asked_at)
+        return described
 
     def _named(self, error: RaftqError) -> RaftqError:
         return type(error)(f"schedule {self._schedule.name!r}: {error}")
@@ -150,23 +162,18 @@ class _TickSender:
 
     async def _run_range(self, has_id: Callable[[bytes], bool], *, only_due: bool) -> RaftqError | None:
         def is_own(tick: int) -> bool:
-            return has_id(self._dedup_id(tick).encode())
+            return has_id(self._schedule.dedup_id(tick).encode())
 
-        ticks, pause = None, 0.0
+        ticks, pause = PendingTicks(self._schedule, self._start, is_own), 0.0
         while True:
             try:
                 queue = await self._check_queue()
-                asked_at = self._clock.wall()
                 described = await self._describe()
-                self._follow_clock(described, asked_at)
                 self._check_filter(described)
-                age_us = self._clock.monotonic() - self._started_at
-                ticks = ticks or PendingTicks(self._schedule, self._now() - age_us, is_own)
+                ticks.has_record = self._ledger.has_record
+                await self._ledger.update(ticks.given_up_until(self._now()))
                 if (tick := self._next(ticks)) <= self._now():
-                    self._check_age(tick, queue.config["dedup_window_us"])
-                    if self._schedule.require_encryption is not None:
-                        self._schedule.require_encryption(queue)
-                    await self._send(tick)
+                    await self._send_once(tick, queue, described)
                     ticks.sent(tick)
             except RaftqError as error:
                 is_refusal = isinstance(error, QueueFull) or not error.retriable
@@ -181,6 +188,18 @@ class _TickSender:
                     return None
                 await asyncio.sleep(min(wait_us, _CHECK_US) / SECOND)
 
+    async def _send_once(self, tick: int, queue: QueueSummary, described: ops.Described) -> None:
+        window_us = queue.config["dedup_window_us"]
+        if self._schedule.require_encryption is not None:
+            self._schedule.require_encryption(queue)
+        if self._now() - tick <= window_us - IN_FLIGHT_US:
+            self._check_age(tick, window_us)
+        is_whole = isinstance(self._client, AsyncClient) and not described.get("next")
+        end = sum(each["next_offset"] for each in described["partitions"]) if is_whole else None
+        if claim := await self._ledger.claim(Tick(tick, self._schedule.queue, tick, end), window_us=window_us):
+            self._check_age(claim.claimed_at, window_us)
+            await self._ledger.confirm(claim, await self._send(tick))
+
     def _now(self) -> int:
         return self._clock.wall() + self._offset_us
 
@@ -194,16 +213,18 @@ class _TickSender:
             keyring_of(self._client).expect(queue.name, is_encrypted=bool(queue.config.get("encrypted")))
         return queue
 
-    def _check_age(self, tick: int, window_us: int) -> None:
-        """Refuse a tick whose id may have left the dedup window because the cluster's clock has stepped back.
+    def _check_age(self, claimed_at: int, window_us: int) -> None:
+        """Refuse a tick whose id may have left the dedup window: after a pause, or a step back of the cluster's clock.
 
         The window runs on the log's own time, which never steps back. If this machine's clock has fallen back too,
         the step was a correction, and its ticks are new.
         """
+        if self._now() - claimed_at > window_us - IN_FLIGHT_US:
+            raise Timeout("the worker has stood still for longer than the dedup_window")
         now: int = self._clock.wall()
         if self._highest_us is not None:
             now = min(now, self._clock.monotonic() + self._highest_us)
-        if now - tick > window_us - 2 * _SEND_SECONDS * SECOND:
+        if now - claimed_at > window_us - IN_FLIGHT_US:
             raise InvalidArgument(
                 f"the cluster's clock has fallen back by {(now - self._now()) / SECOND:.0f} s, "
                 "which is too much for the dedup_window; correct the clocks of its nodes"
@@ -232,7 +253,8 @@ class _TickSender:
     def _next(self, ticks: PendingTicks) -> int:
         """Return the next tick. Every worker sends every tick, so the routine ones are logged at DEBUG."""
         schedule, tick = self._schedule, ticks.next(self._now())
-        if ticks.awaited is not None and ticks.awaited < tick:
+        is_recorded = ticks.has_record and len(self._ranges) == 1  # The ledger logs those that nobody has sent.
+        if ticks.awaited is not None and ticks.awaited < tick and not is_recorded:
             missed = schedule.local_time(ticks.awaited).isoformat()
             log.warning("schedule %r skips its ticks from %s, which are too old", schedule.name, missed)
         if ticks.awaited != tick:
@@ -261,12 +283,7 @@ class _TickSender:
         headers = {SCHEDULE_HEADER: schedule.name, SCHEDULED_AT_HEADER: time.isoformat()}
         return {**schedule.headers, **headers}
 
-    def _dedup_id(self, tick: int) -> str:
-        """Workers of different releases must agree on this text."""
-        time = self._schedule.local_time(tick).astimezone(UTC)
-        return f"{self._schedule.name}@{time.isoformat()}"
-
-    async def _send(self, tick: int) -> None:
+    async def _send(self, tick: int) -> object:
         schedule = self._schedule
         time = schedule.local_time(tick)
         # `send` subtracts a test's offset.
@@ -279,8 +296,8 @@ class _TickSender:
                 # The queue's `on_expiry` applies. The delay keeps it from being ready meanwhile.
                 delay = ttl = 1 / SECOND
                 deliver_at = None
-        dedup_id = self._dedup_id(tick)
-        receipt = await self._client.send(
+        dedup_id = schedule.dedup_id(tick)
+        return await self._client.send(
             schedule.queue,
             schedule.body,
             key=schedule.key or (dedup_id.encode() if schedule.has_key_per_tick else None),
@@ -293,8 +310,6 @@ class _TickSender:
             dedup_id=dedup_id,
             acks="quorum",
         )
-        if schedule.on_sent is not None and isinstance(receipt, Receipt):
-            schedule.on_sent(tick, receipt)
 
 
 def _check_fit(schedule: Schedule, queue: QueueSummary) -> None:

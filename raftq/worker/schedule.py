@@ -1,11 +1,12 @@
 """The public `Schedule`: when a recurring message is due, and what it contains."""
 
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime, tzinfo
+from datetime import UTC, datetime, tzinfo
 from typing import Any, Final
 
-from raftq import QueueSummary, Receipt
+from raftq import QueueSummary
 from raftq.base.limits import DEDUP_MICROS_MAX, SECOND
+from raftq.base.schedules import ScheduleRecord, key_of
 from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.base.wire.control import check_queue_name
 from raftq.client.internal.sending import check_send
@@ -17,6 +18,8 @@ TOLERANCE_US: Final = 300 * SECOND
 and three minutes for differences between clocks.
 """
 
+_RETRY_SECONDS: Final = 3_600.0
+
 
 class Schedule:
     """A recurring message for `Worker(schedules=...)`: `raftq.Schedule("sweep", every="5m", queue="jobs")`.
@@ -26,7 +29,7 @@ class Schedule:
     and `raftq-scheduled-at` that time in ISO 8601.
 
     Args:
-        name: With the time of a tick, it makes the message's `dedup_id`.
+        name: The cluster remembers the last tick by it, also if `queue` changes. A new name runs no earlier tick.
         queue: The queue to send to. Its `dedup_window` must be at least `min_dedup_window`.
         cron: Five fields as in a crontab, or six with the seconds first.
         every: In place of `cron`: seconds between ticks, at least 0.1, counted from 1970 in UTC.
@@ -35,12 +38,13 @@ class Schedule:
         key: The message key. It selects the partition, so all workers must agree on it.
         headers: More headers for the message.
         priority: As for `send`.
-        catch_up: A worker that starts sends the latest tick if it is younger than this many seconds.
-            A running worker retries each tick for this long, and for at least a minute.
+        catch_up: A missed tick is skipped once it is this many seconds old. With None, the latest one is sent
+            however old it is. A running worker retries each tick for this long, but at least for a minute,
+            and with None for an hour.
 
     Attributes:
         min_dedup_window: The shortest `dedup_window` that `queue` may have, in whole seconds. It
-            exceeds `catch_up` plus five minutes. A queue with several schedules needs the largest.
+            exceeds `catch_up`, or else an hour, plus five minutes. A queue with several schedules needs the largest.
 
     Raises:
         InvalidArgument: An argument is not valid.
@@ -58,7 +62,7 @@ class Schedule:
         key: bytes | None = None,
         headers: Mapping[str, Any] | None = None,
         priority: int = 0,
-        catch_up: Duration = 3_600.0,
+        catch_up: Duration | None = None,
     ) -> None:
         if not isinstance(name, str) or not name or not name.isprintable():
             raise InvalidArgument(f"a schedule's name is printable text, not {shown(name)}")
@@ -68,10 +72,16 @@ class Schedule:
             self.headers = _message_headers(body, key, headers, priority)
             self.timing = Timing(cron, every, timezone)
             longest_us = DEDUP_MICROS_MAX - TOLERANCE_US - SECOND
-            self.catch_up_us = duration_us(catch_up, "catch_up", high_us=longest_us)
+            self.catch_up_us = duration_us(
+                _RETRY_SECONDS if catch_up is None else catch_up, "catch_up", high_us=longest_us
+            )
         except InvalidArgument as error:
             raise type(error)(f"schedule {name!r}: {error}") from None
         self.min_dedup_window = (self.catch_up_us + TOLERANCE_US) // SECOND + 1
+        self.limits_catch_up = catch_up is not None
+        self.application: str | None = None
+        """Internal: the prefix of the application whose `task` this schedule runs."""
+        self.task = ""
         self.has_key_per_tick = False
         """Internal: without `key`, a tick's dedup id is also its key, and selects the same partition."""
         self.expires_us: int | None = None
@@ -80,8 +90,6 @@ class Schedule:
         """Internal: gets the queue before each tick, and may set `priority` and `has_key_per_tick`."""
         self.require_encryption: Callable[[QueueSummary], None] | None = None
         """Internal: gets the queue of a due tick, and refuses a plain one in place of the client's keys."""
-        self.on_sent: Callable[[int, Receipt], None] | None = None
-        """Internal: gets the time and the receipt of each tick that this worker has sent."""
 
     def __repr__(self) -> str:
         return f"<Schedule {self.name!r} for queue {self.queue!r}>"
@@ -91,6 +99,17 @@ class Schedule:
         if not isinstance(after, datetime) or after.utcoffset() is None:
             raise InvalidArgument(f"after is a datetime with a time zone, not {shown(after)}")
         return self.local_time(self.tick_after(micros_of(after)))
+
+    @property
+    def declared(self) -> ScheduleRecord:
+        """Internal: the schedule's record, without its history."""
+        timing = self.timing
+        key = key_of(self.queue, self.name)
+        return ScheduleRecord(key, self.application, self.task, timing.cron, timing.every_us, timing.noted_zone)
+
+    def dedup_id(self, tick_us: int) -> str:
+        """Internal: workers of different releases must agree on this text."""
+        return f"{self.name}@{self.local_time(tick_us).astimezone(UTC).isoformat()}"
 
     def tick_after(self, time_us: int) -> int:
         """Internal: `next_tick` in microseconds since 1970."""

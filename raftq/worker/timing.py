@@ -3,13 +3,16 @@
 Workers and the tools share this, so that they agree on the next tick. Times are microseconds since 1970.
 """
 
-from datetime import UTC, datetime, timedelta, tzinfo
-from typing import Final
+from bisect import bisect_left
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from typing import Final, Self
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim
 
 from raftq.base.limits import SECOND
+from raftq.base.schedules import ScheduleRecord
 from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.errors import InvalidArgument
 
@@ -22,14 +25,25 @@ class Timing:
     """The times of one schedule. It takes the arguments of a `raftq.Schedule`, and raises `InvalidArgument`."""
 
     def __init__(self, cron: str | None, every: Duration | None, timezone: str | tzinfo | None) -> None:
-        self._every_us = _period_us(cron, every, timezone)
+        self.every_us = _period_us(cron, every, timezone)
         self._zone = _zone(timezone)
         self._cron: str | None = None
         self._seconds_us: list[int] = []
         if cron is not None:
             self._cron, self._seconds_us = _read_cron(cron)
         self.cron = cron
-        self.every = self._every_us / SECOND or None
+        self.every = self.every_us / SECOND or None
+        self._around = range(0)
+        """From the tick that `latest_tick` has last found to the next one."""
+
+    @classmethod
+    def of(cls, record: ScheduleRecord) -> Self | None:
+        """Return the times that a record has, unless this machine lacks their zone."""
+        zone = record.timezone
+        with suppress(InvalidArgument):
+            given = timezone(timedelta(seconds=zone)) if isinstance(zone, int) else zone
+            return cls(record.cron, record.every_us / SECOND or None, given)
+        return None
 
     def __str__(self) -> str:
         if self.every is None:
@@ -48,12 +62,25 @@ class Timing:
     def tick_after(self, time_us: int) -> int:
         """Return the first tick that is later than this time."""
         if self._cron is None:
-            return (time_us // self._every_us + 1) * self._every_us
+            return (time_us // self.every_us + 1) * self.every_us
         # Only with five fields does cronsim keep a fixed time through daylight saving time.
         minutes = CronSim(self._cron, self.local_time(time_us - 60 * SECOND))
         ticks = (start + each for start in map(micros_of, minutes) for each in self._seconds_us)
         # Within an hour that repeats, cronsim starts with the ticks of its first pass.
         return next(tick for tick in ticks if tick > time_us)
+
+    def latest_tick(self, time_us: int) -> int:
+        """Return the last tick that is not later than this time; 0 if there is none."""
+        if self._cron is None:
+            return max(time_us // self.every_us * self.every_us, 0)
+        if time_us not in self._around:
+            now, span = time_us // SECOND, 64
+            while span < now and self.tick_after((now - span) * SECOND) > time_us:
+                span *= 8
+            seconds = range(max(now - span, 0), now + 1)
+            first = bisect_left(seconds, True, key=lambda second: self.tick_after(second * SECOND) > time_us)
+            self._around = range(seconds[first] * SECOND, self.tick_after(time_us)) if seconds else range(0)
+        return self._around.start
 
     def local_time(self, time_us: int) -> datetime:
         """Return this time in the schedule's zone."""

@@ -90,7 +90,7 @@ def fail(error):
     raise error
 
 
-def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=None, **config):
+def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=None, seconds=400, **config):
     """Run `scenario(world, client)` with the members registered.
 
     The `outsiders` run too, but are not registered. `skew` shifts wall clocks, by host.
@@ -112,7 +112,7 @@ def simulate(scenario, *, seed=1, homes=1, members="abc", outsiders="", skew=Non
                 results.append(None)
 
         world._environment("app")[0].spawn(main())
-        loop.run_until_true(lambda: bool(results), limit=400 * SECOND)
+        loop.run_until_true(lambda: bool(results), limit=seconds * SECOND)
         if results[0] is not None:
             raise results[0]
 

@@ -41,6 +41,14 @@ def kill(world, host):
     world._outside_processes(world._environment(host)[0].kill)
 
 
+async def run_briefly(world, schedule, cluster="a", seconds=1, **options):
+    host = f"brief{len(world.outside)}"
+    world._environment(host)
+    start(world, host, schedule, cluster, **options)
+    await asyncio.sleep(seconds)
+    kill(world, host)
+
+
 def clock(world, host):
     return world._environment(host)[1].clock
 
@@ -89,7 +97,7 @@ def test_one_message_per_tick_through_failovers_and_a_deploy():
     simulate(scenario, homes=3, members="", outsiders="a")
 
 
-@pytest.mark.parametrize(("catch_up", "count"), [(3_600, 1), (7, 1), (3, 0), (0, 0)])
+@pytest.mark.parametrize(("catch_up", "count"), [(None, 1), (3_600, 1), (7, 1), (3, 0), (0, 0)])
 def test_a_start_sends_only_the_latest_tick_and_only_if_it_is_young(catch_up, count, caplog):
     caplog.set_level(logging.INFO, "raftq.worker")
 
@@ -97,6 +105,10 @@ def test_a_start_sends_only_the_latest_tick_and_only_if_it_is_young(catch_up, co
         async with world.direct("a") as client:
             await client.create_queue("q", dedup_window="2h", delay=600, priorities=2)
             await until_phase(world, 20, 5)
+            await run_briefly(world, every(20))
+            await asyncio.sleep(40)
+            await until_phase(world, 20, 5)
+            caplog.clear()
             tick = round(now(world) - 5)
             for host in "xy":
                 start(world, host, every(20, catch_up=catch_up, body=b"b", priority=1))
@@ -128,7 +140,7 @@ def test_wrong_clocks_neither_repeat_nor_skip_a_tick(caplog):
                 await asyncio.sleep(40)
                 kill(world, host)
             assert (await client.describe_queue("q")).counts.delayed == 0
-            assert await stored(client) == ticks(10, began - 10, began + 120)
+            assert await stored(client) == ticks(10, began, began + 120)
 
     simulate(scenario, members="", outsiders="a")
     assert "clock differs from the cluster's by -7" in caplog.text
@@ -142,7 +154,7 @@ def test_a_worker_that_is_ahead_by_more_than_the_window_sends_each_tick_on_time(
             began = now(world)
             clock(world, "fast").jump_wall(48 * HOUR)
             start(world, "fast", every(5))
-            for tick in ticks(5, began - 5, began + 15):
+            for tick in ticks(5, began, began + 15):
                 [message] = await client.receive("q", wait=6)
                 await message.ack()
                 assert tick == message.timestamp <= now(world) < max(tick, began) + 0.5
@@ -162,7 +174,7 @@ def test_ticks_wait_while_the_clusters_clock_is_back_by_more_than_the_window(cap
             await asyncio.sleep(70)
             world.machines["a"].clock.jump_wall(3 * HOUR)
             await asyncio.sleep(60)
-            assert await stored(client) == ticks(10, began - 10, began + 131)
+            assert await stored(client) == ticks(10, began, began + 131)
 
     simulate(scenario, members="", outsiders="a")
     assert "the cluster's clock has fallen back" in caplog.text
@@ -173,6 +185,8 @@ def test_a_repeated_tick_evicts_nothing_from_a_full_queue(overflow):
     async def scenario(world, _):
         async with world.direct("a") as client:
             await client.create_queue("q", dedup_window="2h", max_messages=1, overflow=overflow)
+            await until_phase(world, 10, 1)
+            await run_briefly(world, every(10))
             await until_phase(world, 10, 1)
             tick = round(now(world) - 1)
             for host in "xyz":
@@ -201,7 +215,12 @@ def test_a_suspended_worker_does_not_repeat_what_the_queue_has_forgotten(is_send
 
             if is_sending:
                 sending._client.send = send_while_down
-            world._outside_processes(lambda: process.spawn(sending.run()))
+
+            async def work():
+                await sending.open()
+                await sending.run()
+
+            world._outside_processes(lambda: process.spawn(work()))
             start(world, "other", every(20, catch_up=0))
             await asyncio.sleep(17 if is_sending else 1)
             world._outside_processes(process.pause)
@@ -213,7 +232,7 @@ def test_a_suspended_worker_does_not_repeat_what_the_queue_has_forgotten(is_send
             assert await stored(client) == ticks(20, began, now(world))
 
     simulate(scenario, members="", outsiders="a")
-    assert "skips its ticks" in caplog.text
+    assert "has skipped" not in caplog.text
 
 
 def test_an_outage_delays_the_ticks_within_catch_up_and_skips_the_rest():
@@ -221,9 +240,9 @@ def test_an_outage_delays_the_ticks_within_catch_up_and_skips_the_rest():
         async with world.direct("a") as client:
             await client.create_queue("q", dedup_window=400)
             await until_phase(world, 20, 5)
-            first = round(now(world) - 5)
+            first = round(now(world) + 15)
             start(world, "x", every(20, catch_up=80))
-            await asyncio.sleep(1)
+            await asyncio.sleep(21)
             world.power_loss("a")
             await asyncio.sleep(120)
             world.start("a")
@@ -240,9 +259,9 @@ def test_ticks_wait_while_the_queue_cannot_take_them(trouble, caplog):
             await client.create_queue("other")
             await client.create_queue("q", dedup_window="2h", max_messages=20)
             await until_phase(world, 10, 5)
-            began = now(world)
+            began = now(world) + 10
             start(world, "x", every(10), dead_letter_queue="other")
-            await asyncio.sleep(1)
+            await asyncio.sleep(11)
             assert len(await take_all(client)) == 1
             if trouble == "window":
                 await client.update_queue("q", dedup_window=1)
@@ -276,7 +295,7 @@ def test_other_kinds_of_queues_get_each_tick_once(options):
             for host in "xy":
                 start(world, host, every(5, key=b"k", body=b"b"), **keys)
             await asyncio.sleep(10)
-            assert await stored(client) == ticks(5, began - 5, began + 10)
+            assert await stored(client) == ticks(5, began, began + 10)
 
     simulate(scenario, members="", outsiders="a")
 
@@ -300,7 +319,7 @@ def test_a_federation_gets_each_tick_once_through_an_outage_and_a_move():
         ended = now(world)
         for host in "xy":
             kill(world, host)
-        assert await stored(client) == ticks(2, began - 2, ended)
+        assert await stored(client) == ticks(2, began, ended)
 
     simulate(scenario)
 

@@ -53,7 +53,6 @@ def working(jobs, client):
         threads.submit(worker.run)
         try:
             until(lambda: client.queue_stats("default")[0].subscriptions["default"].consumers)
-            until(lambda: client.queue_stats("raftq-schedules")[0].published > 3)
             yield
         finally:
             worker.stop()

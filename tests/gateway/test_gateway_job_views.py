@@ -10,6 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta, timezone
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
@@ -25,6 +26,7 @@ from raftq.cli.main import app
 from raftq.cli.messages import job_list
 from raftq.client.internal.message_walk import MessageWalker
 from raftq.jobs import Jobs, current
+from raftq.jobs.calls.finding import JobFinder
 
 
 @pytest.fixture(scope="module")
@@ -183,6 +185,7 @@ def test_a_letter_for_another_subscription_has_not_succeeded(shop):
     assert [each["task"] for each in shop.successes()] == ["busy"]
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_last_night_is_found_behind_other_jobs_and_a_backlog(shop, monkeypatch):
     jobs = shop.jobs()
     cron, last = daily(9, timezone(timedelta(hours=5.5)))
@@ -222,16 +225,13 @@ def test_a_schedule_is_followed_through_deploys(shop):
         assert "None is known yet" in shop.overview()
     until(lambda: "has no worker" in shop.overview())
     assert "no worker that sends it" in shop.run("list").output
-    shop.admin.send(shop.queue, call(1))
-    held = shop.admin.receive(shop.queue, wait=30, visibility_timeout=900)  # A worker that ignores aborts.
-    assert "unconfirmed" in shop.run("schedules").output
-    assert "no worker" not in shop.overview()
-    shop.admin.ack(held)
     zone = timezone(timedelta(hours=-3))
     cron, last = daily(0.5, zone)
     deploy(cron=cron, timezone=zone).worker(burst=True).run()
     [schedule] = shop.rows("schedules")
-    assert (schedule["last_tick"]["state"], schedule["next_tick"]) == ("dead", last + 86_400)
+    assert (schedule["last_tick"], schedule["next_tick"]) == (None, last + 86_400)
+    assert [each.kind for each in deploy().check().findings if each.name == "vanished_schedule"] == ["note"]
+    assert "vanished_schedule" not in [each.name for each in deploy(every="1d").check().findings]
     assert "<img src=x" not in shop.site.visitor.get(f"/ui/jobs?queue={shop.queue}").text
     with working(deploy()):
         until(lambda: shop.rows("schedules")[0]["state"] == "removed")
@@ -239,7 +239,8 @@ def test_a_schedule_is_followed_through_deploys(shop):
     assert shop.rows("schedules", token=shop.user(["receive"], f"{shop.prefix}raftq-*")) == []
 
 
-def test_a_success_after_a_deploy_outlasts_the_queues_record(shop):
+@pytest.mark.usefixtures("known_schedules")
+def test_a_success_after_a_deploy_outlasts_the_queues_record(shop, monkeypatch):
     def run_worker(function, catch_up):
         jobs = shop.jobs()
         jobs.task(name="nightly", cron=cron, catch_up=catch_up, backoff="5m")(function)
@@ -251,8 +252,22 @@ def test_a_success_after_a_deploy_outlasts_the_queues_record(shop):
     assert tick["state"] == "retrying"
     shop.run("run", tick["job_id"])
     run_worker(lambda: None, "1h")  # This worker has not sent the tick.
-    shop.admin.delete_queue(shop.queue)
     assert run_worker(lambda: None, "1h")["state"] == "succeeded"
+    monkeypatch.setattr(JobFinder, "at_id", AsyncMock(return_value=None))  # The queue has forgotten the job.
+    assert shop.rows("schedules")[0]["last_tick"]["state"] == "succeeded"
+
+
+def test_skipped_ticks_are_shown(shop, caplog):
+    jobs = shop.jobs()
+    jobs.task(name="often", every=0.5, catch_up=0)(lambda: None)
+    jobs.worker(burst=True).run()
+    time.sleep(1)
+    jobs.worker(burst=True).run()
+    [schedule] = shop.rows("schedules")
+    assert schedule["skipped"]["first"] <= schedule["skipped"]["last"] < schedule["next_tick"]
+    assert "skipped:   the ticks from" in shop.run("schedules").output
+    assert " skipped " in shop.overview()
+    assert "schedule 'often' has skipped its ticks" in caplog.text
 
 
 def test_the_page_admits_to_queues_that_it_has_not_searched(shop, monkeypatch):
@@ -264,6 +279,7 @@ def test_the_page_admits_to_queues_that_it_has_not_searched(shop, monkeypatch):
 
 
 @pytest.mark.parametrize("quota", [{"queues": 2}, {"stored_bytes": "1MB"}])
+@pytest.mark.usefixtures("known_schedules")
 def test_notes_take_nothing_from_a_quota(shop, quota):
     with raftq.Client(shop.site.url, token=shop.token) as tenant:
         shop.admin.set_quota(tenant.whoami().name, **quota)
@@ -271,8 +287,6 @@ def test_notes_take_nothing_from_a_quota(shop, quota):
     jobs.task(name="nightly", cron=daily(0.5)[0], delivery_limit=1)(lambda: 1 / 0)
     jobs.worker(burst=True).run()
     assert shop.queues() == {"default"}
-    shop.admin.create_queue(f"{shop.prefix}raftq-schedules", retain_seconds="7d")
-    jobs.worker(burst=True).run()
     assert shop.rows("schedules")[0]["next_tick"]
 
 
@@ -322,6 +336,7 @@ def test_successes_cause_no_write_and_names_make_no_call_too_large(shop):
     assert shop.queues() == {"default"}
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_a_worker_without_grants_for_notes_runs_and_its_tick_is_shown(shop):
     jobs = shop.jobs(token=shop.user(["send", "receive", "manage"], shop.queue))
     jobs.task(name="nightly", cron=daily(0.5)[0], delivery_limit=1)(lambda: 1 / 0)
@@ -329,21 +344,22 @@ def test_a_worker_without_grants_for_notes_runs_and_its_tick_is_shown(shop):
         jobs.worker(burst=True).run()
     assert shop.queues() == {"default"}
     [schedule] = shop.rows("schedules")
-    assert (schedule["state"], schedule["last_tick"]["state"]) == ("unknown", "dead")
+    assert (schedule["task"], schedule["last_tick"]["state"]) == ("nightly", "dead")
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_the_notes_of_an_encrypted_queue_are_encrypted(shop):
     jobs = shop.jobs(encryption_keys={shop.queue: bytes(range(32))})
     jobs.task(name="secret", cron=daily(0.5)[0], delivery_limit=1)(lambda: 1 / 0)
     jobs.task(name="secret too")(lambda: None).enqueue()
     with working(jobs):
-        until(lambda: len(shop.queues()) == 3)
+        until(lambda: len(shop.queues()) == 2)
         for name in shop.queues():
             until(lambda name=name: shop.admin.queue_stats(shop.prefix + name)[0].published)
             assert shop.admin.get_queue(shop.prefix + name).options["encrypted"]
         until(lambda: not shop.admin.describe_queue(shop.queue).depth)
-    for text in (shop.run("schedules").output, shop.run("list", "--state", "succeeded").output, shop.overview()):
-        assert "secret" not in text
+    for text in (shop.run("list", "--state", "succeeded").output, shop.overview()):
+        assert "secret too" not in text  # The name of a schedule is in its ticks' headers, which are not encrypted.
         assert "decrypted" in text
 
 
@@ -452,6 +468,7 @@ def test_a_sender_without_a_grant_on_the_results_still_gets_a_status(shop):
     assert job.status().state == "acked"
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_a_tick_that_fails_after_an_early_ack_is_dead(shop):
     jobs = shop.jobs(middleware=[at_most_once])
     jobs.task(name="divide", every="1d", catch_up="2d", keep_result=True)(lambda: 1 // 0)

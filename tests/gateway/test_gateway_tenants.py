@@ -22,8 +22,11 @@ from typer.testing import CliRunner
 import raftq
 from raftq.base.labels import OwnLabels
 from raftq.base.queue_options import labels_of
+from raftq.base.schedules import ScheduleRecord, Tick
 from raftq.cli.main import app as command_line
 from raftq.client.encryption import Keyring
+from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.schedules import put_record
 from raftq.client.transport.connection import Connection
 from raftq.embedded.metrics import metrics_page
 from raftq.errors import InvalidArgument, RaftqError
@@ -37,7 +40,7 @@ BANK_ERROR = "the bank's own error"
 KEY = bytes(range(32))
 BANK_QUEUES = "bank.default", "bank.vault", "bank.raftq-flows"
 SHOP_QUEUES = "default", "forwarding", "letters", "raftq-flows"
-SHOP_LOGS = "results", "journal", "progress", "aborts", "schedules", "failures"
+SHOP_LOGS = "results", "journal", "progress", "aborts", "failures"
 ROUNDS = 3
 SAMPLED_JOBS = 8
 
@@ -286,10 +289,10 @@ def write_claims(client, bank_jobs):
 def write_extremes(client):
     """Store what a seed may miss: a deep argument, and a tick at a time that has no date."""
     client.send("default", b'{"task":"echo","id":"deep","args":[%s]}' % nested(600).encode())
-    tick = {"due_at": 1e18, "job_id": "$(touch x)"}
-    schedule = {"name": "late", "queue": "default", "task": "echo", "last_tick": tick}
-    note = {"worker": "w", "uptime_seconds": 1, "queues": [], "schedules": [schedule]}
-    client.send("raftq-schedules", json.dumps(note).encode())
+    last = 1 << 62
+    tick = Tick(last, "bank.default", last, is_sent=True, position=(0, 0))
+    late = ScheduleRecord("default late", "bank.", "echo", "0 6 * * *", tick=tick, skipped=(last, last))
+    client._bridges[-1].run(put_record(ControlRequests(client._inner), late, late))
 
 
 def look_at_everything(world, real_ids, generator):

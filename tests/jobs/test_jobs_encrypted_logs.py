@@ -362,6 +362,7 @@ def add_schedule(process, queue):
 
 
 @pytest.mark.parametrize("keys", [ANY, NAMED], ids=["any", "named"])
+@pytest.mark.usefixtures("known_schedules")
 def test_a_plain_queue_that_a_key_fits_takes_no_tick_unless_it_is_declared_plain(shop, keys):
     stored = shop.process(queues={"mail": {"dedup_window": "2d"}}).count.enqueue()
     new = shop.process(keys=keys)
@@ -377,6 +378,7 @@ def test_a_plain_queue_that_a_key_fits_takes_no_tick_unless_it_is_declared_plain
     assert shop.has_on_disk(RESULT)
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_the_results_of_a_new_queue_hold_up_no_stored_job(shop):
     stored = shop.process().count.enqueue()
     new = shop.process(keys=ANY)

@@ -1,5 +1,6 @@
 """Values at and beyond the limits on nesting and size."""
 
+import asyncio
 import importlib
 import io
 import json
@@ -10,17 +11,20 @@ from contextlib import closing, redirect_stdout
 from dataclasses import dataclass
 
 import jobs_world as world
-import msgspec
 import pytest
 from jobs_world import working
 from support.waiting import until
 from typer.testing import CliRunner
 
+import raftq
 from raftq.base.limits import MAX_DECODED_VALUES, MAX_NESTING, MIB
+from raftq.base.schedules import ScheduleRecord
+from raftq.base.task_groups import at_most
 from raftq.cli.main import app as command_line
+from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.schedules import put_record
 from raftq.errors import InvalidArgument, InvalidCall, JobFailed, MessageTooLarge
 from raftq.jobs.calls.format import Call, encode
-from raftq.jobs.calls.notes import ScheduleNote, WorkerNote
 from raftq.jobs.calls.reading import call_in, with_all_arguments
 from raftq.jobs.reporting import ProgressReporter
 
@@ -232,13 +236,16 @@ def test_the_deepest_model_passes_a_worker_with_processes(cluster, prefix, tmp_p
     assert result.model_dump_json() == value.model_dump_json()
 
 
-def test_the_command_lists_thousands_of_schedules(cluster, jobs, client, prefix):
+def test_the_command_lists_many_pages_of_schedules(cluster, jobs, prefix):
     jobs.task(name="echo")(echo).enqueue(1)
-    queue, log = f"{prefix}default", f"{prefix}raftq-schedules"
-    schedules = [ScheduleNote(name=f"s{number}", queue=queue, task="echo", every=3_600) for number in range(2_500)]
-    note = WorkerNote(worker="w", uptime_seconds=1, queues=[queue], schedules=schedules)
-    client.create_queue(log, partitions=1)
-    client.send(log, msgspec.json.encode(note))
+    queue = f"{prefix}default"
+    schedules = [ScheduleRecord(f"{queue} s{number}", prefix, "echo", every_us=10**9) for number in range(1_050)]
+
+    async def store():
+        async with raftq.AsyncClient(cluster.url) as sender:
+            await at_most(50, (put_record(ControlRequests(sender), each, each) for each in schedules))
+
+    asyncio.run(store())
     assert len(shown(cluster, "schedules", queue, "--json").splitlines()) == len(schedules)
 
 

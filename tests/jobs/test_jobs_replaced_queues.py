@@ -174,6 +174,7 @@ def test_a_schedule_follows_its_queue_into_one_without_priorities(jobs, client, 
 
 
 @pytest.mark.parametrize("refusal", [raftq.QueueFull, raftq.QueueNotFound])
+@pytest.mark.usefixtures("known_schedules")
 def test_a_burst_does_its_work_and_then_reports_a_refused_tick(jobs, monkeypatch, refusal):
     monkeypatch.setattr(recurring._TickSender, "_send", AsyncMock(side_effect=refusal("refused")))
     jobs.task(name="tick", every="30m")(lambda: None)
@@ -183,6 +184,7 @@ def test_a_burst_does_its_work_and_then_reports_a_refused_tick(jobs, monkeypatch
     assert job.status().state == "acked"
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_a_burst_sends_a_tick_again_once_it_has_made_room(jobs, monkeypatch):
     async def refuse_once(*_, **__):
         monkeypatch.undo()

@@ -268,6 +268,7 @@ def test_a_duplicate_is_the_same_job(create):
     assert create().get(task.enqueue(1).id).result() == again.result() == 1
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_a_schedule_makes_one_job_of_a_tick(jobs):
     ids = []
 

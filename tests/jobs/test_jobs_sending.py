@@ -273,11 +273,12 @@ def test_ticks_expire_behind_a_failing_one(jobs, client, prefix):
         until(lambda: client.describe_queue(f"{prefix}default").dead >= 3)
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_a_worker_catches_up_with_a_tick_that_has_not_expired(jobs, client, prefix):
     ran = []
     last_tick = time.time() - 7200
     every = last_tick / (last_tick // 86_400)  # About a day.
-    options = {"a": {}, "b": {"catch_up": "3h"}, "c": {"catch_up": "3h", "expires": "1h"}, "d": {"catch_up": "2d"}}
+    options = {"a": {"catch_up": "1h"}, "b": {"catch_up": "3h"}, "c": {"catch_up": "3h", "expires": "1h"}, "d": {}}
     for name, own in options.items():
         jobs.task(name=name, every=every, **own)(lambda: ran.append(current().task))
     jobs.worker(burst=True).run()

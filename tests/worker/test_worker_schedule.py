@@ -11,7 +11,7 @@ import raftq
 from raftq.base.limits import SECOND
 from raftq.cli.main import app
 from raftq.worker.flags import BadFlag, parse_schedules
-from raftq.worker.ticks import PendingTicks
+from raftq.worker.ticks import PendingTicks, first_start
 
 SPRING, AUTUMN = datetime(2027, 3, 27, 23, tzinfo=UTC), datetime(2027, 10, 30, 23, tzinfo=UTC)
 
@@ -43,9 +43,9 @@ def test_workers_agree_on_the_ticks_around_a_change_of_daylight_saving_time(cron
         now = round((start + timedelta(minutes=minutes)).timestamp()) * SECOND
         assert paris.tick_after(now) == min(time for time in times if time > now)
         if young := [time for time in times if now - 3_600 * SECOND < time <= now]:
-            assert PendingTicks(paris, now).next(now) == young[-1]
+            assert PendingTicks(paris, first_start(paris, now, None)).next(now) == young[-1]
         elif now > times[0]:
-            assert PendingTicks(paris, now).next(now) > now
+            assert PendingTicks(paris, first_start(paris, now, None)).next(now) > now
 
 
 def test_a_sixth_field_selects_seconds():
@@ -87,7 +87,7 @@ def test_a_worker_forgets_distant_gaps_and_still_follows_steps_of_the_clock():
 
 
 def test_a_step_back_that_is_undone_sends_no_tick_from_before_the_start():
-    ticks = PendingTicks(schedule(every=30), 9_010 * SECOND)
+    ticks = PendingTicks(schedule(every=30), 8_990 * SECOND)
     assert [ticks.next(now * SECOND) // SECOND for now in (9_010, 10, 9_011)] == [9_000, 30, 9_000]
 
 

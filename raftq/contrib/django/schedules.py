@@ -29,6 +29,7 @@ def read_schedules(alias: str, options: BackendOptions) -> list[TaskSchedule]:
         schedule = entry.schedule(name, queue=options.queue(task.queue_name), body=body, key=key)
         if "dedup_window" in (given := options.given_for(task.queue_name)):
             _check_window(schedule, given["dedup_window"])
+        schedule.application, schedule.task = options.queue_prefix, entry.task
         found.append(TaskSchedule(task.module_path, task.queue_name, int(task.priority), schedule))
     return found
 

@@ -58,7 +58,7 @@ async def overview(visit: Visit, params: Params) -> Context:
     schedules = [
         each
         for each in found.schedules
-        if text.casefold() in f"{each.note.name} {each.note.task} {each.note.queue}".casefold()
+        if text.casefold() in f"{each.record.name} {each.record.task} {each.record.queue}".casefold()
     ]
     is_dead_letter_queue = bool(name and name in queues and queues[name].dead_letter_sources)
     tasks = [
@@ -83,7 +83,7 @@ async def overview(visit: Visit, params: Params) -> Context:
     finished = sum(each.examined for each in searches)
     is_quick = finished <= _QUICK_FINISHED_MAX and len(searches) <= _QUICK_QUEUES_MAX
     shown_queues = {each.queue for each in tasks} | {name}
-    shown_queues.update(each.note.queue for each in schedules if each.state != REMOVED)
+    shown_queues.update(each.record.queue for each in schedules if each.state != REMOVED)
     # `outcome_of` tells what the button that has led here has done.
     return outcome_of(params) | {
         "queue_name": name,
@@ -127,8 +127,7 @@ async def _schedules(visit: Visit, readable: list[QueueStats], census: JobCensus
     with_jobs.update(each.queue for each in census.successes.values() if each.seen_tasks)
     try:
         async with asyncio.timeout(_SCHEDULES_SECONDS):
-            # Workers record their schedules in notes. A tick is the message of one scheduled run.
-            await search.read_notes(queues, await ControlRequests(visit.client).known_queues())
+            await search.read_records(queues, await ControlRequests(visit.client).known_queues())
             await search.read_newest_ticks(sorted(with_jobs & queues.keys()))
     except (TimeoutError, RaftqError):
         search.problems.append("not all schedules were read in time; try `raftq job schedules`")

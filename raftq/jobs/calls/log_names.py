@@ -13,6 +13,7 @@ RESULTS_LOG: Final = "raftq-results"
 ABORTS_LOG: Final = "raftq-aborts"
 PROGRESS_LOG: Final = "raftq-progress"
 SCHEDULES_LOG: Final = "raftq-schedules"
+"""Only earlier releases have written it."""
 FAILURES_LOG: Final = "raftq-failures"
 JOURNAL_LOG: Final = "raftq-journal"
 APPLICATION_LOGS: Final = (RESULTS_LOG, ABORTS_LOG, PROGRESS_LOG, SCHEDULES_LOG, FAILURES_LOG, JOURNAL_LOG)
@@ -24,7 +25,6 @@ _ONE_RECORD_PER_JOB: Final = "--index-keys --keep-last 1 --forget-keys"
 CREATE_FLAGS: Final = {
     ABORTS_LOG: f"{_ONE_RECORD_PER_JOB} --retain-seconds 365d",
     PROGRESS_LOG: f"{_ONE_RECORD_PER_JOB} --retain-seconds 7d",
-    SCHEDULES_LOG: "--retain-seconds 7d --retain-bytes 2MiB",
     FAILURES_LOG: "--retain-seconds 7d --retain-bytes 16MiB",
     JOURNAL_LOG: "--retain log --index-keys --forget-keys --max-message-bytes 16MiB",
     FLOWS_QUEUE: "--delivery-limit 0 --max-message-bytes 4MiB",

@@ -1,38 +1,37 @@
-"""Finds an application's schedules, with their last and next runs, for the dashboard and the commands.
+"""Finds the schedules of some queues, with their last and next runs, for the dashboard and the commands.
 
-A tick is one firing of a schedule, which sends one job. The tools lack the application's code, so they read
-the notes that workers write (`notes`). Those name the schedules, and give the ids of their last ticks, however
-many other jobs have followed. A queue's newest messages add the ticks that no note has yet, and those of
-workers that write no notes.
+A tick is one firing of a schedule, which sends one job. The tools lack the application's code, so they read the
+cluster's records of schedules. A queue's newest messages add the ticks that were sent without a record, and
+the notes of earlier releases their schedules.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta, timezone
-from itertools import islice
-from typing import Final, NamedTuple, Self
+from typing import Final, NamedTuple
 
 from raftq import AsyncClient, MessageStatus, QueueStats, QueueSummary
 from raftq.base.endings import REPEATED
 from raftq.base.limits import MAX_SHOWN_NAME, MIB, SECOND
 from raftq.base.reserved_names import SCHEDULE_HEADER
+from raftq.base.schedules import ScheduleRecord, key_of
 from raftq.base.task_groups import at_most
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.client.internal.messages import detach
+from raftq.client.internal.schedules import list_records
 from raftq.client.internal.state import outside_of
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import AccessDenied, QueueNotFound, RaftqError
 from raftq.jobs.calls.finding import JobFinder
-from raftq.jobs.calls.format import is_tick
+from raftq.jobs.calls.format import id_from_position, is_tick
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_queues import lacks_worker
-from raftq.jobs.calls.log_names import SCHEDULES_LOG
-from raftq.jobs.calls.notes import HEARTBEAT_SECONDS, ScheduleNote, StoredNote, last_noted_ticks, read_worker_notes
 from raftq.jobs.calls.ownership import by_name, owner_of
 from raftq.jobs.calls.reading import call_in
 from raftq.jobs.calls.records import ResultLogs, state_at
 from raftq.jobs.calls.scan import JobScan
 from raftq.jobs.calls.seen import MessageLocation, SeenJob, in_own_queue, origin_of
+from raftq.worker import legacy
+from raftq.worker.schedule_records import is_overdue
 from raftq.worker.timing import Timing
 
 ACTIVE: Final = "active"
@@ -40,15 +39,15 @@ NO_WORKER: Final = "no worker"
 REMOVED: Final = "removed"
 UNKNOWN: Final = "unknown"
 
-_SILENT_SECONDS: Final = 3 * HEARTBEAT_SECONDS
-"""A worker without a note for this long is taken to be gone."""
+_LATE_US: Final = 60 * SECOND
+"""A tick that is this late shows that no worker sends the schedule."""
 _NEWEST_MESSAGES: Final = 1_000
 _TICKS_BYTES_MAX: Final = 8 * MIB
 _REQUESTS_MAX: Final = 8
 
 
 class LastTick(NamedTuple):
-    """The last firing of a schedule. `state`, `cause` and `error` are those of its job."""
+    """The last firing of a schedule. `state`, `cause` and `error` are those of its job, if it has one."""
 
     due_at: float
     job_id: str
@@ -59,80 +58,53 @@ class LastTick(NamedTuple):
 
 @dataclass(slots=True)
 class SeenSchedule:
-    """A schedule as a tool sees it. In the state `UNKNOWN`, its worker may be one that writes no notes."""
+    """A schedule as a tool sees it. In the state `UNKNOWN`, the cluster has no record of it."""
 
-    note: ScheduleNote
+    record: ScheduleRecord
     state: str
-    noted_at: float = 0.0
-    seen_at: float = 0.0
+    seen_at: int = 0
     last_tick: LastTick | None = None
 
     @property
     def timing_text(self) -> str:
-        timing = self._timing()
-        return "" if timing is None else str(timing)
+        return str(Timing.of(self.record) or "")
 
     @property
     def next_tick(self) -> float | None:
         """The next firing in seconds since 1970; None if the schedule is removed, or if its times are unknown."""
-        timing = self._timing()
+        timing = Timing.of(self.record)
         if timing is None or self.state == REMOVED:
             return None
         with suppress(StopIteration):  # A cron expression can match no further date.
-            return timing.tick_after(int(self.seen_at * SECOND)) / SECOND
+            return timing.tick_after(self.seen_at) / SECOND
         return None
 
-    def _timing(self) -> Timing | None:
-        zone = self.note.timezone
-        # This machine may lack the zone.
-        with suppress(InvalidArgument, ValueError, OverflowError):
-            given = timezone(timedelta(seconds=zone)) if isinstance(zone, int) else zone
-            return Timing(self.note.cron, self.note.every, given)
+    @property
+    def skipped(self) -> dict[str, float] | None:
+        """The `first` and the `last` tick of the latest gap, in seconds since 1970."""
+        gap = self.record.skipped
+        return None if gap is None else {"first": gap[0] / SECOND, "last": gap[1] / SECOND}
+
+
+def state_of(record: ScheduleRecord, now: int, *, has_worker: bool) -> str:
+    """`has_worker` says that its application may have one. In a deploy, an old worker still sends what is removed."""
+    is_sent = has_worker and not is_overdue(record, now - _LATE_US)
+    if record.removed_at and (record.done_until <= record.removed_at or not is_sent):
+        return REMOVED
+    return ACTIVE if is_sent else NO_WORKER
+
+
+def _recorded_tick(record: ScheduleRecord, owners: Mapping[str, str]) -> LastTick | None:
+    """`owners` has each queue's application. A record must not lead to the jobs of another."""
+    tick = record.tick
+    if tick is None or not tick.is_sent:
         return None
-
-
-def noted_schedules(notes: Sequence[StoredNote], now: float, limit: int | None = None) -> list[SeenSchedule]:
-    """Return each schedule as the newest running worker has it, or else the newest of all."""
-
-    def is_running(stored: StoredNote) -> bool:
-        return not stored.note.has_stopped and now - stored.written_at < _SILENT_SECONDS
-
-    ordered = sorted(notes, key=lambda each: (is_running(each), each.started_at))
-    summaries = [_WorkerSummary.of(stored) for stored in ordered]
-    newest = {
-        (schedule.queue, schedule.name): (schedule, stored, summary)
-        for stored, summary in zip(ordered, summaries, strict=True)
-        for schedule in stored.note.schedules
-    }
-    found = []
-    for schedule, stored, own in islice(newest.values(), limit):
-        # A note after the other's start shows that both run, as in a rolling deploy.
-        after = stored.written_at if is_running(stored) else stored.started_at
-        state = ACTIVE if is_running(stored) else NO_WORKER
-        if any(each.started_at > after and each.drops(own, schedule) for each in summaries):
-            state = REMOVED
-        found.append(SeenSchedule(schedule, state, noted_at=stored.written_at, seen_at=now))
-    return found
-
-
-class _WorkerSummary(NamedTuple):
-    """A worker's note in a form that answers at once, because every schedule is compared with every note."""
-
-    started_at: float
-    queues: set[str]
-    names: set[str]
-    queues_and_names: set[tuple[str, str]]
-
-    @classmethod
-    def of(cls, stored: StoredNote) -> Self:
-        pairs = {(each.queue, each.name) for each in stored.note.schedules}
-        return cls(stored.started_at, set(stored.note.queues), {name for _, name in pairs}, pairs)
-
-    def drops(self, older: "_WorkerSummary", schedule: ScheduleNote) -> bool:
-        """Whether it seems to be of the same application, but lacks the schedule or has moved it."""
-        if schedule.name in self.names:
-            return (schedule.queue, schedule.name) not in self.queues_and_names
-        return not self.queues.isdisjoint(older.queues)
+    due_at = tick.due_at / SECOND
+    if not record.task or tick.position is None or owners.get(tick.queue) != owners[record.queue]:
+        return LastTick(due_at, "", "sent")
+    place = tick.queue, *tick.position
+    job_id = JobId(*place, id_from_position(place, due_at))
+    return LastTick(due_at, str(job_id), "succeeded" if tick.has_succeeded else "unknown")
 
 
 class ScheduleSearch:
@@ -142,47 +114,39 @@ class ScheduleSearch:
     """
 
     def __init__(self, client: AsyncClient, *, limit: int | None = None) -> None:
-        """`limit` is the most schedules that are read from one application's notes."""
+        """`limit` is the most schedules that are taken from the cluster's records."""
         self.problems: list[str] = []
         self._limit = limit
         self._client = client
         self._finder = JobFinder(client)
         self._results = ResultLogs(client, accepts_stale=True)
-        self._found: dict[tuple[str, str], SeenSchedule] = {}
+        self._found: dict[str, SeenSchedule] = {}
 
     @property
     def schedules(self) -> list[SeenSchedule]:
         return [self._found[key] for key in sorted(self._found)]
 
-    async def read_notes(self, queues: Mapping[str, QueueStats], all_queues: Iterable[QueueSummary]) -> None:
-        """Add the schedules that workers have noted. A log's notes count only for its application's queues."""
+    async def read_records(self, queues: Mapping[str, QueueStats], all_queues: Iterable[QueueSummary]) -> None:
+        """Add the schedules that the cluster remembers. Raises: RaftqError."""
         listed = by_name(all_queues)
-        by_log: dict[str, dict[str, QueueStats]] = {}
-        for name, stats in queues.items():
-            by_log.setdefault(owner_of(name, listed) + SCHEDULES_LOG, {})[name] = stats
-        for log in sorted(by_log.keys() & listed.keys()):
-            try:
-                self._add(await read_worker_notes(self._client, log), by_log[log])
-            except RaftqError as error:
-                self.problems.append(f"the log of schedules cannot be read: {error}")
+        owners = {name: owner_of(name, listed) for name in queues}
+        records = [each for each in await list_records(self._client) if each.queue in queues]
+        known = {(each.application, each.name) for each in records}
+        for owner in sorted({each for each in owners.values() if each + legacy.NOTES_LOG in listed}):
+            with suppress(AccessDenied, QueueNotFound):
+                noted = (await legacy.noted_schedules(self._client, owner)).values()
+                records += [
+                    each for each in noted if owners.get(each.queue) == owner and (owner, each.name) not in known
+                ]
+        if self._limit is not None and len(records) > self._limit:
+            self.problems.append(f"only {self._limit:,} schedules are shown")
+        # Each worker of an application sends all of its schedules. That of a plain one may consume any queue.
+        served = {None, *(owners[name] for name, stats in queues.items() if not lacks_worker(stats))}
+        now = outside_of(self._client).clock.wall()
+        for record in records[: self._limit]:
+            state = state_of(record, now, has_worker=record.application in served) if record.revision else UNKNOWN
+            self._found[record.key] = SeenSchedule(record, state, now, _recorded_tick(record, owners))
         await at_most(_REQUESTS_MAX, map(self._read_outcome, self.schedules))
-
-    def _add(self, notes: list[StoredNote], queues: Mapping[str, QueueStats]) -> None:
-        ticks = last_noted_ticks(notes)
-        clock = outside_of(self._client).clock
-        schedules = noted_schedules(notes, clock.wall() / SECOND, self._limit)
-        if len(schedules) == self._limit:
-            self.problems.append(f"only {self._limit:,} schedules of an application are shown")
-        for schedule in schedules:
-            queue, _ = key = schedule.note.queue, schedule.note.name
-            if queue in queues:
-                self._found[key] = schedule
-                # The queue's present worker may send ticks without notes, as after a rollback.
-                if schedule.state == NO_WORKER and not lacks_worker(queues[queue]):
-                    schedule.state = UNKNOWN
-                if (tick := ticks.get(key)) and tick.job_id.startswith(f"{queue}:"):
-                    state = "succeeded" if tick.has_succeeded else "unknown"
-                    schedule.last_tick = LastTick(tick.due_at, tick.job_id, state)
 
     async def _read_outcome(self, schedule: SeenSchedule) -> None:
         tick = schedule.last_tick
@@ -196,7 +160,7 @@ class ScheduleSearch:
         """Correct a last tick that was acknowledged, if its record shows no success."""
         tick = schedule.last_tick
         with suppress(RaftqError):
-            if tick and tick.state == "succeeded" and await self._results.may_read(schedule.note.queue):
+            if tick and tick.state == "succeeded" and await self._results.may_read(schedule.record.queue):
                 queue, partition, offset, token = JobId.parse(tick.job_id)
                 records, _ = await self._results.read(queue, token, token)
                 place = MessageLocation(queue, partition, offset)
@@ -215,21 +179,19 @@ class ScheduleSearch:
                 detail = await messages.detail_at(job.place.partition, job.place.offset)
                 seen = await JobScan(self._client).job_in(job.held._replace(detail=detail))
                 if seen is not None and detail.reason != REPEATED:  # Not dropped as a duplicate.
-                    self._add_tick(name, seen)
-                    await self._check_success(self._found[seen.place.queue, name])
+                    await self._add_tick(name, seen)
         except RaftqError as error:
             self.problems.append(f"the newest ticks of {queue!r} cannot be read: {error}")
 
-    def _add_tick(self, name: str, job: SeenJob) -> None:
-        tick = _last_tick(job)
-        key = job.place.queue, name
-        known = self._found.get(key)
-        # A tick long after the last note is from a worker that writes none, as after a rollback.
-        if known is None or tick.due_at > known.noted_at + _SILENT_SECONDS:
-            note = ScheduleNote(name=name, queue=job.place.queue, task=job.call.task)
-            self._found[key] = SeenSchedule(note, UNKNOWN, last_tick=tick)
-        elif known.last_tick is None or known.last_tick.due_at < tick.due_at:
+    async def _add_tick(self, name: str, job: SeenJob) -> None:
+        tick, key = _last_tick(job), key_of(job.place.queue, name)
+        records = (each.record for each in self._found.values() if each.state != UNKNOWN)
+        if key not in self._found and any((each.name, each.task) == (name, job.call.task) for each in records):
+            return  # It has moved to another queue.
+        known = self._found.setdefault(key, SeenSchedule(ScheduleRecord(key, task=job.call.task), UNKNOWN))
+        if known.last_tick is None or known.last_tick.due_at < tick.due_at:
             known.last_tick = tick
+            await self._check_success(known)
 
 
 async def _newest_ticks(messages: MessageWalker) -> dict[str, SeenJob]:

@@ -196,3 +196,9 @@ def _schedules(deployment: Deployment, facts: DeploymentFacts, queues: _Queues) 
         if problem:
             text = f"schedule {schedule.name!r}: the queue {schedule.queue!r} {problem}"
             yield Finding("problem", "unfit_queue", schedule.queue, text)
+    names = {schedule.name for schedule in deployment.schedules}
+    for record in facts.schedules:
+        if record.application == deployment.settings.queue_prefix and record.name not in names:
+            text = f"the schedule {record.name!r} of the queue {record.queue!r} has vanished from the code"
+            remedy = "If it was renamed or its task has moved, give it its old name: a new one runs no missed tick"
+            yield Finding("note", "vanished_schedule", record.queue, text, remedy)

@@ -14,10 +14,12 @@ from raftq import QueueClient, QueueDescription, QueueSummary
 from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.base.env.offload import offload
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
+from raftq.base.schedules import ScheduleRecord
 from raftq.base.security.permissions import User
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.schedules import list_records
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
 from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.calls.seen import died_as_job, origin_of
@@ -43,6 +45,7 @@ class DeploymentFacts:
     missing: set[str] = field(default_factory=set)
     abandoned: list[QueueDescription] = field(default_factory=list)
     """The application's queues that still store jobs, although no task names them."""
+    schedules: list[ScheduleRecord] = field(default_factory=list)
     backlogs: list[Backlog] = field(default_factory=list)
     """For each queue, the tally of jobs that the new code could not run. A `refusal` says why it was not read."""
     optional_backlogs: list[Backlog] = field(default_factory=list)
@@ -55,6 +58,7 @@ async def gather(client: QueueClient[Any], deployment: Deployment, progress: Pro
     if isinstance(client, BaseClient):
         facts.user = await client.whoami()
         facts.abandoned = await deployment.abandoned_queues(client)
+        facts.schedules = await list_records(client)
         await _gather_logs(client, deployment.settings.queue_prefix, facts)
     for name in dict.fromkeys(_queues_to_look_up(deployment)):
         if facts.user is None or facts.user.sees(name):

@@ -15,7 +15,6 @@ from raftq.jobs.calls.log_names import (
     FLOWS_QUEUE,
     JOURNAL_LOG,
     PROGRESS_LOG,
-    SCHEDULES_LOG,
     create_command,
 )
 from raftq.jobs.checking.deployment import Deployment, WorkerPermission
@@ -67,8 +66,6 @@ def _optional_logs(deployment: Deployment) -> Iterator[tuple[str, str]]:
     yield FAILURES_LOG, "showing where jobs have failed"
     if deployment.has_progress:
         yield PROGRESS_LOG, "keeping the progress of jobs"
-    if deployment.work.schedules:
-        yield SCHEDULES_LOG, "showing schedules"
     if deployment.has_flows:
         yield JOURNAL_LOG, "flows"
         yield FLOWS_QUEUE, "flows"
@@ -123,8 +120,6 @@ def _optional_needs(deployment: Deployment, facts: DeploymentFacts) -> Iterator[
         yield WorkerPermission(permission, prefix + ABORTS_LOG, aborting)
         if deployment.has_progress:
             yield WorkerPermission(permission, prefix + PROGRESS_LOG, "keep the progress of jobs")
-        if deployment.work.schedules:
-            yield WorkerPermission(permission, prefix + SCHEDULES_LOG, "record its schedules for the Jobs page")
     for name in deployment.work.queue_names:
         yield WorkerPermission("send", prefix + name, aborting)
     yield WorkerPermission("send", prefix + FAILURES_LOG, "record where in the code a job has failed")

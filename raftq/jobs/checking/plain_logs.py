@@ -16,7 +16,6 @@ from raftq.jobs.calls.log_names import (
     FLOWS_QUEUE,
     JOURNAL_LOG,
     RESULTS_LOG,
-    SCHEDULES_LOG,
     create_command,
 )
 from raftq.jobs.checking.deployment import Deployment
@@ -28,7 +27,6 @@ _CONSEQUENCES: Final = {
     JOURNAL_LOG: "a flow with one of its tasks is refused",
     FLOWS_QUEUE: "a flow with one of its tasks is refused, or leaves its arguments in the clear",
     FAILURES_LOG: "its workers do not record where jobs have failed",
-    SCHEDULES_LOG: "its workers do not record their schedules",
 }
 """The log of aborts has nothing of a job but its position, and that of progress takes encrypted records."""
 

@@ -1,14 +1,13 @@
-"""Records a worker's schedules, and the source lines at which its jobs failed, for `raftq job` and the UI.
+"""Records the source lines at which a worker's jobs failed, and the schedules that it lacks, for the tools.
 
-These records are called notes. They go to two logs in the background, and `raftq.jobs.calls.notes` reads them.
-A tick is one run of a schedule.
+The source lines are called notes. They go to a log in the background, and `raftq.jobs.calls.notes` reads them.
 
 Rules:
 
-1. No job and no tick waits for a note, or fails with one. A worker may lack the grants for the logs.
-2. A log is created by the first note that needs it, or by `show_prefix`, so that its name reveals the prefix.
+1. No job waits for a note, or fails with one. A worker may lack the grants for the log.
+2. The log is created by the first note that needs it, or by `show_prefix`, so that its name reveals the prefix.
 3. Nothing about an encrypted queue is written to a log that is not encrypted.
-4. A job that succeeds causes no write. Failures and ticks that follow each other closely share one.
+4. A job that succeeds causes no write. Failures that follow each other closely share one.
 5. A user with a quota creates no log. Notes would use up the quota that its queues and jobs need.
 """
 
@@ -21,33 +20,22 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq import Producer, Receipt
+from raftq import Producer
 from raftq.base.env import ambient
-from raftq.base.limits import MIB, SECOND
+from raftq.base.limits import MIB
 from raftq.base.task_groups import cancel_all
 from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.stored import read_stored
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError, Throttled
 from raftq.jobs.calls.borrowed_keys import borrow_key
-from raftq.jobs.calls.format import MalformedTask, call_id_at, decode
+from raftq.jobs.calls.format import MalformedTask, decode
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_logs import call_digest
-from raftq.jobs.calls.log_names import APPLICATION_LOGS, FAILURES_LOG, SCHEDULES_LOG
-from raftq.jobs.calls.notes import (
-    HEARTBEAT_SECONDS,
-    FailureNote,
-    ScheduleNote,
-    TickNote,
-    WorkerNote,
-    error_type,
-    last_noted_ticks,
-    read_worker_notes,
-)
+from raftq.jobs.calls.log_names import APPLICATION_LOGS, FAILURES_LOG
+from raftq.jobs.calls.notes import FailureNote, error_type
 from raftq.jobs.calls.ownership import labeled_prefix
 from raftq.jobs.calls.queue_lookup import may_exist
-from raftq.jobs.calls.seen import job_id_of
 from raftq.jobs.core.log_access import is_granted
 from raftq.jobs.core.own_quota import has_storage_quota
 from raftq.jobs.core.queues import provide_log
@@ -55,30 +43,26 @@ from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.worker.jobs import JobEnding
 from raftq.worker.logs import escape, log
+from raftq.worker.schedule_records import mark_removed
 
-_DAY_SECONDS: Final = 86_400
-_RETENTION: Final = {
-    SCHEDULES_LOG: {"retain_seconds": 7 * _DAY_SECONDS, "retain_bytes": 2 * MIB},
-    FAILURES_LOG: {"retain_seconds": 7 * _DAY_SECONDS, "retain_bytes": 16 * MIB},
-}
+_RETENTION: Final = {"retain_seconds": 7 * 86_400, "retain_bytes": 16 * MIB}
 _FAILURES_MAX: Final = 1_000
 """The most failures in one message. Of more between two writes, only the newest are recorded."""
 _FAILURE_PAUSE_SECONDS: Final = 0.25
-_TICK_PAUSE_SECONDS: Final = 10.0
+_REFUSAL_PAUSE_SECONDS: Final = 60.0
 _PREFIX_PAUSE_SECONDS: Final = 1.0
 _CLOSE_SECONDS: Final = 2.0
 _START_SECONDS: Final = 5.0
 
 
 class _NoteLog:
-    """Creates and appends to the failure log or the schedule log, for a worker that uses `queues`."""
+    """Creates and appends to the failure log, for a worker that uses `queues`."""
 
-    def __init__(self, client: BaseClient[Any], settings: Settings, kind: str, queues: Sequence[str]) -> None:
-        self.name = settings.queue_prefix + kind  # The prefix tells a cluster's applications apart.
+    def __init__(self, client: BaseClient[Any], settings: Settings, queues: Sequence[str]) -> None:
+        self.name = settings.queue_prefix + FAILURES_LOG  # The prefix tells a cluster's applications apart.
         self.queues = queues
         self._client = client
         self._settings = settings
-        self._kind = kind
         self._producer: Producer | None = None
         self._checked_id: int | None = None
         self._refused_at: float | None = None
@@ -87,7 +71,7 @@ class _NoteLog:
     def is_refused(self) -> bool:
         """Whether a write was refused recently, so that another would only repeat the error."""
         refused_at = self._refused_at
-        return refused_at is not None and ambient.monotonic_seconds() - refused_at < HEARTBEAT_SECONDS
+        return refused_at is not None and ambient.monotonic_seconds() - refused_at < _REFUSAL_PAUSE_SECONDS
 
     @contextmanager
     def ignoring_errors(self) -> Iterator[None]:
@@ -135,7 +119,7 @@ class _NoteLog:
         queues = [await self._client.get_queue(name) for name in self.queues]
         has_encrypted_queue = any(queue.config.get("encrypted") for queue in queues)
         prefix = self._settings.queue_prefix
-        found = await provide_log(self._client, prefix, self._kind, self._new_log, self.queues)
+        found = await provide_log(self._client, prefix, FAILURES_LOG, self._new_log, self.queues)
         if found.config.get("encrypted"):
             # The log uses those queues' encryption key.
             borrow_key(self._client, self.name, self._key_sources())
@@ -148,7 +132,7 @@ class _NoteLog:
 
     def _new_log(self, *, has_encrypted_sibling: bool) -> dict[str, Any]:
         is_encrypted = has_encrypted_sibling or self._settings.encrypts_logs
-        return {"encrypted": is_encrypted, "audit_retention": 0, **_RETENTION[self._kind]}
+        return {"encrypted": is_encrypted, "audit_retention": 0, **_RETENTION}
 
     async def show_prefix(self) -> None:
         """Create the log if no label and no other log tells tools the application's prefix.
@@ -229,126 +213,9 @@ class _FailureWriter:
                 await self._log.append(notes)
 
 
-class _ScheduleWriter:
-    """Periodically writes the worker's schedules, each with its last run."""
-
-    def __init__(self, client: BaseClient[Any], notes: _NoteLog, schedules: Sequence[TaskSchedule]) -> None:
-        self._client = client
-        self._log = notes
-        self._worker = ambient.random_hex(8)
-        self._started_at = ambient.monotonic_seconds()
-        self._has_ticked = asyncio.Event()
-        self._has_begun = asyncio.Event()
-        self._schedules = [_note_of(each) for each in schedules]
-        self._unfinished: dict[str, Receipt] = {}
-        """By schedule, the last tick while it may still succeed."""
-        for each, note in zip(schedules, self._schedules, strict=True):
-            each.schedule.on_sent = partial(self._tick_sent, note, each.schedule.body)
-
-    def _tick_sent(self, note: ScheduleNote, body: bytes, tick_us: int, receipt: Receipt) -> None:
-        due_at = tick_us / SECOND
-        place = note.queue, receipt.partition, receipt.offset
-        job_id = JobId(*place, call_id_at(decode(body), place, due_at))
-        note.last_tick = TickNote(due_at=due_at, job_id=str(job_id))
-        self._unfinished[note.name] = receipt
-        if not receipt.duplicate:
-            self._has_ticked.set()
-
-    async def run(self) -> None:
-        if self._schedules:
-            await self._inherit_ticks()
-            await self._write()
-        else:
-            await self._note_absence()
-        self._has_begun.set()
-        while self._schedules:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(HEARTBEAT_SECONDS - _TICK_PAUSE_SECONDS):
-                    await self._has_ticked.wait()
-            self._has_ticked.clear()
-            await self._write()
-            await asyncio.sleep(_TICK_PAUSE_SECONDS)
-
-    async def wait_for_first_note(self) -> None:
-        await self._has_begun.wait()
-
-    async def note_stop(self) -> None:
-        if self._schedules:
-            await self._write(has_stopped=True)
-
-    async def _note_absence(self) -> None:
-        """Record that this worker has no schedule, if the log exists. A deploy may have removed the last one."""
-        with suppress(RaftqError):
-            await self._log.check_grant()
-            await self._client.get_queue(self._log.name)
-            await self._write()
-
-    async def _inherit_ticks(self) -> None:
-        """Copy the last runs from earlier workers' notes. A monthly run would otherwise expire with them."""
-        with suppress(RaftqError):
-            user = await self._client.whoami()
-            if user.may("receive", self._log.name):
-                ticks = last_noted_ticks(await read_worker_notes(self._client, self._log.name))
-                for note in self._schedules:
-                    note.last_tick = note.last_tick or ticks.get((note.queue, note.name))
-                for note in self._schedules:
-                    if user.may("receive", note.queue):
-                        await self._follow_last_tick(note)
-
-    async def _follow_last_tick(self, note: ScheduleNote) -> None:
-        """Take over a tick whose sender has stopped before it could note a success. Raises: RaftqError."""
-        tick = note.last_tick
-        if tick is None or tick.has_succeeded:
-            return
-        job_id = JobId.parse(tick.job_id)
-        stored = await read_stored(self._client, note.queue, partition=job_id.partition, offset=job_id.offset)
-        if stored is not None and job_id_of(stored.message) == job_id and note.last_tick is tick:
-            self._unfinished[note.name] = stored.receipt
-
-    async def _write(self, *, has_stopped: bool = False) -> None:
-        if self._log.is_refused:
-            return
-        with self._log.ignoring_errors():
-            await self._log.provide()
-            for schedule in self._schedules:
-                with suppress(RaftqError):
-                    await self._check_outcome(schedule)
-            note = WorkerNote(
-                worker=self._worker,
-                uptime_seconds=round(ambient.monotonic_seconds() - self._started_at, 3),
-                queues=list(self._log.queues),
-                schedules=self._schedules,
-                has_stopped=has_stopped,
-            )
-            await self._log.append(note)
-
-    async def _check_outcome(self, note: ScheduleNote) -> None:
-        """Note a success, which the queue forgets long before a weekly schedule's next tick."""
-        tick = note.last_tick
-        receipt = self._unfinished.get(note.name)
-        if tick is None or receipt is None:
-            return
-        [status] = await self._client.message_status(note.queue, [receipt])
-        if note.last_tick is tick and status.state in {"acked", "discarded", "unknown"}:
-            del self._unfinished[note.name]
-            note.last_tick = msgspec.structs.replace(tick, has_succeeded=status.state == "acked")
-
-
-def _note_of(scheduled: TaskSchedule) -> ScheduleNote:
-    schedule = scheduled.schedule
-    return ScheduleNote(
-        name=schedule.name,
-        queue=schedule.queue,
-        task=decode(schedule.body).task,
-        cron=schedule.timing.cron,
-        every=schedule.timing.every,
-        timezone=schedule.timing.noted_zone,
-    )
-
-
 async def show_prefix(client: BaseClient[Any], settings: Settings, queues: Sequence[str]) -> None:
     """Let tools find the prefix of these queues, for a worker that writes no notes."""
-    await _NoteLog(client, settings, FAILURES_LOG, queues).show_prefix()
+    await _NoteLog(client, settings, queues).show_prefix()
 
 
 class NoteWriters:
@@ -358,18 +225,15 @@ class NoteWriters:
         self, client: BaseClient[Any], settings: Settings, queue_names: Sequence[str], schedules: Sequence[TaskSchedule]
     ) -> None:
         consumed = [settings.queue(name) for name in queue_names]
-        used = sorted({*consumed, *(each.schedule.queue for each in schedules)})
-        failures_log = _NoteLog(client, settings, FAILURES_LOG, consumed)
-        schedules_log = _NoteLog(client, settings, SCHEDULES_LOG, used)
-        self._logs = failures_log, schedules_log
-        self._failures_log = failures_log
-        self._failures = _FailureWriter(failures_log)
-        self._schedules = _ScheduleWriter(client, schedules_log, schedules)
-        self._tasks = [asyncio.create_task(self._failures.run()), asyncio.create_task(self._schedules.run())]
+        self._log = _NoteLog(client, settings, consumed)
+        self._failures = _FailureWriter(self._log)
+        marking = mark_removed(client, settings.queue_prefix, consumed, [each.schedule for each in schedules])
+        self._marking = asyncio.create_task(marking)
+        self._tasks = [asyncio.create_task(self._failures.run()), self._marking]
 
     async def show_prefix(self) -> None:
         """Let tools find the application's prefix. If that takes long, it goes on in the background."""
-        showing = asyncio.create_task(self._failures_log.show_prefix())
+        showing = asyncio.create_task(self._log.show_prefix())
         self._tasks.append(showing)
         await asyncio.wait([showing], timeout=_START_SECONDS)
 
@@ -385,10 +249,7 @@ class NoteWriters:
             with suppress(TimeoutError):
                 async with asyncio.timeout(min(seconds, _CLOSE_SECONDS)):
                     await self._failures.write()
-                    await self._schedules.wait_for_first_note()
-                    await cancel_all(self._tasks)
-                    await self._schedules.note_stop()
+                    await self._marking
         finally:
             await cancel_all(self._tasks)
-            for each in self._logs:
-                each.drop_pending()
+            self._log.drop_pending()

@@ -85,6 +85,7 @@ def divide_in_context(context, number):
     return context.attempt // number
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_successes_schedules_names_and_lines_are_shown(configured, cluster, prefix, monkeypatch):
     def rows(*words):
         result = CliRunner().invoke(app, ["job", *words, "--json", "--url", cluster.url])
