@@ -1,6 +1,7 @@
 """What a rolling upgrade from release 0.9.0 needs, while its nodes, clients and workers are still connected.
 
 Nothing here reads stored data, so the next release deletes this module, and with it each use.
+The Celery transport's part needs a client, and is therefore in `contrib/kombu/last_release.py`.
 """
 
 import re

@@ -6,6 +6,7 @@ On the caller's thread:
     channel       kombu's channel: AMQP's methods
     deadlines     how long a call may wait for the cluster
     hooks         passes Celery's timeouts to `deadlines`, and its signals to `worker`
+    tasks         commits early acks, and requeues a task that an outage has kept from publishing
     worker        the state of the Celery worker, if this process belongs to one
     masking       keeps secrets out of what kombu and Celery report
     logs          the logger
@@ -18,8 +19,9 @@ On each connection's private thread:
     slots         limits prefetching from a fair or rate-limited queue
     publishing    routing and events
     lengths       length limits
-    queues        declaring and deleting, and expiry of temporary queues
-    locks         the owners of exclusive queues
+    queues        declaring and deleting
+    lifetimes     the expiry of temporary queues, and the owners of exclusive ones
+    last_release  the same at the feature level of 0.9.0, by leases, locks and sweeps
     topology      exchanges and bindings, shared through a log
     full_disk     a worker's changes to the topology, while a full disk refuses them
     relay         routes dead letters to their exchange
@@ -29,7 +31,6 @@ Pure translation:
 
     supported     what is supported, and the refusal of the rest
     arguments     queue arguments
-    limits        the queue arguments for fairness and for rate and concurrency limits
     legacy        the labels of queues that earlier releases have created
     mapping       names and messages
     dead_letters  the header `x-death`

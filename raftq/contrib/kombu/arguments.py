@@ -1,4 +1,4 @@
-"""Translates the RabbitMQ-style `x-` arguments with which kombu declares a queue to raftq's queue options.
+"""Translates the declaration of a kombu queue, with its RabbitMQ-style `x-` arguments, to raftq's queue options.
 
 Arguments are also stored in the queue's key-value labels, so that processes that did not declare it know them.
 Publishers apply the TTL and the length limits, because raftq's own would count the time of a
@@ -7,33 +7,38 @@ countdown, headers, and messages that are delayed or unacknowledged.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final, Literal, Self
+from typing import Any, Final, Literal, Self, cast
 
 from amqp.exceptions import PreconditionFailed
 
 from raftq.base.labels import OwnLabels
 from raftq.base.limits import MAX_DELIVERY_LIMIT, MAX_PRIORITIES, MIB, SECOND
-from raftq.base.queue_options import DEFAULTS, labels_of
+from raftq.base.queue_options import DEFAULTS, KEY_OPTIONS, labels_of
 from raftq.base.reserved_names import KOMBU_DECLARED_LABEL, KOMBU_NAME_LABEL, KOMBU_PRIORITY_LABEL
 from raftq.client.options import QueueOptions
-from raftq.contrib.kombu import legacy, limits
+from raftq.contrib.kombu import supported
 
 Lifetime = Literal["permanent", "expiring", "auto-delete", "exclusive"]
 
 QUORUM_DELIVERY_LIMIT: Final = 20
 """RabbitMQ's default for quorum queues."""
+MIN_EXPIRY_SECONDS: Final = 300.0
+"""Celery asks for 10 seconds, in which an outage would cost a live process its queue."""
+UNCONSUMED_EXPIRY_SECONDS: Final = 86_400.0
+"""How long an auto-delete queue without `x-expires` waits for its first consumer."""
 
 _EXPIRES: Final = "x-expires"
 _TTL: Final = "x-message-ttl"
 _LENGTH: Final = "x-max-length"
 _BYTES: Final = "x-max-length-bytes"
 _OVERFLOW: Final = "x-overflow"
+_PRIORITY: Final = "x-max-priority"
 _LIMIT: Final = "x-delivery-limit"
 _EXCHANGE: Final = "x-dead-letter-exchange"
 _KEY: Final = "x-dead-letter-routing-key"
-_HARMLESS: Final = (_LIMIT, _EXCHANGE, _KEY)
+_FIXED: Final = (_TTL, _LENGTH, _BYTES, _OVERFLOW)
+_ADDABLE: Final = (_LIMIT, _EXCHANGE, _KEY)
 """These can be added to an existing queue, because they discard nothing."""
-_OVERFLOWS: Final = ("drop-head", "reject-publish", "reject-publish-dlx")
 _LABEL_CHARACTERS: Final = 256
 
 
@@ -42,6 +47,9 @@ class QueueSettings:
     """What the transport needs to know about an existing queue. Times are in seconds."""
 
     name: str
+    lifetime: str | None
+    """The `Lifetime` with which it was created; None if kombu has not created it."""
+    expires: float | None
     has_priorities: bool
     max_priority: int | None
     ttl: float | None
@@ -53,14 +61,15 @@ class QueueSettings:
     counts_requeues: bool
     dead_letter_exchange: str | None
     dead_letter_key: str | None
-    limits_in_flight: bool = False
-    may_expire: bool = False
-    expires: float | None = None
-    """The `x-expires` with which the queue was created, if that is recorded."""
+    limits_in_flight: bool
 
     @property
     def is_bounded(self) -> bool:
         return self.max_length is not None or self.max_bytes is not None
+
+    @property
+    def may_expire(self) -> bool:
+        return self.lifetime not in (None, "permanent")
 
     @classmethod
     def of(cls, name: str, config: Mapping[str, Any]) -> Self:
@@ -71,6 +80,8 @@ class QueueSettings:
         is_limit_named = "delivery_limit" in config and not config.get("implicit_limit")
         return cls(
             name=labels.get(KOMBU_NAME_LABEL, name),
+            lifetime=labels.get(KOMBU_DECLARED_LABEL),
+            expires=numbers[_EXPIRES] / 1000 if _EXPIRES in numbers else None,
             has_priorities=config.get("priorities", 1) > 1,
             max_priority=numbers.get(KOMBU_PRIORITY_LABEL),
             ttl=numbers[_TTL] / 1000 if _TTL in numbers else None,
@@ -84,132 +95,135 @@ class QueueSettings:
             dead_letter_exchange=labels.get(_EXCHANGE),
             dead_letter_key=labels.get(_KEY),
             limits_in_flight="max_in_flight" in config or "max_in_flight_per_key" in config,
-            may_expire=may_expire(config),
-            expires=numbers[_EXPIRES] / 1000 if _EXPIRES in numbers else None,
         )
 
 
-def checked(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments that are stored, with whole numbers. Raises: PreconditionFailed."""
-    found: dict[str, Any] = {}
-    for name in (_TTL, _LENGTH, _BYTES, _LIMIT):
-        if (value := arguments.get(name)) is not None:
+class QueueDeclaration:
+    """How a connection declared a queue. `overrides` is the transport option `queue_options`.
+
+    Raises: PreconditionFailed.
+    """
+
+    def __init__(
+        self, name: str, arguments: Mapping[str, Any], overrides: QueueOptions, *, auto_delete: bool, exclusive: bool
+    ) -> None:
+        self.name = name
+        self._given = _checked(arguments)
+        expires = self._given.get(_EXPIRES, 0) / 1000
+        self.lifetime: Lifetime = "permanent"
+        self.expiry_seconds: float | None = None
+        """How long the queue outlives its last use."""
+        if exclusive:
+            self.lifetime, self.expiry_seconds = "exclusive", MIN_EXPIRY_SECONDS
+        elif auto_delete or expires:
+            self.lifetime = "auto-delete" if auto_delete else "expiring"
+            self.expiry_seconds = max(expires or UNCONSUMED_EXPIRY_SECONDS, MIN_EXPIRY_SECONDS)
+        self._overrides: QueueOptions = overrides if self.lifetime == "permanent" else {}
+
+    def new_options(self, relay_queue: str) -> QueueOptions:
+        """Return the options of a new queue, without its expiry. In `relay_queue`, dead letters wait to be routed."""
+        given, overrides = self._given, self._overrides
+        limits, labels = self._changed_limits({})
+        labels |= {key: str(given[key]) for key in (*_FIXED, *_ADDABLE, _EXPIRES) if key in given}
+        labels[KOMBU_DECLARED_LABEL] = self.lifetime
+        if scale := self._priority_scale():
+            labels[KOMBU_PRIORITY_LABEL] = scale
+        options: QueueOptions = {
+            "priorities": MAX_PRIORITIES,
+            "delivery_limit": self._delivery_limit(),
+            "backoff": None,  # As in RabbitMQ, a requeued message returns at once.
+            "on_expiry": "discard",
+            "max_message_bytes": 16 * MIB,
+            **overrides,
+            **limits,
+        }
+        if given.get(_PRIORITY):
+            _refuse_with_priorities(options, "remove it, or x-max-priority")
+        if any(options.get(option) for option in KEY_OPTIONS) and "priorities" not in overrides:
+            options["priorities"] = 1
+        if _EXCHANGE in given:
+            self._add_dead_lettering(options, labels, relay_queue)
+        if limit := overrides.get("delivery_limit"):
+            labels.setdefault(_LIMIT, str(limit - 1))
+        options["labels"] = OwnLabels({**(overrides.get("labels") or {}), **labels})
+        return options
+
+    def conflicts(self, config: Mapping[str, Any]) -> list[str]:
+        """Return the arguments that an existing queue cannot take."""
+        given, labels = self._given, {_OVERFLOW: "drop-head"} | labels_of(config)
+        compared = [key for key in given if key in _FIXED or (key in _ADDABLE and key in labels)]
+        found = [key for key in compared if labels.get(key) != str(given[key])]
+        is_same_range = config.get("priorities", 1) > 1 and labels.get(KOMBU_PRIORITY_LABEL) == self._priority_scale()
+        if given.get(_PRIORITY) and not is_same_range:
+            found.append(_PRIORITY)
+        return found
+
+    def changed_options(self, config: Mapping[str, Any], relay_queue: str) -> QueueOptions:
+        """Return what this declaration changes in an existing queue."""
+        before = labels_of(config)
+        options, limit_labels = self._changed_limits(before)
+        if config.get("priorities", 1) > 1:
+            remedy = f"queue {self.name!r} was created with them; delete it, or use another name"
+            _refuse_with_priorities(options, remedy)
+        added = {key: str(self._given[key]) for key in _ADDABLE if key in self._given and key not in before}
+        labels = before | limit_labels | added
+        is_unlimited = config.get("delivery_limit") == 0 and _LIMIT not in labels
+        if "delivery_limit" not in self._overrides and (_LIMIT in added or (is_unlimited and self._delivery_limit())):
+            options["delivery_limit"] = self._delivery_limit()
+        # Deleting a queue first removes its dead-letter queue, and may have been interrupted after that.
+        if _EXCHANGE in added or (_EXCHANGE in labels and not config.get("dead_letter_queue")):
+            self._add_dead_lettering(options, labels, relay_queue)
+        if labels != before:
+            options["labels"] = OwnLabels(labels)
+        return options
+
+    def _changed_limits(self, labels: Mapping[str, str]) -> tuple[QueueOptions, dict[str, str]]:
+        """The options for fairness and limits that differ from their last declaration, and their new labels.
+
+        An unchanged argument sets nothing, so restarting a worker does not undo what an operator has set or paused.
+        """
+        given, names = self._given, supported.LIMIT_ARGUMENTS
+        changed = {key: str(given[key]) for key in names if key in given and labels.get(key) != str(given[key])}
+        return cast("QueueOptions", {names[key]: given[key] for key in changed}), changed
+
+    def _priority_scale(self) -> str | None:
+        highest = self._given.get(_PRIORITY, 0)
+        return str(highest) if highest > MAX_PRIORITIES else None
+
+    def _delivery_limit(self) -> int | None:
+        """RabbitMQ counts redeliveries, and raftq counts deliveries."""
+        default = QUORUM_DELIVERY_LIMIT if self._given.get("x-queue-type") == "quorum" else -1
+        limit: int = self._given.get(_LIMIT, default)
+        return None if limit < 0 else min(limit + 1, MAX_DELIVERY_LIMIT)
+
+    def _add_dead_lettering(self, options: QueueOptions, labels: dict[str, str], relay_queue: str) -> None:
+        labels[KOMBU_NAME_LABEL] = self.name[:_LABEL_CHARACTERS]
+        options.update({"dead_letter_queue": relay_queue, "on_expiry": "dead_letter"})
+
+
+def _checked(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments that are set, with whole numbers. None removes a limit, so those arguments keep it."""
+    supported.check("queue argument", arguments, supported.QUEUE_ARGUMENTS)
+    found = {name: each for name, each in arguments.items() if each is not None or name in supported.LIMIT_ARGUMENTS}
+    for name, value in found.items():
+        if name in supported.NUMBER_ARGUMENTS:
             try:
                 found[name] = int(value)
             except (TypeError, ValueError, OverflowError):
                 raise PreconditionFailed(f"{name} must be a number, not {value!r:.100}") from None
-            if found[name] < 0 and name != _LIMIT:
-                raise PreconditionFailed(f"{name} must be at least 0, not {value!r:.100}")
-    for name in (_OVERFLOW, _EXCHANGE, _KEY):
-        if (value := arguments.get(name)) is not None:
-            if not isinstance(value, str) or len(value) >= _LABEL_CHARACTERS:
-                raise PreconditionFailed(f"{name} must be text of at most 255 characters")
-            found[name] = value
-    if found.get(_OVERFLOW, _OVERFLOWS[0]) not in _OVERFLOWS:
-        raise PreconditionFailed(f"{_OVERFLOW} must be one of {', '.join(_OVERFLOWS)}")
+            least = 1 if name == _EXPIRES else 0
+            if found[name] < least and name != _LIMIT:
+                raise PreconditionFailed(f"{name} must be at least {least}, not {value!r:.100}")
+        elif name in supported.ARGUMENT_VALUES:
+            supported.check(name, [value], supported.ARGUMENT_VALUES[name])
+        elif name in supported.TEXT_ARGUMENTS and not (isinstance(value, str) and len(value) < _LABEL_CHARACTERS):
+            raise PreconditionFailed(f"{name} must be text of at most 255 characters")
     if _KEY in found and _EXCHANGE not in found:
         raise PreconditionFailed(f"{_KEY} needs {_EXCHANGE}")
     return found
 
 
-def _delivery_limit(arguments: Mapping[str, Any]) -> int | None:
-    """RabbitMQ counts redeliveries, and raftq counts deliveries."""
-    default = QUORUM_DELIVERY_LIMIT if arguments.get("x-queue-type") == "quorum" else -1
-    limit: int = checked(arguments).get(_LIMIT, default)
-    return None if limit < 0 else min(limit + 1, MAX_DELIVERY_LIMIT)
-
-
-def _dead_lettering(relay_queue: str) -> QueueOptions:
-    return {"dead_letter_queue": relay_queue, "on_expiry": "dead_letter"}
-
-
-def new_options(
-    name: str, arguments: Mapping[str, Any], overrides: QueueOptions, relay_queue: str, lifetime: Lifetime
-) -> QueueOptions:
-    """Return the options of a new queue. In `relay_queue`, dead letters wait to be routed."""
-    given = checked(arguments)
-    labels = {key: str(value) for key, value in given.items()}
-    labels[KOMBU_DECLARED_LABEL] = lifetime
-    if lifetime == "expiring":
-        labels[_EXPIRES] = f"{float(arguments[_EXPIRES]):.0f}"
-    if (highest := int(arguments.get("x-max-priority") or 0)) > MAX_PRIORITIES:
-        labels[KOMBU_PRIORITY_LABEL] = str(highest)
-    options: QueueOptions = {
-        "priorities": MAX_PRIORITIES,
-        "delivery_limit": _delivery_limit(arguments),
-        "backoff": None,  # As in RabbitMQ, a requeued message returns at once.
-        "on_expiry": "discard",
-        "max_message_bytes": 16 * MIB,
-    }
-    options.update(overrides)
-    limit_options, limit_labels = limits.changes(arguments, {})
-    options.update(limit_options)
-    labels |= limit_labels
-    if highest:
-        limits.refuse_with_priorities(options, "remove it, or x-max-priority")
-    if limits.needs_keys(options) and "priorities" not in overrides:
-        options["priorities"] = 1
-    if _EXCHANGE in given:
-        labels[KOMBU_NAME_LABEL] = name[:_LABEL_CHARACTERS]
-        options.update(_dead_lettering(relay_queue))
-    if limit := overrides.get("delivery_limit"):
-        labels.setdefault(_LIMIT, str(limit - 1))
-    options["labels"] = OwnLabels({**(overrides.get("labels") or {}), **labels})
-    return options
-
-
-def changed_options(
-    name: str, arguments: Mapping[str, Any], overrides: QueueOptions, relay_queue: str, config: Mapping[str, Any]
-) -> tuple[QueueOptions, list[str]]:
-    """Return what a declaration changes in an existing queue, and the arguments that conflict."""
-    given, before = checked(arguments), labels_of(config)
-    options, limit_labels = limits.changes(arguments, before)
-    labels, conflicts = before | limit_labels, []
-    if config.get("priorities", 1) > 1:
-        remedy = f"queue {name!r} was created with them; delete it, or use another name"
-        limits.refuse_with_priorities(options, remedy)
-    for key, value in given.items():
-        if before.get(key) == str(value):
-            continue
-        if key not in before and key in _HARMLESS:
-            labels[key] = str(value)
-        # The queue may have a limit as a plain option, without its label.
-        elif key == _TTL and config.get("message_ttl_us") == value * 1000:
-            labels[key], options["message_ttl"] = str(value), None
-        elif key == _LENGTH and config.get("max_messages") == value:
-            labels[key], options["max_messages"] = str(value), None
-            labels[_OVERFLOW] = "drop-head" if "overflow" in config else "reject-publish"
-        elif key == _BYTES and config.get("max_bytes") == value:
-            labels[key], options["max_bytes"] = str(value), None
-            labels[_OVERFLOW] = "drop-head" if "overflow" in config else "reject-publish"
-        elif key != _OVERFLOW or labels.get(key, value) != value:
-            conflicts.append(key)
-    is_unlimited = config.get("delivery_limit") == 0 and _LIMIT not in labels
-    is_limit_new = _LIMIT in labels and _LIMIT not in before
-    if "delivery_limit" not in overrides and (is_limit_new or (is_unlimited and _delivery_limit(arguments))):
-        options["delivery_limit"] = _delivery_limit(arguments)
-    # Deleting a queue first removes its dead-letter queue, and may have been interrupted after that.
-    if _EXCHANGE in labels and (_EXCHANGE not in before or not config.get("dead_letter_queue")):
-        labels[KOMBU_NAME_LABEL] = name[:_LABEL_CHARACTERS]
-        options.update(_dead_lettering(relay_queue))
-    if labels != before:
-        options["labels"] = OwnLabels(labels)
-    return options, conflicts
-
-
-def may_be_created_as(config: Mapping[str, Any], *lifetimes: Lifetime) -> bool:
-    """Whether kombu has created the queue with one of these lifetimes, or with one that it did not record."""
-    return labels_of(config).get(KOMBU_DECLARED_LABEL) in (*lifetimes, legacy.UNKNOWN_LIFETIME)
-
-
-def may_expire(config: Mapping[str, Any]) -> bool:
-    return may_be_created_as(config, "expiring", "auto-delete", "exclusive")
-
-
-def was_created_as(config: Mapping[str, Any], lifetime: Lifetime) -> bool:
-    return labels_of(config).get(KOMBU_DECLARED_LABEL) == lifetime
-
-
-def was_declared(config: Mapping[str, Any]) -> bool:
-    """Whether the labels record the arguments with which the queue was declared."""
-    return KOMBU_DECLARED_LABEL in labels_of(config)
+def _refuse_with_priorities(options: Mapping[str, Any], remedy: str) -> None:
+    for argument, option in supported.LIMIT_ARGUMENTS.items():
+        if option in KEY_OPTIONS and options.get(option):
+            raise PreconditionFailed(f"{argument} cannot be combined with priorities: {remedy}")

@@ -5,24 +5,27 @@ The transport and its channels call `Broker.run`, which applies deadlines and tu
 
 import asyncio
 import math
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeVar
 
-from amqp.exceptions import ChannelError, NotFound, RecoverableConnectionError
+from amqp.exceptions import ChannelError, NotFound, PreconditionFailed, RecoverableConnectionError
 
 from raftq import AsyncClient
 from raftq.base.env.clock import monotonic_seconds
 from raftq.base.text.parsing import parse_duration
+from raftq.client.internal.settings import parse_url
 from raftq.client.internal.threads import Bridge
-from raftq.contrib.kombu import deadlines, worker
-from raftq.contrib.kombu.deadlines import ClusterReplaced, Unavailable
+from raftq.client.options import QueueOptions
+from raftq.contrib.kombu import deadlines, supported, worker
+from raftq.contrib.kombu.arguments import QueueSettings
+from raftq.contrib.kombu.deadlines import Interrupted, Unavailable
 from raftq.contrib.kombu.deliveries import ReadyConsumers, UnackedDeliveries
 from raftq.contrib.kombu.publishing import Publisher
 from raftq.contrib.kombu.queues import DeclaredQueues
 from raftq.contrib.kombu.relay import KombuRelay
 from raftq.contrib.kombu.revocations import Revocations
-from raftq.errors import ClusterMismatch, InvalidArgument, QueueNotFound, RaftqError
+from raftq.errors import ClusterMismatch, InvalidArgument, QueueNotEmpty, QueueNotFound, RaftqError
 
 Result = TypeVar("Result")
 
@@ -30,31 +33,31 @@ CLOSE_SECONDS: Final = 5.0
 _SLACK_SECONDS: Final = 0.5
 """Lets the client raise its own error first, which says more than a timeout."""
 _SHUTDOWN_POLL_SECONDS: Final = 0.5
-_CLIENT_OPTIONS: Final = (
-    *("timeout", "tls_ca", "ssl_context"),
-    *("user", "password", "token", "token_file", "credentials"),
-)
 
 
 class Broker:
-    """Owns a connection's client and its parts. It connects when it is made. `options` are transport options."""
+    """Owns a connection's client and its parts. It connects when it is made.
 
-    def __init__(self, url: str, options: Mapping[str, Any], connect_seconds: float | None) -> None:
+    `options` are transport options, and `forget_declarations` empties kombu's cache of declarations.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        options: Mapping[str, Any],
+        connect_seconds: float | None,
+        forget_declarations: Callable[[], None],
+    ) -> None:
         visibility = parse_duration(options.get("visibility_timeout", 30), "visibility_timeout")
         if visibility <= 0:
             raise InvalidArgument("visibility_timeout must be more than 0 seconds")
-        if options.get("encryption_keys") or options.get("queue_options", {}).get("encrypted"):
-            # Ignoring a key would store tasks in the clear.
-            raise InvalidArgument(
-                "the Celery transport does not encrypt; remove encryption_keys and encrypted from its options, "
-                "and use raftq.jobs for tasks with secret arguments"
-            )
         self._visibility = min(visibility, 86_400)
-        given = {name: options[name] for name in _CLIENT_OPTIONS if name in options}
+        given = {name: options[name] for name in supported.CLIENT_OPTIONS if name in options}
         self._client = AsyncClient(url, **given)
-        self.queues = DeclaredQueues(
-            self._client, options.get("queue_name_prefix", ""), options.get("queue_options", {})
-        )
+        self._cluster = parse_url(url).public_url
+        self.queue_options: QueueOptions = options.get("queue_options") or {}
+        self.forget_declarations = forget_declarations
+        self.queues = DeclaredQueues(self._client, options.get("queue_name_prefix", ""), forget_declarations)
         # Celery's revoked task ids, kept in a log for workers that missed the broadcast.
         self.revocations = Revocations(self._client, self.queues.stored_name("kombu.revocations"))
         self.is_in_event_loop = False  # Whether kombu's own event loop drives the connection.
@@ -62,7 +65,6 @@ class Broker:
         self._bridge = Bridge(self._client)  # The private thread and its loop.
         self._tasks: list[asyncio.Task[None]] = []
         self.inbox = ReadyConsumers()  # The consumers that have a message or an error.
-        self._is_connected = False
         try:
             self._bridge.run(self._start())
             seconds = min(connect_seconds or math.inf, self._client.timeout)
@@ -85,7 +87,6 @@ class Broker:
         usual, client.timeout = client.timeout, seconds
         await client.connect()
         client.timeout = usual
-        self._is_connected = True
 
     @property
     def is_open(self) -> bool:
@@ -106,17 +107,17 @@ class Broker:
             return self._bridge.run(self._within(min(seconds, allowed), work))
         except QueueNotFound as error:
             raise NotFound(f"NOT_FOUND - {error}") from error
+        except QueueNotEmpty as error:
+            raise PreconditionFailed(str(error)) from error
         except RaftqError as error:
             problem = f"{type(error).__name__}: {error}"
             if not (error.retriable or isinstance(error, ClusterMismatch)):
                 raise ChannelError(problem) from error
-            is_final = allowed <= seconds
-            is_replaced = self._is_connected and isinstance(error, ClusterMismatch)
-            if is_final and is_replaced and error.outcome == "not_applied":
+            if isinstance(error, ClusterMismatch) and error.outcome == "not_applied":
                 # The refusal came at once, so the call has time left for a new connection.
                 self._abort_if_idle()
-                raise ClusterReplaced(problem) from error
-            raise self._failure(problem, is_final=is_final) from error
+                raise self._failure(problem, is_final=False) from error
+            raise self._failure(problem, is_final=allowed <= seconds) from error
         except TimeoutError:
             problem = "the cluster did not respond in time; check `raftq cluster status`"
             raise self._failure(problem, is_final=allowed <= seconds) from None
@@ -133,20 +134,30 @@ class Broker:
             finally:
                 self._timeouts.discard(timeout)
 
-    def _failure(self, problem: str, *, is_final: bool) -> Exception:
-        # `worker.current` is this process's Celery worker. It has `grace_seconds` once it is stopping.
-        if worker.current is not None and worker.current.grace_seconds() is not None:
-            worker.current.note_outage()
-        elif not is_final:
-            return RecoverableConnectionError(problem)  # type: ignore[no-any-return]
-        deadlines.expire()
-        self._abort_if_idle()  # Otherwise the client would send a failed message after the outage.
-        return Unavailable(problem)  # kombu does not retry this error.
+    def _failure(self, problem: str, *, is_final: bool) -> Unavailable:
+        if worker.shutdown is not None and worker.shutdown.grace_seconds() is not None:
+            worker.shutdown.note_outage()
+            is_final = True
+        error = Unavailable(problem) if is_final else Interrupted(problem)
+        error.cluster = self._cluster
+        if is_final:
+            deadlines.expire()
+            self._abort_if_idle()  # Otherwise the client would send a failed message after the outage.
+        return error
 
     def _abort_if_idle(self) -> None:
         """Have the next call connect again, unless this connection has consumers or unsettled messages."""
         if not (self.is_in_event_loop or self.deliveries.is_busy):
             self._abort()
+
+    async def open_queue(self, queue: str, *, is_consumer: bool) -> QueueSettings:
+        """Prepare to take messages from a queue, and return its settings."""
+        settings = await self.queues.open(queue, is_consumer=is_consumer)
+        if not queue.endswith(".pidbox"):
+            await self.relay.start()
+            if worker.main():
+                await self.revocations.follow()
+        return settings
 
     def deliver_one(self, seconds: float | None) -> bool:
         """Pass one message to its callback. Return False if none arrives in time."""
@@ -156,8 +167,9 @@ class Broker:
                 if subscription.waiting:
                     subscription.deliver(subscription.waiting.popleft())
                     return True
-                if error := subscription.error:  # Reconnecting declares a deleted queue again.
-                    raise RecoverableConnectionError(f"consumer stopped: {error}") from error
+                if subscription.error:
+                    subscription.stop(subscription.error)
+                    return True
             left = None if deadline is None else deadline - monotonic_seconds()
             if left is not None and left <= 0:
                 return False
@@ -167,7 +179,7 @@ class Broker:
         try:
             if self.is_open:
                 # The expiry of temporary queues and visibility timeouts do whatever is left.
-                with suppress(ChannelError, NotFound, RecoverableConnectionError, Unavailable):
+                with suppress(ChannelError, NotFound, PreconditionFailed, RecoverableConnectionError, Unavailable):
                     self.run(self._finish(), CLOSE_SECONDS)
         finally:
             self._abort()
@@ -186,6 +198,7 @@ class Broker:
         finally:
             self._bridge.stop()
             self.inbox.close()
+            self.forget_declarations()  # As kombu does when it reconnects.
 
     async def _disconnect(self) -> None:
         if self._tasks:  # An interrupted start has no publisher.
@@ -199,7 +212,7 @@ class Broker:
 
 async def _watch_shutdown(timeouts: set[asyncio.Timeout]) -> None:
     """Shorten the requests in flight when the worker begins to stop."""
-    while worker.current is not None:
+    while worker.shutdown is not None:
         await asyncio.sleep(_SHUTDOWN_POLL_SECONDS)
         latest = asyncio.get_running_loop().time() + _grace_seconds()
         for timeout in timeouts:
@@ -208,4 +221,4 @@ async def _watch_shutdown(timeouts: set[asyncio.Timeout]) -> None:
 
 
 def _grace_seconds() -> float:
-    return (worker.current and worker.current.grace_seconds()) or math.inf
+    return (worker.shutdown and worker.shutdown.grace_seconds()) or math.inf

@@ -14,70 +14,55 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from amqp.exceptions import AMQPNotImplementedError, NotFound, PreconditionFailed, RecoverableConnectionError
+from amqp.exceptions import NotFound, PreconditionFailed, RecoverableConnectionError
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import base
 
 from raftq import Message
-from raftq.base.env.clock import monotonic_seconds
 from raftq.base.limits import MAX_RECEIVE_MESSAGES
 from raftq.base.redaction import printable
-from raftq.contrib.kombu import deadlines, mapping, revocations, worker
-from raftq.contrib.kombu.arguments import QueueSettings
+from raftq.contrib.kombu import deadlines, mapping, revocations, supported, worker
+from raftq.contrib.kombu.arguments import QueueDeclaration, QueueSettings
 from raftq.contrib.kombu.broker import CLOSE_SECONDS, Broker
-from raftq.contrib.kombu.deliveries import Outcome
+from raftq.contrib.kombu.deliveries import requeue_pause
 from raftq.contrib.kombu.logs import log
-from raftq.contrib.kombu.queues import QueueDeclaration
 from raftq.contrib.kombu.subscription import BasicConsumer
-from raftq.contrib.kombu.topology import RoutingTables, alternate_of
+from raftq.contrib.kombu.topology import BUILT_IN, RoutingTables, alternate_of
+from raftq.errors import QueueNotFound
 
-EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
-_BUILT_IN: Final = {f"amq.{kind}": kind for kind in EXCHANGE_TYPES}
 _NO_ACK_PREFETCH: Final = 100
 _WORKER_MAILBOX: Final = re.compile(r"(?![0-9a-f-]{36}\.reply\.).*\.pidbox", re.DOTALL)
 _EARLY_ACK_SECONDS: Final = 86_400.0
+_TRANSIENT: Final = 1
+"""The `delivery_mode` of Celery's events."""
 _ids = itertools.count(1)
 
 
 class _UnackedMessage(NamedTuple):
-    """A message that was delivered to the application, and when."""
+    """A message that was delivered to the application."""
 
     stored: Message
-    settings: QueueSettings
-    headers: Mapping[str, Any]
-    since: float
-
-    @property
-    def must_run_again(self) -> bool:
-        """Whether this is a task that could not publish during an outage."""
-        # `worker.current` is this process's Celery worker, if it is one.
-        return worker.current is not None and worker.current.failed_to_publish(str(self.headers.get("id")), self.since)
+    counts_requeues: bool
+    is_polled_reply: bool
+    """Whether it was got from a temporary queue. `rpc://` requeues a task's state each time it reads it."""
 
 
 class Channel(base.StdChannel):
     """One AMQP channel, with its consumers and unacknowledged messages. kombu requires `connection`."""
 
-    def __init__(
-        self,
-        connection: object,
-        broker: Callable[[], Broker],
-        on_close: Callable[[Any], None],
-        before_publish: Callable[[], None],
-    ) -> None:
+    def __init__(self, connection: object, broker: Callable[[], Broker], on_close: Callable[[Any], None]) -> None:
         self.connection = connection
         self.channel_id = next(_ids)
         self.closed = False
         self.no_ack_consumers: set[str] = set()
         self._get_broker = broker  # The connection's raftq client; `run` waits for its coroutines.
         self._on_close = on_close
-        self._before_publish = before_publish
         self._prefetch = MAX_RECEIVE_MESSAGES
         self._subscriptions: dict[str, BasicConsumer] = {}
         self._unacked: dict[int, _UnackedMessage] = {}
         self._is_delivering = False
         self._mailboxes: dict[str, str] = {}
         """The name of a Celery worker's control queue (pidbox) -> the queue that this channel uses for it."""
-        self._durable: set[str] = set()
         self._warned: set[tuple[str, str]] = set()
 
     @property
@@ -85,6 +70,11 @@ class Channel(base.StdChannel):
         if self.closed:
             raise RecoverableConnectionError("the channel is closed")
         return self._get_broker()
+
+    @property
+    def events(self) -> Any:
+        """Kombu adds a producer's `on_return` here."""
+        raise supported.Unsupported(supported.problem("option", "on_return"))
 
     def _tables(self) -> RoutingTables:
         # The topology is a shared log of the exchanges and bindings.
@@ -98,23 +88,31 @@ class Channel(base.StdChannel):
         exchange: str,
         type: str = "direct",  # noqa: A002 - kombu's keyword.
         passive: bool = False,
+        *,
+        auto_delete: bool = False,
         arguments: Mapping[str, Any] | None = None,
         **_: Any,
     ) -> None:
-        known = self._tables().exchanges.get(exchange) if exchange else type
-        if passive:
-            if known is None:
-                raise NotFound(f"NOT_FOUND - no exchange {exchange!r}")
+        if passive or not exchange:
+            self._require_exchange(exchange)
             return
-        if type not in EXCHANGE_TYPES:
-            raise AMQPNotImplementedError(f"use a direct, topic or fanout exchange, not {type!r}")
-        if known is None:
-            self._write("exchange", exchange, type)
-            known = self._tables().exchanges.get(exchange)
-        if known != type:
+        supported.check("exchange type", [type], supported.EXCHANGE_TYPES)
+        supported.check("exchange argument", arguments, supported.EXCHANGE_ARGUMENTS)
+        supported.refuse("exchange option", auto_delete=auto_delete)
+        if exchange not in (tables := self._tables()).exchanges:
+            self._write("exchange", exchange, BUILT_IN.get(exchange, type))
+            tables = self._tables()
+        if (known := tables.exchanges.get(exchange)) != type:
             raise PreconditionFailed(f"exchange {exchange!r} exists with type {known!r}")
         if (alternate := (arguments or {}).get("alternate-exchange")) is not None:
+            if tables.alternate(exchange) not in (None, alternate):
+                raise PreconditionFailed(f"exchange {exchange!r} exists with another alternate-exchange")
             self._write("bind", alternate_of(exchange), alternate, "")
+
+    def _require_exchange(self, exchange: str) -> RoutingTables:
+        if not (tables := self._tables()).has_exchange(exchange):
+            raise NotFound(f"NOT_FOUND - no exchange {exchange!r}; declare it first")
+        return tables
 
     def exchange_delete(self, exchange: str, if_unused: bool = False, **_: Any) -> None:
         if if_unused and self._tables().bindings.get(exchange):
@@ -122,9 +120,12 @@ class Channel(base.StdChannel):
         self._write("delete_exchange", exchange)
 
     def exchange_bind(self, *_: Any, **__: Any) -> None:
-        raise AMQPNotImplementedError("raftq cannot bind an exchange to another exchange")
+        supported.refuse("method", exchange_bind=True)
 
     exchange_unbind = exchange_bind
+
+    def flow(self, *_: Any) -> None:
+        supported.refuse("method", flow=True)
 
     def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
         return base.to_rabbitmq_queue_arguments(arguments, **options)
@@ -141,6 +142,8 @@ class Channel(base.StdChannel):
     ) -> Any:
         broker = self._broker
         broker.run(broker.deliveries.flush())
+        if queue == "amq.rabbitmq.reply-to":
+            raise supported.Unsupported(supported.problem("queue", queue))
         queue = queue or ("" if passive else f"amq.gen-{uuid.uuid4()}")
         if passive:
             broker.run(broker.relay.start())  # It routes dead letters to their exchanges.
@@ -150,40 +153,54 @@ class Channel(base.StdChannel):
                 # Workers of one name must each get every command, and none sent to a predecessor.
                 self._mailboxes.setdefault(queue, f"{uuid.uuid4().hex[:12]}.{queue}")
                 exclusive = True
-            elif not auto_delete and queue.endswith(".pidbox"):
-                self._durable.add(queue)
-            declaration = QueueDeclaration(arguments or {}, auto_delete, exclusive)
-            found = broker.run(broker.queues.declare(self._own(queue), declaration))
-        waiting = found.ready + found.delayed
-        return queue_declare_ok_t(queue, waiting, found.outlook.waiting_consumers)
+            declaration = QueueDeclaration(
+                self._own(queue), arguments or {}, broker.queue_options, auto_delete=auto_delete, exclusive=exclusive
+            )
+            found = broker.run(broker.queues.declare(declaration))
+        return queue_declare_ok_t(queue, found.ready, broker.run(broker.queues.consumer_count(found)))
 
     def _own(self, queue: str) -> str:
         return self._mailboxes.get(queue, queue)
 
-    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        queue = self._own(queue)
-        if exchange in _BUILT_IN:
-            self.exchange_declare(exchange, _BUILT_IN[exchange])
-        if exchange and not self._tables().is_bound(exchange, routing_key or "", queue):
-            self._write("bind", exchange, routing_key or "", queue)
+    def queue_bind(
+        self,
+        queue: str,
+        exchange: str = "",
+        routing_key: str = "",
+        arguments: Mapping[str, Any] | None = None,
+        **_: Any,
+    ) -> None:
+        supported.check("binding argument", arguments, ())
+        queue, key = self._own(queue), routing_key or ""
+        if exchange and not self._require_exchange(exchange).is_bound(exchange, key, queue):
+            self._broker.run(self._broker.queues.settings(queue))  # It must exist.
+            if exchange in BUILT_IN:
+                self._write("exchange", exchange, BUILT_IN[exchange])
+            self._write("bind", exchange, key, queue)
 
-    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+    def queue_unbind(
+        self,
+        queue: str,
+        exchange: str = "",
+        routing_key: str = "",
+        arguments: Mapping[str, Any] | None = None,
+        **_: Any,
+    ) -> None:
+        supported.check("binding argument", arguments, ())
         self._write("unbind", exchange, routing_key or "", self._own(queue))
 
     def queue_purge(self, queue: str, **_: Any) -> int:
         self._broker.run(self._broker.deliveries.flush())
         return self._broker.run(self._broker.queues.purge(self._own(queue)))
 
-    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
-        broker, queue = self._broker, self._own(queue)
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> int:
+        broker = self._broker
         broker.run(broker.deliveries.flush())
-        if if_unused and broker.run(broker.queues.is_in_use(queue)):
-            raise PreconditionFailed(f"queue {queue!r} is in use")
-        broker.run(broker.queues.delete(queue, force=not if_empty))
+        return broker.run(broker.queues.delete(self._own(queue), if_unused=if_unused, if_empty=if_empty))
 
     def after_reply_message_received(self, queue: str) -> None:
-        if queue not in self._durable:
-            self.queue_delete(queue)
+        self._broker.forget_declarations()  # kombu caches that of a durable reply queue.
+        self.queue_delete(queue)
 
     def prepare_message(
         self,
@@ -194,8 +211,6 @@ class Channel(base.StdChannel):
         headers: Mapping[str, Any] | None = None,
         properties: Mapping[str, Any] | None = None,
     ) -> dict[str, Any]:
-        # kombu consults its cache of declarations next. With a stale one, a message to a missing queue is dropped.
-        self._before_publish()
         return {
             "body": body,
             "content_type": content_type,
@@ -211,36 +226,34 @@ class Channel(base.StdChannel):
         routing_key: str = "",
         mandatory: bool = False,
         *,
+        immediate: bool = False,
         timeout: float | None = None,
         confirm_timeout: float | None = None,
         **_: Any,
     ) -> None:
         """Return once a majority has synced the message, in every queue that it is routed to."""
+        broker, headers = self._broker, message["headers"]
         exchange, routing_key = exchange or "", routing_key or ""
-        if timeout or confirm_timeout:
-            with deadlines.limit(total=min(timeout or math.inf, confirm_timeout or math.inf)):
-                self.basic_publish(message, exchange, routing_key, mandatory)
-            return
-        broker = self._broker
-        if worker.current is not None and worker.current.is_event(exchange):
+        supported.refuse("option or header", immediate=immediate, CC=headers.get("CC"), BCC=headers.get("BCC"))
+        if (own := worker.main()) and exchange == own.event_exchange:
             broker.publisher.publish_event(message, exchange, routing_key)
             return
-        if exchange.endswith(".pidbox") and (ids := revocations.revoked_by(message)):
-            broker.run(broker.revocations.add(ids))
-        if not broker.run(broker.publisher.publish(message, exchange, routing_key)):
-            problem = f"no queue for exchange {exchange!r} and routing key {routing_key!r}"
-            if mandatory:
-                raise NotFound(f"NO_ROUTE - {problem}")
-            if not exchange or "task" in message["headers"]:
-                log.warning("message dropped: %s", problem)
+        is_control = exchange.endswith(".pidbox")
+        with deadlines.limit(total=min(timeout or math.inf, confirm_timeout or math.inf)):
+            if is_control and (ids := revocations.revoked_by(message)):
+                broker.run(broker.revocations.add(ids))
+            if broker.run(broker.publisher.publish(message, exchange, routing_key)):
+                return
+        problem = f"no queue for exchange {exchange!r} and routing key {routing_key!r}"
+        if mandatory:
+            raise NotFound(f"NO_ROUTE - {problem}")
+        # Often nobody listens to events or remote control.
+        is_optional = is_control or (exchange and message["properties"].get("delivery_mode") == _TRANSIENT)
+        if "task" in headers or not is_optional:
+            log.warning("message dropped: %s", problem)
 
-    def basic_qos(
-        self,
-        prefetch_size: int = 0,  # noqa: ARG002 - RabbitMQ has no such limit either.
-        prefetch_count: int = 0,
-        *_: Any,
-        **__: Any,
-    ) -> None:
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, a_global: bool = False) -> None:
+        supported.refuse("option", prefetch_size=prefetch_size, apply_global=a_global)
         broker = self._broker
         self._prefetch = min(prefetch_count or MAX_RECEIVE_MESSAGES, MAX_RECEIVE_MESSAGES)
         for subscription in self._subscriptions.values():
@@ -248,30 +261,42 @@ class Channel(base.StdChannel):
                 broker.run_local(broker.deliveries.set_prefetch(subscription, self._prefetch))
 
     def basic_consume(
-        self, queue: str, no_ack: bool, callback: Callable[[Any], object], consumer_tag: str, **_: Any
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Any], object],
+        consumer_tag: str,
+        *,
+        arguments: Mapping[str, Any] | None = None,
+        on_cancel: Callable[[str], object] | None = None,
+        **options: Any,
     ) -> str:
-        broker = self._broker
+        supported.check("consumer argument", arguments, ())
+        supported.refuse("consumer option", **options | {"nowait": False})
+        broker, queue = self._broker, self._own(queue)
         consumer_tag = consumer_tag or f"raftq-{next(_ids)}"
         if consumer_tag in self._subscriptions:
             raise PreconditionFailed(f"consumer tag {consumer_tag!r} is in use")
-        queue = self._own(queue)
-        settings = broker.run(broker.queues.settings(queue))
-        deliver = partial(self._deliver, callback, consumer_tag, no_ack, settings)
-        pool = worker.current if worker.current and worker.current.runs_tasks_of(queue) else None
-        subscription = BasicConsumer(deliver, no_ack, pool)
-        name = broker.queues.stored_name(queue)
+        settings = broker.run(broker.open_queue(queue, is_consumer=True))
+        own = worker.main()
+        subscription = BasicConsumer(
+            deliver=partial(self._deliver, callback, consumer_tag, no_ack, settings),
+            stop=partial(self._stop, on_cancel, consumer_tag),
+            no_ack=no_ack,
+            pool=own if own and own.runs_tasks_of(queue) else None,
+        )
         prefetch = _NO_ACK_PREFETCH if no_ack else self._prefetch
-        broker.run(broker.queues.mark_used(queue, settings))
-        broker.run(broker.queues.mark_consumed(queue))
-        if not queue.endswith(".pidbox"):
-            broker.run(broker.relay.start())
-            if worker.current is not None:
-                broker.run(broker.revocations.follow())
-        broker.run(broker.deliveries.consume(name, settings, subscription, prefetch))
+        broker.run(broker.deliveries.consume(broker.queues.stored_name(queue), settings, subscription, prefetch))
         self._subscriptions[consumer_tag] = subscription
         if no_ack:
             self.no_ack_consumers.add(consumer_tag)
         return consumer_tag
+
+    def _stop(self, on_cancel: Callable[[str], object] | None, consumer_tag: str, error: Exception) -> None:
+        if on_cancel is None or not isinstance(error, QueueNotFound):  # Reconnecting declares a deleted queue again.
+            raise RecoverableConnectionError(f"consumer stopped: {error}") from error
+        self._cancel(consumer_tag, requeue=True)
+        on_cancel(consumer_tag)
 
     def _deliver(
         self,
@@ -294,7 +319,7 @@ class Channel(base.StdChannel):
             deliveries.passed_on(stored, {} if message is None else message.headers)
 
     def _check_acks(self, queue: str, task: Any) -> None:
-        if worker.current and worker.current.acks_early(task) and (queue, task) not in self._warned:
+        if (own := worker.main()) and own.acks_early(task) and (queue, task) not in self._warned:
             self._warned.add((queue, task))
             log.warning(
                 "queue %r limits the tasks in flight, but %s is acknowledged when it starts, so "
@@ -303,21 +328,21 @@ class Channel(base.StdChannel):
                 printable(task),
             )
 
-    def _accept(self, stored: Message, no_ack: bool, settings: QueueSettings) -> Any:
+    def _accept(self, stored: Message, no_ack: bool, settings: QueueSettings, *, is_get: bool = False) -> Any:
         try:
             fields = mapping.decode(stored.body)
         except ValueError as error:
             log.warning("offset %d became a dead letter: %s", stored.offset, printable(error))
-            self._broker.deliveries.settle_soon([stored], "reject", str(error))
+            self._broker.deliveries.nack(stored, reject=True, reason=str(error))
             return None
         fields["delivery_info"]["redelivered"] = stored.delivery_count > 1
         headers = fields["headers"]
         if settings.counts_requeues and stored.delivery_count > 1:
             headers["x-delivery-count"] = stored.delivery_count - 1
-        if worker.current and self._broker.revocations.covers(str(headers.get("id")), stored):
-            worker.current.revoke(str(headers.get("id")))
+        if (own := worker.main()) and self._broker.revocations.covers(str(headers.get("id")), stored):
+            own.revoke(str(headers.get("id")))
         tag = next(_ids)
-        self._unacked[tag] = _UnackedMessage(stored, settings, headers, monotonic_seconds())
+        self._unacked[tag] = _UnackedMessage(stored, settings.counts_requeues, is_get and settings.may_expire)
         if no_ack:
             self.basic_ack(tag)
         return base.Message(channel=self, delivery_tag=tag, **fields)
@@ -327,11 +352,9 @@ class Channel(base.StdChannel):
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         broker, queue = self._broker, self._own(queue)
-        name, settings = broker.queues.stored_name(queue), broker.run(broker.queues.settings(queue))
-        broker.run(broker.queues.mark_used(queue, settings))
-        broker.run(broker.relay.start())
-        while (stored := broker.run(broker.deliveries.get(name))) is not None:
-            if (message := self._accept(stored, no_ack, settings)) is not None:
+        settings = broker.run(broker.open_queue(queue, is_consumer=False))
+        while (stored := broker.run(broker.deliveries.get(broker.queues.stored_name(queue)))) is not None:
+            if (message := self._accept(stored, no_ack, settings, is_get=True)) is not None:
                 return message
         return None
 
@@ -353,44 +376,43 @@ class Channel(base.StdChannel):
                 while subscription.waiting and not (requeue or subscription.no_ack):
                     subscription.deliver(subscription.waiting.popleft())
             finally:
-                broker.deliveries.settle_soon(subscription.waiting, "requeue")
+                broker.deliveries.requeue(subscription.waiting)
                 subscription.waiting.clear()
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
-        broker = self._broker
+        deliveries = self._broker.deliveries
         earlier = [tag for tag in list(self._unacked) if tag < delivery_tag] if multiple else []
         for tag in (*earlier, delivery_tag):
-            if (unacked := self._unacked.get(tag)) is None:
-                continue
-            if unacked.must_run_again:
-                self.basic_reject(tag, requeue=True)
-                continue
-            self._unacked.pop(tag, None)
-            # Without an event loop (gevent), the task's own greenlet acks just before it starts.
-            is_own = not broker.is_in_event_loop
-            if is_own and worker.current and worker.current.acks_early(unacked.headers.get("task")):
-                with suppress(RecoverableConnectionError, deadlines.Unavailable):
-                    broker.run(broker.deliveries.ack_and_wait(unacked.stored), _EARLY_ACK_SECONDS)
-            else:
-                broker.deliveries.ack(unacked.stored)
+            if unacked := self._unacked.pop(tag, None):
+                deliveries.ack(unacked.stored)
+
+    def ack_and_wait(self, delivery_tag: int) -> None:
+        """Acknowledge, and wait for the commit through an outage, unless the worker is stopping."""
+        if unacked := self._unacked.pop(delivery_tag, None):
+            with suppress(RecoverableConnectionError, deadlines.Unavailable):
+                self._broker.run(self._broker.deliveries.ack_and_wait(unacked.stored), _EARLY_ACK_SECONDS)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         deliveries = self._broker.deliveries
-        if unacked := self._unacked.pop(delivery_tag, None):
-            if unacked.must_run_again:
-                task_id = printable(unacked.headers.get("id"))
-                log.warning("task %s could not publish during an outage, and is requeued", task_id)
-                # The task is not at fault. If this counted, a full disk would turn the backlog into dead letters.
-                deliveries.settle_soon([unacked.stored], "requeue")
-                return
-            # Unlike "requeue", "retry" counts against the queue's delivery limit.
-            again: Outcome = "retry" if unacked.settings.counts_requeues else "requeue"
-            deliveries.settle_soon([unacked.stored], again if requeue else "reject")
+        if (unacked := self._unacked.pop(delivery_tag, None)) is None:
+            return
+        if not requeue or unacked.counts_requeues:
+            deliveries.nack(unacked.stored, reject=not requeue)
+        else:
+            pause = 0 if unacked.is_polled_reply else requeue_pause(unacked.stored)
+            deliveries.nack(unacked.stored, count=False, delay=pause)
 
-    def basic_recover(self, requeue: bool = False) -> None:  # noqa: ARG002
+    def requeue_later(self, delivery_tag: int) -> None:
+        """Requeue a task that is not at fault. If that counted, a full disk would turn a backlog into dead letters."""
+        if unacked := self._unacked.pop(delivery_tag, None):
+            self._broker.deliveries.nack(unacked.stored, count=False, delay=requeue_pause(unacked.stored, immediate=0))
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        if not requeue:
+            raise supported.Unsupported("raftq does not support recover with requeue=False; pass requeue=True")
         deliveries = self._broker.deliveries
         unacked, self._unacked = self._unacked, {}
-        deliveries.settle_soon([each.stored for each in unacked.values()], "requeue")
+        deliveries.requeue(each.stored for each in unacked.values())
 
     def forget_deliveries(self) -> None:
         """Drop the consumers and unacknowledged messages, which after a fork stay with the parent."""
@@ -404,7 +426,7 @@ class Channel(base.StdChannel):
             for consumer_tag in list(self._subscriptions):
                 self._cancel(consumer_tag, requeue=True)
             if self._unacked:
-                self.basic_recover()
+                self.basic_recover(requeue=True)
             for mailbox in self._mailboxes.values():
                 with suppress(RecoverableConnectionError, deadlines.Unavailable):  # It expires.
                     self._broker.run(self._broker.queues.delete(mailbox), CLOSE_SECONDS)

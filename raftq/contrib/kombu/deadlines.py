@@ -19,9 +19,12 @@ from raftq.base.env.clock import monotonic_seconds
 class Unavailable(OperationalError):
     """The cluster did not respond in time. A message that was being sent may have been stored."""
 
+    cluster = ""
+    """Its URL, without a login."""
 
-class ClusterReplaced(RecoverableConnectionError, Unavailable):
-    """The connection's cluster was recreated or recovered. kombu retries this error, with a new connection."""
+
+class Interrupted(RecoverableConnectionError, Unavailable):
+    """The call has time left, so kombu retries this error, with a new connection."""
 
 
 @dataclass

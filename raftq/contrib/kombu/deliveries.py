@@ -9,7 +9,7 @@ import socket
 from collections import deque
 from collections.abc import Coroutine, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from raftq import AsyncClient, Consumer, Message
 from raftq.base.redaction import printable
@@ -19,14 +19,17 @@ from raftq.contrib.kombu.slots import PrefetchSlots
 from raftq.contrib.kombu.subscription import BasicConsumer
 from raftq.errors import RaftqError
 
-Outcome = Literal["ack", "requeue", "retry", "reject"]
-"""Unlike "requeue", "retry" counts against the queue's delivery limit."""
-
-_BATCHING_PREFETCH: Final = 128
-_ACK_SECONDS: Final = 0.025
-"""With a prefetch of at least `_BATCHING_PREFETCH`, acks wait this long, or until they are a quarter of it."""
+IMMEDIATE_REQUEUES: Final = 10
+"""After this many deliveries, an uncounted requeue has a pause. No delivery limit would end its loop."""
+_PAUSE_SECONDS_MAX: Final = 30.0
 _CANCEL_SECONDS: Final = 1.0
 """How long cancelling waits for a consumer's last acks, which then continue in the background."""
+
+
+def requeue_pause(message: Message, immediate: int = IMMEDIATE_REQUEUES) -> float:
+    """The seconds before a message returns from an uncounted requeue: 0, and then 1, 2, 4 and so on."""
+    paused = message.delivery_count - immediate
+    return min(2.0 ** min(paused - 1, 10), _PAUSE_SECONDS_MAX) if paused > 0 else 0.0
 
 
 class ReadyConsumers:
@@ -78,7 +81,7 @@ class ReadyConsumers:
 class UnackedDeliveries:
     """One connection's unacknowledged messages.
 
-    Other threads may use `is_busy`, `passed_on`, `ack` and `settle_soon`.
+    Other threads may use `is_busy`, `passed_on`, `ack`, `nack` and `requeue`.
     """
 
     def __init__(self, client: AsyncClient, inbox: ReadyConsumers, visibility_seconds: float) -> None:
@@ -89,13 +92,11 @@ class UnackedDeliveries:
         self._consumers: dict[BasicConsumer, tuple[Consumer[Message], asyncio.Task[None]]] = {}
         self._unacked: dict[int, tuple[Message, BasicConsumer | None]] = {}
         self._slots = PrefetchSlots(self._review, lambda message: id(message) in self._unacked)
-        self._acks: deque[Message] = deque()
-        self._is_ack_timer_set = False
         self._settling: set[asyncio.Task[None]] = set()
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._consumers or self._unacked or self._acks or self._settling)
+        return bool(self._consumers or self._unacked or self._settling)
 
     async def consume(self, queue: str, settings: QueueSettings, subscription: BasicConsumer, prefetch: int) -> None:
         consumer = await self._client.consumer(
@@ -105,7 +106,6 @@ class UnackedDeliveries:
         # pool, and workers are more often evicted than killed by a task, so do it only for a task's last attempt.
         consumer.isolate_after(settings.delivery_limit)
         consumer.changed = self._review
-        subscription.prefetch = prefetch
         pump = asyncio.create_task(self._pump(consumer, subscription))
         self._consumers[subscription] = consumer, pump
         self._review()
@@ -148,7 +148,7 @@ class UnackedDeliveries:
                 self._loop.call_soon_threadsafe(self._slots.passed_on, message, *task)
 
     async def set_prefetch(self, subscription: BasicConsumer, prefetch: int) -> None:
-        self._consumers[subscription][0].prefetch = subscription.prefetch = prefetch
+        self._consumers[subscription][0].prefetch = prefetch
 
     async def cancel(self, subscription: BasicConsumer) -> None:
         """Stop fetching. Messages that were fetched stay in flight until they are settled."""
@@ -156,7 +156,6 @@ class UnackedDeliveries:
         pump.cancel()
         self._slots.forget(subscription)
         self._review()
-        self._send_acks()
         subscription.error = None
         await asyncio.wait([self._in_background(consumer.close())], timeout=_CANCEL_SECONDS)
 
@@ -169,17 +168,9 @@ class UnackedDeliveries:
 
     def ack(self, message: Message) -> None:
         """Acknowledge in the background. Acks share a wakeup of the private thread, and a commit."""
-        _, owner = self._unacked.pop(id(message), (None, None))
-        if owner is None or owner.prefetch < _BATCHING_PREFETCH or owner.is_paced:
-            if not message.source.settler.ack_nowait(message):
-                self.settle_soon([message], "ack")
-            return
-        self._acks.append(message)
-        if len(self._acks) == owner.prefetch // 4:
-            self._loop.call_soon_threadsafe(self._send_acks)
-        elif not self._is_ack_timer_set:
-            self._is_ack_timer_set = True
-            self._loop.call_soon_threadsafe(self._loop.call_later, _ACK_SECONDS, self._on_ack_timer)
+        self._unacked.pop(id(message), None)
+        if not message.source.settler.ack_nowait(message):
+            self._loop.call_soon_threadsafe(self._in_background, message.ack())
 
     async def ack_and_wait(self, message: Message) -> None:
         """Return once the ack is committed. It continues in the background if this is cancelled."""
@@ -192,32 +183,19 @@ class UnackedDeliveries:
 
         await asyncio.wait([self._in_background(commit())])
 
-    def _on_ack_timer(self) -> None:
-        self._is_ack_timer_set = False
-        self._send_acks()
+    def nack(self, message: Message, **how: Any) -> None:
+        """Nack in the background: as in AMQP, nobody waits. The message's consumer retries through an outage."""
+        self._unacked.pop(id(message), None)
+        self._loop.call_soon_threadsafe(self._in_background, message.nack(**how))
 
-    def _send_acks(self) -> None:
-        while self._acks:
-            message = self._acks.popleft()
-            if not message.source.settler.ack_nowait(message):
-                self._in_background(message.ack())
-
-    def settle_soon(self, messages: Iterable[Message], outcome: Outcome, reason: str = "") -> None:
-        """Settle messages in the background: as in AMQP, nobody waits. After a failure they are redelivered."""
-        if chosen := list(messages):
-            self._loop.call_soon_threadsafe(self._settle, chosen, outcome, reason)
-
-    def _settle(self, messages: list[Message], outcome: Outcome, reason: str) -> None:
+    def requeue(self, messages: Iterable[Message]) -> None:
+        """Requeue in the background, without counting against the delivery limit."""
+        by_pause: dict[float, list[Message]] = {}
         for message in messages:
             self._unacked.pop(id(message), None)
-        if outcome == "requeue":
-            self._in_background(self._client.nack(messages, count=False))
-        elif outcome == "ack":
-            for message in messages:
-                self._in_background(message.ack())
-        else:
-            for message in messages:  # Its consumer retries this through an outage.
-                self._in_background(message.nack(reject=outcome == "reject", reason=reason))
+            by_pause.setdefault(requeue_pause(message), []).append(message)
+        for pause, chosen in by_pause.items():
+            self._loop.call_soon_threadsafe(self._in_background, self._client.nack(chosen, count=False, delay=pause))
 
     def _in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(_logged(work))
@@ -226,7 +204,6 @@ class UnackedDeliveries:
         return task
 
     async def flush(self) -> None:
-        self._send_acks()
         if self._settling:
             await asyncio.wait(self._settling)
 

@@ -6,7 +6,7 @@ The records wait here instead, and apply to this connection alone until they are
 
 import asyncio
 from collections import deque
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Any, Final
 
 from raftq import AsyncClient
@@ -22,8 +22,8 @@ _POLL_SECONDS: Final = 1.0
 class DeferringTopology(Topology):
     """A topology that keeps the records which a full disk refuses, and writes them in order once there is space."""
 
-    def __init__(self, client: AsyncClient, name: str, declared: Container[str]) -> None:
-        super().__init__(client, name, declared)
+    def __init__(self, client: AsyncClient, stored_name: Callable[[str], str], declared: Container[str]) -> None:
+        super().__init__(client, stored_name, declared)
         self._deferred: deque[list[Any]] = deque()
         self._catching_up: asyncio.Task[None] | None = None
 

@@ -1,16 +1,15 @@
 """Connects the transport to Celery, which tells a transport neither its timeouts nor of a shutdown.
 
-The wrappers only set deadlines that this transport reads, so other brokers behave as before.
+Each wrapper prevents a hang, and leaves applications and workers of other brokers as they are.
 """
 
 import math
+import os
 from collections.abc import Callable, Mapping
-from functools import wraps
+from functools import cache, wraps
 from typing import Any, Final
 
-from kombu.exceptions import OperationalError
-
-from raftq.base.platforms import exit_unless_posix, is_posix
+from raftq.base.platforms import exit_unless_posix
 from raftq.base.text.parsing import parse_duration
 from raftq.contrib.kombu import deadlines, worker
 from raftq.contrib.kombu.logs import log
@@ -19,8 +18,6 @@ from raftq.contrib.kombu.transport import Transport
 MIN_REQUEST_SECONDS: Final = 3.0
 """A shorter timeout for replies or results must still leave time for an election."""
 _CONNECT_SECONDS: Final = 4.0
-_OUTAGE_SECONDS: Final = 1.0
-"""A publish with a shorter timeout can fail without an outage, on every attempt of its task."""
 _BROADCAST_TIMEOUT_AT: Final = 5
 """The position of `timeout` among the arguments of `Control.broadcast`."""
 
@@ -36,22 +33,19 @@ def install() -> None:
 
     @wraps(send_task)
     def limited_send_task(app: Any, *arguments: Any, **options: Any) -> Any:
-        seconds = publish_seconds(app.conf, options, default_policy)
-        try:
-            with deadlines.limit(total=seconds):
-                return send_task(app, *arguments, **options)
-        except OperationalError as error:
-            if seconds >= _OUTAGE_SECONDS and (task := app.current_worker_task):
-                _on_task_error(task, task.request.id, error)
-            raise
+        seconds = publish_seconds(app.conf, options, default_policy) if _uses_raftq(app) else math.inf
+        with deadlines.limit(total=seconds):
+            return send_task(app, *arguments, **options)
 
     Celery.send_task = limited_send_task
     Control.broadcast = _limited(Control.broadcast, _BROADCAST_TIMEOUT_AT, default=1.0)
     AsyncResult.get = AsyncResult.wait = _limited(AsyncResult.get, 0)
     ResultSet.join_native = _limited(ResultSet.join_native, 0)
     signals.worker_init.connect(_on_worker_init, weak=False)
-    signals.task_internal_error.connect(_on_task_error, weak=False)
-    signals.worker_shutting_down.connect(_on_shutdown, weak=False)
+
+
+def _uses_raftq(app: Any) -> bool:
+    return "raftq" in str(app.conf.broker_transport or app.conf.broker_write_url).partition("://")[0]
 
 
 def publish_seconds(conf: Any, options: Mapping[str, Any], default_policy: Mapping[str, Any]) -> float:
@@ -63,10 +57,7 @@ def publish_seconds(conf: Any, options: Mapping[str, Any], default_policy: Mappi
     timeout = (conf.broker_transport_options or {}).get("timeout")
     attempt = float(conf.broker_connection_timeout or _CONNECT_SECONDS)
     if timeout is not None:
-        try:
-            attempt = parse_duration(timeout, "timeout")
-        except ValueError:  # The transport reports it, unless it is another broker's option.
-            return math.inf
+        attempt = parse_duration(timeout, "timeout")
     if not retries or (timeout is not None and policy == default_policy):
         return attempt
     if policy.get("max_retries") is None:
@@ -81,7 +72,7 @@ def _limited(method: Callable[..., Any], timeout_at: int, default: float | None 
     def limited(self: Any, *arguments: Any, **options: Any) -> Any:
         is_positional = len(arguments) > timeout_at
         timeout = arguments[timeout_at] if is_positional else options.get("timeout", default)
-        seconds = math.inf if timeout is None else max(timeout, MIN_REQUEST_SECONDS)
+        seconds = math.inf if timeout is None or not _uses_raftq(self.app) else max(timeout, MIN_REQUEST_SECONDS)
         with deadlines.limit(per_request=seconds):
             return method(self, *arguments, **options)
 
@@ -90,25 +81,34 @@ def _limited(method: Callable[..., Any], timeout_at: int, default: float | None 
 
 def _on_worker_init(sender: Any, **_: Any) -> None:
     from billiard import current_process  # noqa: PLC0415 - only workers need these.
-    from celery.worker.consumer import Gossip, Mingle  # noqa: PLC0415
+    from celery import signals  # noqa: PLC0415
+    from celery.worker.consumer import Gossip  # noqa: PLC0415
 
-    if sender is None:
+    if sender is None or not isinstance(sender.app.connection_for_read().transport, Transport):
         return
-    if not is_posix():
-        if isinstance(sender.app.connection_for_read().transport, Transport):
-            exit_unless_posix("a Celery worker on raftq")  # Celery would only log an exception.
-        return
-    conf = sender.app.conf
-    worker.current = worker.CeleryWorker(sender)
+    exit_unless_posix("a Celery worker on raftq")  # Celery would only log an exception.
+    _install_in_worker()
+    writing = sender.app.connection_for_write().transport
+    worker.current = worker.CeleryWorker(sender, writing.cluster if isinstance(writing, Transport) else "")
+    shutdown = worker.shutdown = worker.Shutdown(*os.pipe())
     # billiard pickles this for every process that it spawns, now or as a replacement.
-    current_process()._config["raftq"] = worker.current  # noqa: SLF001
-    if isinstance(sender.app.connection_for_read().transport, Transport):
-        _announce_cold_shutdowns(sender)
-        Mingle.sync = _unless_disk_is_full(Mingle.sync)
-    Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
+    current_process()._config["raftq"] = shutdown  # noqa: SLF001
+    signals.worker_shutting_down.connect(lambda **_: shutdown.begin(), weak=False)
+    _announce_cold_shutdowns(sender, shutdown)
     # With gossip, every worker's heartbeats are written to a queue of every other worker.
-    if (conf.broker_transport_options or {}).get("gossip"):
+    if (sender.app.conf.broker_transport_options or {}).get("gossip"):
         Gossip.compatible_transports = {*Gossip.compatible_transports, Transport.driver_type}
+
+
+@cache
+def _install_in_worker() -> None:
+    from celery.worker.consumer import Mingle  # noqa: PLC0415 - only workers need these.
+
+    from raftq.contrib.kombu import tasks  # noqa: PLC0415
+
+    tasks.install()
+    Mingle.sync = _unless_disk_is_full(Mingle.sync)
+    Mingle.compatible_transports = {*Mingle.compatible_transports, Transport.driver_type}
 
 
 def _unless_disk_is_full(sync: Callable[[Any, Any], None]) -> Callable[[Any, Any], None]:
@@ -125,7 +125,7 @@ def _unless_disk_is_full(sync: Callable[[Any, Any], None]) -> Callable[[Any, Any
     return sync_if_possible
 
 
-def _announce_cold_shutdowns(controller: Any) -> None:
+def _announce_cold_shutdowns(controller: Any, shutdown: worker.Shutdown) -> None:
     """Set the exit code as soon as the soft shutdown is over.
 
     Celery's signal handler first cancels the tasks and publishes their states. In an outage that
@@ -136,19 +136,6 @@ def _announce_cold_shutdowns(controller: Any) -> None:
     def wait_and_announce() -> None:
         wait()
         controller.state.should_terminate = 1
+        shutdown.begin()
 
     controller.wait_for_soft_shutdown = wait_and_announce
-
-
-def _on_task_error(sender: Any, task_id: str, exception: BaseException, **_: Any) -> None:
-    """Have a task redelivered if an outage lost its retry, its result or a task that it sent.
-
-    With RabbitMQ the outage also loses the task's ack. Here the ack would arrive afterwards.
-    """
-    if worker.current is not None and isinstance(exception, OperationalError) and sender.acks_late:
-        worker.current.note_failed_publish(str(task_id))
-
-
-def _on_shutdown(**_: Any) -> None:
-    if worker.current is not None:
-        worker.current.note_shutdown()

@@ -24,6 +24,7 @@ _ZERO_TTL_SECONDS: Final = 0.1
 KEY_HEADER: Final = "x-key"
 """The header that gives a message its key. Celery copies a task's headers to its retries."""
 _VALID_NAME: Final = re.compile(r"(?!\.|__)[A-Za-z0-9._-]{1,80}")
+_GENERATED_NAME: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|\.pidbox$")
 _AMQP_PROPERTIES: Final = frozenset(name for name, _ in amqp.Message.PROPERTIES)
 
 
@@ -40,6 +41,11 @@ def queue_name(name: str) -> str:
     readable = re.sub(r"[^A-Za-z0-9._-]", "_", name).lstrip("._-")[:59] or "queue"
     digest = hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()
     return f"{readable}-{digest[:20]}"
+
+
+def is_generated(queue: str) -> bool:
+    """Whether no other process uses this name, as with Celery's reply, event and control queues."""
+    return _GENERATED_NAME.search(queue) is not None
 
 
 def topic_matches(pattern: str, key: str) -> bool:

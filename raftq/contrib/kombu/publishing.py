@@ -12,6 +12,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from amqp.exceptions import NotFound
+
 from raftq import AsyncClient
 from raftq.base.redaction import printable
 from raftq.base.task_groups import finish_all
@@ -19,7 +21,7 @@ from raftq.base.text.plurals import counted
 from raftq.contrib.kombu import mapping
 from raftq.contrib.kombu.lengths import LengthLimits
 from raftq.contrib.kombu.logs import log
-from raftq.contrib.kombu.queues import DeclaredQueues
+from raftq.contrib.kombu.queues import DeclaredQueues, has_consumers
 from raftq.errors import QueueNotFound, RaftqError
 
 EVENTS_MAX: Final = 10_000
@@ -53,14 +55,17 @@ class Publisher:
     async def publish(self, message: Mapping[str, Any], exchange: str, key: str) -> bool:
         """Store the message in every matching queue. Return whether there was one.
 
-        Raises: MessageNacked if a full queue refused it.
+        Raises: NotFound for a missing exchange, and MessageNacked if a full queue refused the message.
         """
         body = mapping.encode(message, exchange, key)
         if not exchange:
             return await self._send(key, body, message)
         # `raftq queue delete` leaves a queue's bindings, which must not keep the message from an alternate exchange.
         deleted: set[str] = set()
-        while queues := (await self._queues.topology.read()).route(exchange, key, deleted):
+        tables = await self._queues.topology.read()
+        if not tables.has_exchange(exchange):
+            raise NotFound(f"NOT_FOUND - no exchange {exchange!r}; declare it first")
+        while queues := tables.route(exchange, key, deleted):
             if await self.send_to(queues, body, message):
                 return True
             deleted |= queues
@@ -80,7 +85,7 @@ class Publisher:
                 options = mapping.send_options(message, settings, time.time())
                 is_delayed = "deliver_at" in options
                 # With RabbitMQ, a worker would take the task now and keep it however long it waits.
-                if is_delayed and settings.ttl is not None and await self._queues.is_in_use(queue):
+                if is_delayed and settings.ttl is not None and has_consumers(await self._queues.describe(queue)):
                     options = mapping.send_options(message, replace(settings, ttl=None), time.time())
                 if acks is not None:
                     options["acks"] = acks
@@ -119,7 +124,7 @@ class Publisher:
                         by_queue.setdefault(queue, []).append(event)
                 await asyncio.gather(*map(self._send_in_order, by_queue, by_queue.values()))
             except RaftqError as error:
-                log.info("cannot send events: %s", printable(error))
+                log.warning("cannot send events: %s", printable(error))
                 await asyncio.sleep(1)
             self._events_in_flight = 0
 

@@ -83,7 +83,7 @@ class KombuRelay:
                 try:
                     problem = await self._route(dead_letter, sources)
                 except RaftqError:
-                    await client.nack(messages[position:], count=False)
+                    await client.nack(messages[position:], count=False, delay=POLL_SECONDS)
                     raise
                 if problem is None:
                     await dead_letter.ack()

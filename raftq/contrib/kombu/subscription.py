@@ -10,13 +10,14 @@ from raftq.contrib.kombu.worker import CeleryWorker
 
 @dataclass(eq=False)
 class BasicConsumer:
-    """One `basic_consume`. `deliver` is called on the application's thread."""
+    """One `basic_consume`. `deliver` and `stop` are called on the application's thread."""
 
     deliver: Callable[[Message], None]
+    stop: Callable[[Exception], None]
+    """Gets the error that has ended the consumer."""
     no_ack: bool
     pool: CeleryWorker | None = None
     """The Celery worker that runs its messages as tasks."""
-    prefetch: int = 0
     is_paced: bool = False
     """Whether the queue was fair or rate-limited when it was last seen."""
     waiting: deque[Message] = field(default_factory=deque)

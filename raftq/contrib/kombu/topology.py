@@ -1,4 +1,4 @@
-"""Stores kombu's exchanges, bindings and queue expiry times in a raftq log queue that all processes replay.
+"""Stores kombu's exchanges and bindings in a raftq log queue that all processes replay.
 
 A record is a JSON list: an operation and its arguments. Every lookup first reads the log to its
 end, so a binding applies to all later publishes. A checkpoint holds the tables as of an offset,
@@ -10,16 +10,19 @@ kombu does not repeat a declaration, so messages would be dropped as unroutable 
 
 import asyncio
 import json
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftq import AsyncClient, Message, Reader
 from raftq.base.limits import MIB
-from raftq.contrib.kombu.mapping import topic_matches
+from raftq.base.task_groups import finish_all
+from raftq.contrib.kombu.mapping import is_generated, topic_matches
 from raftq.errors import AccessDenied, OffsetOutOfRange, QueueExists, QueueNotFound
 
+BUILT_IN: Final = {"amq.direct": "direct", "amq.topic": "topic", "amq.fanout": "fanout"}
+"""The exchanges that need no declaration, and their types."""
 CHECKPOINT_RECORDS: Final = 500
 _RETAIN_BYTES: Final = 256 * MIB
 _SLOW_WRITE_SECONDS: Final = 1.0
@@ -35,7 +38,7 @@ class RoutingTables:
     bindings: dict[str, list[list[str]]] = field(default_factory=dict)
     """Exchange -> pairs of routing key and queue."""
     leases: dict[str, float] = field(default_factory=dict)
-    """Temporary queue -> when it expires, in seconds since 1970. The log stores each as a "lease" record."""
+    """Temporary queue -> when it expires, in seconds since 1970. Only `last_release.py` writes these."""
 
     def apply(self, record: list[Any]) -> None:
         match record:
@@ -69,28 +72,28 @@ class RoutingTables:
     def is_changed_by(self, record: list[Any]) -> bool:
         return self.after([record]) != self
 
-    def records(self) -> Iterator[list[Any]]:
-        """Yield the records that build these tables."""
+    def records(self, queues: Container[str] | None = None) -> Iterator[list[Any]]:
+        """Yield the records that build these tables, or only what routes to `queues`."""
         for queue, until in self.leases.items():
-            yield ["lease", queue, until]
-        for exchange, kind in self.exchanges.items():
-            yield ["exchange", exchange, kind]
-        for exchange, pairs in self.bindings.items():
-            for pair in pairs:
-                yield ["bind", exchange, *pair]
-
-    def records_of(self, queues: Container[str]) -> Iterator[list[Any]]:
-        """Yield the records that give these queues their expiry times, their bindings and the exchanges of those."""
-        for queue, until in self.leases.items():
-            if queue in queues:
+            if queues is None or queue in queues:
                 yield ["lease", queue, until]
         for exchange, kind in self.exchanges.items():
-            pairs = self.bindings.get(exchange, ())
-            if bindings := [["bind", exchange, key, queue] for key, queue in pairs if queue in queues]:
+            pairs = [pair for pair in self.bindings.get(exchange, ()) if queues is None or pair[1] in queues]
+            if pairs or queues is None:
                 yield ["exchange", exchange, kind]
-                yield from bindings
-                for pair in self.bindings.get(alternate_of(exchange), ()):
-                    yield ["bind", alternate_of(exchange), *pair]
+                yield from (["bind", exchange, *pair] for pair in pairs)
+                if (alternate := self.alternate(exchange)) is not None:
+                    yield ["bind", alternate_of(exchange), alternate, ""]
+
+    def has_exchange(self, exchange: str) -> bool:
+        return not exchange or exchange in self.exchanges or exchange in BUILT_IN or bool(self.bindings.get(exchange))
+
+    def alternate(self, exchange: str) -> str | None:
+        return next((name for name, _ in self.bindings.get(alternate_of(exchange), ())), None)
+
+    def bindings_of(self, queue: str) -> list[tuple[str, str]]:
+        """The exchanges and routing keys by which the queue is bound."""
+        return [(exchange, key) for exchange, pairs in self.bindings.items() for key, each in pairs if each == queue]
 
     def is_bound(self, exchange: str, key: str, queue: str) -> bool:
         return [key, queue] in self.bindings.get(exchange, ())
@@ -110,7 +113,7 @@ class RoutingTables:
                 if pattern == key or kind == "fanout" or (kind == "topic" and topic_matches(pattern, key))
             }:
                 return queues
-            for alternate, _ in self.bindings.get(alternate_of(exchange), ())[:1]:
+            if (alternate := self.alternate(exchange)) is not None:
                 exchange = alternate
         return set()
 
@@ -121,11 +124,12 @@ def alternate_of(exchange: str) -> str:
 
 
 class Topology:
-    """One connection's copy of the tables in the log queue `name`. `declared` has the connection's queues."""
+    """One connection's copy of the tables in the log queue. `declared` has the connection's queues."""
 
-    def __init__(self, client: AsyncClient, name: str, declared: Container[str]) -> None:
+    def __init__(self, client: AsyncClient, stored_name: Callable[[str], str], declared: Container[str]) -> None:
         self._client = client
-        self._name = name
+        self._stored_name = stored_name
+        self._name = stored_name("kombu.topology")
         self._declared = declared
         self._lock = asyncio.Lock()
         self._reader: Reader[Message] | None = None
@@ -168,7 +172,17 @@ class Topology:
             if end - (self._checkpoint or self._first_offset or 0) >= CHECKPOINT_RECORDS:
                 await self._append("checkpoint", end, vars(self._tables))
                 await reader.commit()
+                bound = {queue for pairs in self._tables.bindings.values() for _, queue in pairs}
+                await finish_all(map(self._unbind_if_expired, filter(is_generated, bound)))
         await self._append(*record)
+
+    async def _unbind_if_expired(self, queue: str) -> None:
+        """The cluster knows no bindings, so those of each crashed process would stay for good."""
+        try:
+            with suppress(AccessDenied):
+                await self._client.get_queue(self._stored_name(queue))
+        except QueueNotFound:
+            await self._append("delete_queue", queue)
 
     async def is_disk_full(self) -> bool:
         """Whether a full disk refuses the log's records."""
@@ -196,7 +210,7 @@ class Topology:
 
     async def _record_again(self, earlier: RoutingTables) -> None:
         # With a checkpoint, the gap may be mere retention, in which others have removed their bindings.
-        records = earlier.records() if self._checkpoint is None else earlier.records_of(self._declared)
+        records = earlier.records(None if self._checkpoint is None else self._declared)
         if missing := [json.dumps(record).encode() for record in records if self._tables.is_changed_by(record)]:
             await self._client.send_many(self._name, missing)
 

@@ -15,8 +15,9 @@ from raftq.base.addresses import DEFAULT_PORT, Address
 from raftq.base.env.clock import monotonic_seconds
 from raftq.base.redaction import redact
 from raftq.client.internal.settings import parse_url
+from raftq.contrib.kombu import supported
 from raftq.contrib.kombu.broker import Broker
-from raftq.contrib.kombu.channel import EXCHANGE_TYPES, Channel
+from raftq.contrib.kombu.channel import Channel
 from raftq.contrib.kombu.deadlines import Unavailable
 from raftq.errors import InvalidArgument
 from raftq.version import VERSION
@@ -35,6 +36,8 @@ class Transport(base.Transport):
             (30). It does not limit how long a task may run.
         gossip: Whether Celery's workers receive each other's events (False).
         timeout, tls_ca, ssl_context, token, token_file, credentials: As for `raftq.Client`.
+
+    Connecting raises `InvalidArgument` for an option that is not supported.
     """
 
     can_parse_url = True
@@ -44,7 +47,9 @@ class Transport(base.Transport):
     recoverable_connection_errors = (RecoverableConnectionError,)
     channel_errors = (ChannelError,)
     recoverable_channel_errors = ()
-    implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES, heartbeats=False)
+    implements = base.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(supported.EXCHANGE_TYPES), heartbeats=False
+    )
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
@@ -64,6 +69,11 @@ class Transport(base.Transport):
         scheme = "raftqs" if client.ssl or client.transport_cls == "raftqs" else "raftq"
         return f"{scheme}://{Address(given, client.port or DEFAULT_PORT)}"
 
+    @property
+    def cluster(self) -> str:
+        """The URL without a login."""
+        return parse_url(self._url()).public_url
+
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:  # noqa: ARG002
         if include_password:
             return self._url()
@@ -78,6 +88,7 @@ class Transport(base.Transport):
         client, url = self.client, self._url()
         servers = parse_url(url)
         options = dict(client.transport_options)
+        _check_settings(client)
         if client.ssl and not servers.tls:
             raise InvalidArgument("broker_use_ssl is set, so the URL must begin with raftqs://")
         if isinstance(client.ssl, ssl.SSLContext):
@@ -86,7 +97,7 @@ class Transport(base.Transport):
             options.setdefault("tls_ca", client.ssl.get("ca_certs"))
         if client.userid and not servers.user:
             options.update(user=client.userid, password=client.password)
-        return Broker(url, options, client.connect_timeout)
+        return Broker(url, options, client.connect_timeout, client.declared_entities.clear)
 
     def establish_connection(self) -> Self:
         self.close_connection(self)
@@ -100,14 +111,8 @@ class Transport(base.Transport):
         if not self._broker.is_open:
             self._forget_parent()
             self._broker.close()
-            self.forget_stale_declarations()
             self._broker = self._connect()
         return self._broker
-
-    def forget_stale_declarations(self) -> None:
-        """Empty kombu's cache of declarations if the next call connects again, as kombu does when it reconnects."""
-        if self._broker is not None and not self._broker.is_open:
-            self.client.declared_entities.clear()
 
     def is_disk_full(self) -> bool:
         broker = self._current()
@@ -137,7 +142,7 @@ class Transport(base.Transport):
     _collect = close_connection
 
     def create_channel(self, connection: object) -> Any:
-        channel = Channel(connection, self._current, self._channels.discard, self.forget_stale_declarations)
+        channel = Channel(connection, self._current, self._channels.discard)
         self._channels.add(channel)
         return channel
 
@@ -162,3 +167,23 @@ class Transport(base.Transport):
         deadline = monotonic_seconds() + _DISPATCH_SECONDS
         while self._current().deliver_one(0) and monotonic_seconds() < deadline:
             pass
+
+
+def _check_settings(connection: Any) -> None:
+    """Raises: InvalidArgument for a setting of a `kombu.Connection` that is not supported."""
+    options = connection.transport_options
+    supported.check("transport option", options, supported.TRANSPORT_OPTIONS, InvalidArgument)
+    for_queues = options.get("queue_options") or {}
+    supported.refuse(
+        "setting",
+        InvalidArgument,
+        encrypted=for_queues.get("encrypted"),
+        expires_after=for_queues.get("expires_after"),
+        virtual_host=connection.virtual_host != "/",
+        login_method=connection.login_method not in (None, "PLAIN", "AMQPLAIN"),
+        credential_provider=getattr(connection, "credential_provider", None),
+    )
+    if isinstance(tls := connection.ssl, Mapping):
+        supported.check("TLS option", tls, supported.SSL_OPTIONS, InvalidArgument)
+        if tls.get("cert_reqs", ssl.CERT_REQUIRED) != ssl.CERT_REQUIRED:
+            raise InvalidArgument("raftq always verifies the certificate; set cert_reqs to ssl.CERT_REQUIRED")

@@ -12,14 +12,14 @@ from support.waiting import until
 
 from raftq.base.env.disk import RealDisk
 from raftq.base.limits import DISK_RESERVE_BYTES
-from raftq.contrib.kombu import queues
+from raftq.contrib.kombu import last_release, queues
 from raftq.contrib.kombu.topology import Topology
 from raftq.embedded import Node
 
 
 @pytest.fixture
-def node(tmp_path):
-    with Node(data=tmp_path / "data") as node:
+def node(tmp_path, request):
+    with Node(data=tmp_path / "data", max_feature_level=getattr(request, "param", None)) as node:
         yield node
 
 
@@ -68,6 +68,7 @@ def test_a_worker_starts_on_a_full_disk_and_is_bound_once_there_is_space(site, n
 
 
 @pytest.mark.cluster
+@pytest.mark.parametrize("node", [9], indirect=True)
 def test_no_queue_expires_while_its_owner_cannot_renew_it(node, disk, monkeypatch):
     broker = Broker(node.url, "t.")
     with broker.connect() as owner, broker.connect() as other:
@@ -79,12 +80,12 @@ def test_no_queue_expires_while_its_owner_cannot_renew_it(node, disk, monkeypatc
         read = Topology.read
         monkeypatch.setattr(Topology, "read", lambda topology: reads.append(1) or read(topology))
         monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.05)
-        monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda: time.time() + 3600))
+        monkeypatch.setattr(last_release, "time", SimpleNamespace(time=lambda: time.time() + 3600))
         other.connect()
         with node.client() as client:
             until(
                 lambda: (
-                    len(reads) > 5 * queues.EXPIRED_ROUNDS
+                    len(reads) > 5 * last_release.EXPIRED_ROUNDS
                     or "t.replies" not in [each.name for each in client.list_queues()]
                 )
             )
@@ -92,6 +93,7 @@ def test_no_queue_expires_while_its_owner_cannot_renew_it(node, disk, monkeypatc
 
 
 @pytest.mark.cluster
+@pytest.mark.parametrize("node", [9, None], indirect=True)
 @pytest.mark.parametrize("declares", [False, True])
 def test_a_temporary_queue_is_drained_although_its_expiry_cannot_be_postponed(node, disk, monkeypatch, declares):
     broker = Broker(node.url, "t.")
@@ -99,7 +101,7 @@ def test_a_temporary_queue_is_drained_although_its_expiry_cannot_be_postponed(no
         queue = Queue("jobs", expires=3600)
         publisher.Producer().publish("backlog", routing_key="jobs", declare=[queue])
     disk.fill()
-    monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda: time.time() + 600))
+    monkeypatch.setattr(last_release, "time", SimpleNamespace(time=lambda: time.time() + 600))
     with broker.connect() as consumer:
         if declares:
             queue(consumer.default_channel).declare()

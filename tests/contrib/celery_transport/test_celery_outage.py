@@ -2,10 +2,8 @@
 
 import asyncio
 import math
-import os
 import shutil
 import signal
-import tempfile
 import time
 
 import pytest
@@ -19,7 +17,6 @@ from support.waiting import until
 
 import raftq
 from raftq.contrib.kombu import hooks
-from raftq.contrib.kombu.worker import CeleryWorker
 from raftq.embedded.launcher.processes import Processes
 
 soak = pytest.mark.soak
@@ -62,15 +59,6 @@ def test_how_long_a_publish_may_take(settings, options, seconds):
         app.conf.update(settings)
         policy = DEFAULTS["task_publish_retry_policy"]
         assert hooks.publish_seconds(app.conf, options, policy) == seconds
-
-
-def test_shared_memory_leaves_no_file_on_a_system_without_memfd(tmp_path, monkeypatch):
-    monkeypatch.delattr(os, "memfd_create", raising=False)
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    worker = CeleryWorker(None)
-    worker.note_failed_publish("a")
-    assert (worker.failed_to_publish("a", 0), worker.failed_to_publish("b", 0)) == (True, False)
-    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.cluster
@@ -183,7 +171,7 @@ def end_tasks_in_an_outage(site, cluster, worker, running):
     until(lambda: not cluster_has_ready_tasks(cluster))
     cluster.kill("n1")
     site.release()
-    until(lambda: "raised unexpected" in worker.log() and "reject requeue" in worker.log())
+    until(lambda: worker.log().count("could not publish") >= min(running, 2))
     cluster.start_node("n1")
     until(lambda: {"done-try-1", "done-second"} <= set(site.events()))
     assert site.events("start-plain") == ["start-plain"]

@@ -102,7 +102,6 @@ def test_a_task_keeps_its_key_when_it_is_retried(client, name):
 def celery_state(monkeypatch):
     """Stands in for Celery's record of its tasks, in a worker with a pool of 2."""
     state = SimpleNamespace(requests={}, reserved_requests=set(), active_requests=set())
-    state.should_stop = state.should_terminate = None
     monkeypatch.setitem(sys.modules, "celery.worker.state", state)
     tasks = {"early": SimpleNamespace(acks_late=False), "late": SimpleNamespace(acks_late=True)}
     app = SimpleNamespace(tasks=tasks, conf=SimpleNamespace(event_exchange="events"))
@@ -131,7 +130,8 @@ def test_limited_queues_do_not_ask_for_the_same_slot(celery_state):
     async def scenario():
         slots = PrefetchSlots(lambda: None, lambda _: True)
         feeds = {
-            BasicConsumer(print, no_ack=False, pool=celery_state.worker): feed_of(delivery_rate=5) for _ in range(3)
+            BasicConsumer(print, print, no_ack=False, pool=celery_state.worker): feed_of(delivery_rate=5)
+            for _ in range(3)
         }
         first, second, _ = feeds.values()
         assert list(slots.share(feeds, 0).values()) == [0, 0, 0]
@@ -148,7 +148,7 @@ def test_limited_queues_do_not_ask_for_the_same_slot(celery_state):
 def test_a_task_takes_a_slot_from_its_arrival_to_its_end(celery_state):
     async def scenario():
         slots, message = PrefetchSlots(lambda: None, lambda _: True), object()
-        own = BasicConsumer(print, no_ack=False, pool=celery_state.worker)
+        own = BasicConsumer(print, print, no_ack=False, pool=celery_state.worker)
         assert free(slots, own) == 2
         slots.received(message, own)
         assert free(slots, own) == 1
@@ -167,7 +167,7 @@ def test_a_task_in_celerys_timer_keeps_its_slot_only_briefly(celery_state):
         now = [0.0]
         asyncio.get_running_loop().time = lambda: now[0]
         slots, message = PrefetchSlots(lambda: None, lambda _: True), object()
-        own = BasicConsumer(print, no_ack=False, pool=celery_state.worker)
+        own = BasicConsumer(print, print, no_ack=False, pool=celery_state.worker)
         slots.received(message, own)
         slots.passed_on(message, "a", has_eta=True)
         assert free(slots, own) == 1
@@ -180,7 +180,7 @@ def test_a_task_in_celerys_timer_keeps_its_slot_only_briefly(celery_state):
 def test_one_task_may_wait_behind_those_of_an_unlimited_queue(celery_state):
     async def scenario():
         slots, message = PrefetchSlots(lambda: None, lambda _: True), object()
-        own = BasicConsumer(print, no_ack=False, pool=celery_state.worker)
+        own = BasicConsumer(print, print, no_ack=False, pool=celery_state.worker)
         reserve(celery_state, "a", running=True)
         reserve(celery_state, "b", running=True)
         assert free(slots, own) == 0

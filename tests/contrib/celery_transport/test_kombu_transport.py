@@ -1,68 +1,24 @@
 """The transport through kombu's API. Connections share nothing but the node."""
 
-import itertools
 import socket
 import time
-import uuid
-from contextlib import nullcontext
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
-from amqp.exceptions import ChannelError, NotFound, PreconditionFailed, ResourceLocked
+from amqp.exceptions import ChannelError, NotFound, PreconditionFailed
 from kombu import Connection, Exchange, Queue
 from kombu.exceptions import OperationalError
+from kombu_site import declare, drain
 from support.waiting import until
 
 import raftq
 from raftq.base.env.tls import certificates
-from raftq.base.labels import OwnLabels
 from raftq.base.wire.control import check_queue_name
-from raftq.contrib.kombu import deadlines, lengths, mapping, queues, relay, topology
+from raftq.contrib.kombu import deadlines, lengths, mapping, relay, topology
 from raftq.contrib.kombu.arguments import QueueSettings
 from raftq.embedded import Node
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    with Node(data=tmp_path_factory.mktemp("kombu")) as node:
-        yield node
-
-
-@pytest.fixture
-def prefix():
-    return f"{uuid.uuid4().hex[:8]}."
-
-
-@pytest.fixture
-def connect(node, prefix):
-    opened = []
-
-    def connect(**options):
-        options["queue_name_prefix"] = prefix
-        opened.append(Connection(node.url, transport_options=options))
-        return opened[-1]
-
-    yield connect
-    for connection in opened:
-        connection.release()
-
-
-def declare(connection, *arguments, **options):
-    queue = Queue(*arguments, **options)(connection.default_channel)
-    queue.declare()
-    return queue
-
-
-def drain(queue):
-    return [message.payload for message in iter(lambda: queue.get(no_ack=True), None)]
-
-
-@pytest.mark.parametrize("options", [{"encryption_keys": {"*": bytes(32)}}, {"queue_options": {"encrypted": True}}])
-def test_a_wish_for_encryption_is_refused(connect, options):
-    with pytest.raises(raftq.InvalidArgument, match="does not encrypt"):
-        connect(**options).connect()
 
 
 def test_the_encryption_keys_of_commands_are_ignored(connect, prefix, monkeypatch):
@@ -194,16 +150,6 @@ def test_how_many_payloads_fit(sizes, count):
     assert lengths.fitting(sizes, 100) == count
 
 
-def test_a_byte_limit_of_release_0_2_0_stops_counting_headers(connect, node, prefix):
-    with node.client() as client:
-        client.create_queue(f"{prefix}q", max_bytes=2, overflow="drop_oldest")
-    connection = connect()
-    queue = declare(connection, "q", max_length_bytes=2)
-    for number in range(3):
-        connection.Producer().publish(number, routing_key="q")
-    assert drain(queue) == [1, 2]
-
-
 @pytest.mark.parametrize("arguments", [{}, {"x-queue-type": "quorum"}, {"x-delivery-limit": 3}])
 def test_a_declared_queue_has_no_pause(connect, node, prefix, arguments):
     declare(connect(), "q", queue_arguments=arguments)
@@ -225,10 +171,12 @@ def test_a_queue_of_release_0_2_0_gets_the_arguments_it_ignored(connect, node, p
         connection, arguments = (connect(), {"x-dead-letter-exchange": "dlx", "x-queue-type": "quorum"})
         queue = declare(connection, "q", message_ttl=600, max_length=1, queue_arguments=arguments)
         options = client.describe_queue(f"{prefix}q").options
-        assert (options.get("message_ttl"), options["delivery_limit"]) == (None, 21)
+        assert (options["message_ttl"], options["delivery_limit"]) == (600, 21)
         for number in range(2):
             connection.Producer().publish(number, routing_key="q")
-        assert drain(queue) == [1]
+        newest = queue.get()
+        assert newest.payload == 1
+        newest.reject()
         [kept] = until(lambda: client.dead_letters(f"{prefix}kombu.dead-letters"))
         assert "for exchange 'dlx'" in kept.error
 
@@ -250,7 +198,7 @@ def test_prefetch_bounds_deliveries_and_closing_requeues_them(connect):
 
 
 @pytest.mark.parametrize("closes", [False, True])
-def test_batched_acks_are_sent(connect, node, prefix, closes):
+def test_acks_are_sent_in_the_background(connect, node, prefix, closes):
     connection = connect()
     queue = declare(connection, "q")
     for number in range(35):
@@ -287,181 +235,9 @@ def test_a_deleted_queue_stops_consumers_and_is_recreated_by_its_publisher(conne
     with pytest.raises(consumer.connection_errors):
         consumer.drain_events(timeout=30)
     publisher.Producer().publish(1, routing_key="q")
-    with pytest.raises(ChannelError, match="QueueNotEmpty"):
+    with pytest.raises(PreconditionFailed):
         queue.delete(if_empty=True)
     assert drain(queue) == [1]
-
-
-def test_only_abandoned_temporary_queues_expire(connect, node, prefix, monkeypatch):
-    monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.05)
-    with connect() as gone:
-        declare(gone, "abandoned", expires=60)
-        declare(gone, "exclusive", exclusive=True)
-        declare(gone, "permanent")
-    declare(connect(), "used", expires=60)
-    monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda: time.time() + 3600))
-    with node.client() as client:
-
-        def names():
-            found = (each.name for each in client.list_queues())
-            return {name.removeprefix(prefix) for name in found if name.startswith(prefix)}
-
-        until(lambda: "abandoned" not in names())
-        assert names() == {"kombu.topology", "permanent", "used"}
-
-
-@pytest.fixture
-def expire(connect, node, prefix, monkeypatch):
-    """Return a function that lets weeks pass, and returns the queues that are left."""
-    monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.05)
-    weeks = itertools.count(1)
-
-    def names():
-        with node.client() as client:
-            found = (each.name for each in client.list_queues())
-            return {name.removeprefix(prefix) for name in found if name.startswith(prefix)}
-
-    def expire():
-        connect().connect()
-        for _ in range(2):  # The round that deletes the first has ended before the second is gone.
-            with connect() as gone:
-                declare(gone, "abandoned", expires=60)
-            ahead = 7 * 86_400 * next(weeks)
-            monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda ahead=ahead: time.time() + ahead))
-            until(lambda: "abandoned" not in names())
-        return names() - {"kombu.topology"}
-
-    return expire
-
-
-@pytest.mark.parametrize("lifetime", [{"expires": 60}, {"auto_delete": True}, {"exclusive": True}])
-def test_no_declaration_makes_a_permanent_queue_temporary(connect, expire, lifetime):
-    with connect() as publisher:
-        declare(publisher, "jobs")
-        publisher.Producer().publish("kept", routing_key="jobs")
-    refusal = pytest.raises(ResourceLocked, match="permanent") if "exclusive" in lifetime else nullcontext()
-    with connect() as other, refusal:
-        declare(other, "jobs", **lifetime)
-    assert expire() == {"jobs"}
-    assert drain(declare(connect(), "jobs")) == ["kept"]
-
-
-@pytest.mark.parametrize("name", ["jobs", f"tenant-{uuid.UUID(int=1)}"])
-@pytest.mark.parametrize("first", [{}, {"expires": 60 * 86_400}, {"expires": 60 * 86_400, "auto_delete": True}])
-def test_only_an_exclusive_queue_is_purged_by_an_exclusive_declaration(connect, name, first):
-    queue = declare(connect(), name, **first)
-    queue.channel.Producer().publish("kept", routing_key=name)
-    with connect() as other, pytest.raises(ResourceLocked):
-        declare(other, name, exclusive=True)
-    assert drain(queue) == ["kept"]
-
-
-@pytest.mark.parametrize("lifetime", [{"expires": 60}, {"auto_delete": True}])
-def test_no_declaration_brings_the_expiry_of_a_queue_forward(connect, expire, lifetime):
-    with connect() as first:
-        declare(first, "jobs", expires=60 * 86_400)
-    with connect() as other:
-        other.Consumer([Queue("jobs", **lifetime)], on_message=print).consume()
-    assert expire() == {"jobs"}
-
-
-@pytest.mark.parametrize("later", [{}, {"expires": 60 * 86_400}])
-def test_a_connection_lengthens_the_life_of_a_queue_that_it_has_declared(connect, expire, later):
-    with connect() as gone:
-        for lifetime in ({"expires": 60}, later, {"expires": 60}):
-            declare(gone, "jobs", **lifetime)
-    assert expire() == {"jobs"}
-
-
-@pytest.fixture
-def maintain(monkeypatch):
-    """Return a function that runs a connection's round of maintenance, with its clock this many minutes ahead."""
-
-    def maintain(connection, minutes):
-        monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda: time.time() + 60 * minutes))
-        broker = connection.default_channel._broker
-        broker.run(broker.queues.maintain_once())
-
-    return maintain
-
-
-def exists(node, name):
-    with node.client() as client:
-        return name in [each.name for each in client.list_queues()]
-
-
-def test_a_clock_that_is_ahead_deletes_no_queue_of_a_live_owner(connect, node, prefix, maintain):
-    owner, other = connect(), connect()
-    declare(owner, "q", exclusive=True)
-    for minute in range(30):
-        maintain(owner, minute)
-        maintain(other, minute + 600)
-    assert exists(node, f"{prefix}q")
-    for minute in range(30, 50):
-        maintain(other, minute)
-    assert not exists(node, f"{prefix}q")
-
-
-def test_getting_postpones_the_expiry_without_a_declaration(connect, node, prefix, maintain):
-    with connect() as gone:
-        declare(gone, "q", expires=3600)
-    other = connect()
-    for minute in range(0, 200, 5):
-        maintain(other, minute)
-        if minute == 50:
-            with connect() as brief:
-                Queue("q")(brief).get()
-        if minute == 110:
-            assert exists(node, f"{prefix}q")
-    assert not exists(node, f"{prefix}q")
-
-
-@pytest.mark.parametrize("lifetime", [{"expires": 60}, {"auto_delete": True}])
-def test_a_queue_outlives_a_consumer_that_has_not_declared_it(connect, node, prefix, maintain, lifetime):
-    with connect() as gone:
-        declare(gone, "q", **lifetime)
-    other = connect()
-    with connect() as consumer:
-        consumer.Consumer([Queue("q", no_declare=True)], on_message=print).consume()
-        for minute in range(3000, 3020):
-            maintain(consumer, minute)
-            maintain(other, minute)
-    for minute in range(3020, 3024):
-        maintain(other, minute)
-    assert exists(node, f"{prefix}q")
-
-
-@pytest.mark.parametrize("lifetime", [{}, {"exclusive": True}])
-def test_closing_spares_a_later_queue_with_the_name_of_an_exclusive_one(connect, lifetime):
-    first, second = connect(), connect()
-    declare(first, "q", exclusive=True)
-    Queue("q")(second).delete()
-    queue = declare(second, "q", **lifetime)
-    second.Producer().publish("kept", routing_key="q")
-    first.release()
-    assert drain(queue) == ["kept"]
-
-
-def test_an_owner_whose_lock_has_lapsed_leaves_nothing_to_its_successor_and_takes_nothing(connect, node, prefix):
-    paused, publisher = connect(), connect().Producer()
-    declare(paused, "q", Exchange("x"), "old", exclusive=True)
-    publisher.publish("stale", routing_key="q")
-    with node.client() as client:
-        client.delete_queue(f"{prefix}kombu.lock.q", force=True)
-    queue = declare(connect(), "q", Exchange("x"), "new", exclusive=True)
-    for key in ("old", "new"):
-        publisher.publish(key, exchange="x", routing_key=key)
-    paused.release()
-    assert drain(queue) == ["new"]
-
-
-def test_closing_deletes_an_exclusive_queue_that_its_owner_has_created_again(connect, node, prefix):
-    with connect() as owner, node.client() as client:
-        declare(owner, "q", exclusive=True)
-        client.delete_queue(f"{prefix}q")
-        owner.Producer().publish(1, routing_key="q")
-        assert exists(node, f"{prefix}q")
-    assert not exists(node, f"{prefix}q")
 
 
 @pytest.mark.parametrize("deletion", ["refused", "interrupted"])
@@ -481,49 +257,6 @@ def test_a_queue_that_was_not_deleted_keeps_its_dead_letter_exchange(connect, no
     assert until(lambda: drain(dead)) == ["rejected"]
 
 
-def test_a_refused_declaration_does_not_keep_a_queue_from_expiring(connect, monkeypatch):
-    with connect() as gone:
-        declare(gone, "q", expires=60)
-    channel = connect().default_channel
-    leases = dict(channel._tables().leases)
-    monkeypatch.setattr(queues, "time", SimpleNamespace(time=lambda: time.time() + 400))
-    with pytest.raises(ResourceLocked, match="shared"):
-        declare(connect(), "q", exclusive=True)
-    assert channel._tables().leases == leases
-
-
-def test_an_auto_delete_queue_expires_soon_after_it_was_consumed(connect, expire):
-    with connect() as gone:
-        gone.Consumer([Queue("replies", auto_delete=True, expires=60 * 86_400)], on_message=print).consume()
-    assert expire() == set()
-
-
-@pytest.mark.parametrize("creator", ["kombu", "raftq"])
-def test_a_stray_lease_ends_no_permanent_queue(connect, node, prefix, expire, creator):
-    """Release 0.8.0 begins one with any temporary declaration, and `raftq queue delete` leaves one behind."""
-    with connect() as gone, node.client() as client:
-        if creator == "kombu":
-            declare(gone, "jobs")
-        else:
-            client.create_queue(f"{prefix}jobs")
-    connect().default_channel._write("lease", "jobs", time.time() + 600)
-    with connect() as other, pytest.raises(ResourceLocked, match="permanent"):
-        declare(other, "jobs", exclusive=True)
-    assert expire() == {"jobs"}
-
-
-@pytest.mark.parametrize("is_of_release_0_8_0", [False, True])
-def test_an_exclusive_queue_is_emptied_for_its_next_owner(connect, node, prefix, is_of_release_0_8_0):
-    crashed = connect()
-    declare(crashed, "q", exclusive=True).channel.Producer().publish("stale", routing_key="q")
-    crashed.transport._broker._abort()
-    with node.client() as client:
-        if is_of_release_0_8_0:
-            client.update_queue(f"{prefix}q", labels=OwnLabels({"kombu-declared": "true"}))
-        until(lambda: not client.describe_queue(f"{prefix}kombu.lock.q").outlook.waiting_consumers)
-    assert drain(declare(connect(), "q", exclusive=True)) == []
-
-
 def test_the_binding_of_a_deleted_queue_does_not_hide_the_alternate_exchange(connect, node, prefix):
     declare(connect(), "q", Exchange("x", arguments={"alternate-exchange": "rest"}), "key")
     rest = declare(connect(), "r", Exchange("rest", "fanout"))
@@ -531,37 +264,6 @@ def test_the_binding_of_a_deleted_queue_does_not_hide_the_alternate_exchange(con
         client.delete_queue(f"{prefix}q")
     connect().Producer().publish("kept", exchange="x", routing_key="key")
     assert drain(rest) == ["kept"]
-
-
-def test_a_queue_stays_permanent_although_its_first_declaration_is_renewed(connect, expire):
-    with connect() as old:
-        declare(old, "jobs", auto_delete=True)
-        with connect() as new:
-            declare(new, "jobs")
-        declare(old, "jobs", auto_delete=True)
-    assert expire() == {"jobs"}
-
-
-def test_a_permanent_declaration_ends_a_lease_that_release_0_8_0_has_begun(connect, monkeypatch):
-    monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.05)
-    channel = declare(connect(), "jobs").channel
-    channel._write("lease", "jobs", time.time() + 86_400)
-    until(lambda: not channel._tables().leases)
-
-
-def test_a_queue_that_cannot_be_deleted_keeps_no_other_from_expiring(connect, node, prefix, expire):
-    protected = {f"protected{number}" for number in range(10)}
-    with connect() as gone, node.client() as client:
-        for name in protected:
-            declare(gone, name, expires=60)
-            client.update_queue(prefix + name, protected=True)
-    assert expire() == protected
-
-
-def test_an_exclusive_queue_refuses_any_declaration_of_another_connection(connect):
-    declare(connect(), "q", exclusive=True)
-    with pytest.raises(ResourceLocked):
-        declare(connect(), "q")
 
 
 def test_a_connection_that_reconnects_by_itself_declares_its_queues_again(connect, node, prefix):
@@ -613,14 +315,13 @@ def test_any_connection_records_the_listeners_again_but_no_binding_that_was_remo
         declare(offline, "a", Exchange("x", "fanout"), expires=60)
         declare(offline, "b", Exchange("x", "fanout"))
     early, late = connect().Producer(), connect().Producer()
-    leases = dict(early.channel._tables().leases)
+    early.channel._tables()
     late.publish(1, exchange="x")
     delete_topology(node, prefix)
     early.publish(2, exchange="x")
     early.channel.queue_unbind("b", "x")
     late.publish(3, exchange="x")
     assert [drain(Queue(name)(early.channel)) for name in "ab"] == [[1, 2, 3], [1, 2]]
-    assert late.channel._tables().leases == leases
 
 
 def test_a_checkpoint_after_a_gap_outweighs_what_a_connection_knew_of_others(connect, node, prefix, monkeypatch):
@@ -716,10 +417,3 @@ def test_one_wrong_clock_does_not_decide_whether_a_task_is_revoked(
     task = SimpleNamespace(offset=0, source=source, timestamp=record.timestamp + by_sender)
     assert broker.revocations.covers("id", task) == is_revoked
     assert not broker.revocations.covers("other", task)
-
-
-def test_each_connection_is_warned_that_single_active_consumer_is_ignored(connect, caplog):
-    for connection in (connect(), connect()):
-        for _ in range(2):
-            declare(connection, "ordered", queue_arguments={"x-single-active-consumer": True})
-    assert caplog.text.count("x-single-active-consumer is not supported") == 2
