@@ -38,7 +38,7 @@ from raftq.worker.dispatch import DispatchedJob, Outcome, settle_span
 from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, Submit, clean_up_loop, run_loop
 from raftq.worker.hooks import Hooks
-from raftq.worker.jobs import JobOptions, JobReport, allows_async_middleware, flush
+from raftq.worker.jobs import JobOptions, JobReport, allows_async_middleware
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
 from raftq.worker.logs import escape, log_to_stderr, logs_json
 from raftq.worker.loss_relay import StatusReceiver
@@ -343,7 +343,7 @@ async def _serve(
         submit(begin)
         submit(partial(server.run_jobs, direct))
     await exiting.wait()
-    await asyncio.gather(runner.close(_CLEAN_UP_SECONDS), flush(handler, _CLEAN_UP_SECONDS))
+    await runner.close(_CLEAN_UP_SECONDS)
     await clean_up_loop(_CLEAN_UP_SECONDS)
 
 

@@ -37,7 +37,6 @@ from raftq.worker.jobs import (
     ProcessDied,
     SupervisedHandler,
     close,
-    flush,
     is_last_attempt,
     options_of,
     runs_alone,
@@ -306,7 +305,6 @@ class JobDispatcher:
             await asyncio.gather(
                 self._runner.close(seconds),
                 self._end_deliveries(seconds),
-                flush(self._policy.supervised, seconds),
                 close(self._policy.supervised, seconds),
             )
         if self._error is not None:

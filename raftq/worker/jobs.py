@@ -7,11 +7,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, NamedTuple
 
 from raftq import QueueClient
-from raftq.base.env.threads import run_on_thread
 from raftq.client.internal.messages import BaseMessage, NackOptions
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
@@ -141,10 +139,6 @@ class SupervisedHandler(ABC):
         """End in time what `open` has begun. Called on the client's thread, after the last job."""
         del seconds
 
-    def flush(self, seconds: float) -> None:
-        """Finish pending work in time. Called on a new thread in each process that stops."""
-        del seconds
-
     def job_id(self, message: BaseMessage) -> str:
         """Return the job's id as the application knows it, or "". Called in any process, for the log."""
         del message
@@ -225,11 +219,6 @@ def around_job(
     handler: SupervisedHandler | None, message: BaseMessage, report: JobReport
 ) -> AbstractContextManager[None]:
     return nullcontext() if handler is None else handler.around_job(message, report)
-
-
-async def flush(handler: object, seconds: float) -> None:
-    if isinstance(handler, SupervisedHandler):
-        await run_on_thread(partial(handler.flush, seconds), name="raftq-flush")
 
 
 async def close(handler: SupervisedHandler | None, seconds: float) -> None:

@@ -4,8 +4,8 @@ The heartbeat comes from the client's event loop, which runs no handler. So a lo
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from typing import Final
 
 from raftq.base.env.service_manager import ServiceManager
@@ -16,33 +16,7 @@ from raftq.worker.watchdog import ProcessWatchdog
 _CLUSTER_SECONDS: Final = 3.0
 """How long readiness waits for the cluster, so that a wrong login or a missing queue fails the start."""
 
-_PREPARATION_SECONDS: Final = 10.0
-"""The same for a command that first creates its queues, which takes longer."""
-
 _POLL_SECONDS: Final = 0.05
-
-
-@asynccontextmanager
-async def reporting_through_outage(service: ServiceManager) -> AsyncIterator[None]:
-    """Report for a command that waits for its cluster in the block, before its worker runs.
-
-    Otherwise an outage would hold up the start, and the manager would kill the command as frozen.
-    """
-
-    async def report() -> None:
-        loop = asyncio.get_running_loop()
-        ready_at = loop.time() + _PREPARATION_SECONDS
-        while True:
-            if loop.time() >= ready_at:
-                service.ready()
-            service.heartbeat()
-            await asyncio.sleep(service.interval_seconds)
-
-    reporting = asyncio.create_task(report())
-    try:
-        yield
-    finally:
-        await cancel_all([reporting])
 
 
 class WorkerNotifier:

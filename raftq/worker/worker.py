@@ -266,13 +266,13 @@ class Worker:
         if _is_refused.get():
             raise InvalidArgument('importing the handler runs a worker; put that under `if __name__ == "__main__":`')
         self._has_run = True
-        with default_signals_in_forks(), self.serving_admin():
+        with default_signals_in_forks(), self._serving_admin():
             await self._serve()
 
     @contextmanager
-    def serving_admin(self) -> Iterator[None]:
-        """Internal: open the admin port, unless an enclosing block has. Raises: InvalidArgument."""
-        if self._admin_listen is None or self.admin_address is not None:
+    def _serving_admin(self) -> Iterator[None]:
+        """Open the admin port. Raises: InvalidArgument."""
+        if self._admin_listen is None:
             yield
             return
         from raftq.worker.admin import serving  # noqa: PLC0415 - its imports are slow.

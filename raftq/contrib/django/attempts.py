@@ -1,6 +1,5 @@
 """Tracks one attempt of a Django task in a worker: builds its `TaskResult`, sends its signals, and stores it."""
 
-import time
 from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
@@ -15,14 +14,14 @@ from raftq.contrib.django.backend import RaftqBackend
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.fates import position_of
 from raftq.contrib.django.messages import from_seconds
-from raftq.contrib.django.records import record_of, task_error
+from raftq.contrib.django.records import encode_record, names_of, record_of, task_error
 from raftq.jobs.calls.format import Call, call_id, is_tick
 from raftq.jobs.core.attempts import unknown_task_delay
 from raftq.worker.jobs import JobReport, is_last_attempt
 
 
 class TaskAttempt:
-    """One run of a task, from `task_started` to `task_finished`. `time_limit` applies unless the task has one.
+    """One run of a task, from `task_started` to `task_finished`.
 
     The error of a signal receiver is only logged, because it must not repeat a task that has succeeded.
 
@@ -36,14 +35,10 @@ class TaskAttempt:
         message: BaseMessage,
         job_report: JobReport,
         worker_id: str,
-        time_limit: float | None = None,
     ) -> None:
         self._backend, self._call, self._message = backend, call, message
-        self._began, self._time_limit = time.monotonic(), time_limit
         self._job_report = job_report  # Tells the worker more about the attempt.
         self._has_ended = False
-        self._is_lost = False
-        """The worker has given up on the handler, so no time limit applies to the report."""
         self.settlement = Settlement(message)  # Whether middleware has acked or rejected it.
         self.return_value: object = None
         """What the task has returned. It counts only once the middleware has ended too."""
@@ -108,7 +103,6 @@ class TaskAttempt:
 
     def lose(self, error: Exception, job_report: JobReport) -> None:
         """Fail the attempt from another thread, as after its time limit. `job_report` replaces the task's own."""
-        self._is_lost = True
         self._job_report = job_report
         self.fail(error)
 
@@ -143,14 +137,11 @@ class TaskAttempt:
             limits = options.delivery_limit, backend.cluster.delivery_limit(record.queue_name)
             if not any(is_last_attempt(message, limit) for limit in limits):
                 record.status, record.finished_at = str(base.TaskResultStatus.READY), None
-        time_limit = options.max_handling_time or self._time_limit
-        time_left = None
-        if time_limit and not self._is_lost:
-            time_left = self._began + time_limit - time.monotonic()
-        # `shared_id` is the key under which duplicates of this call find its result.
-        records, shared_id = backend.results.records, self._call.shared_id(message.offset)
-        assert records is not None
-        records.update(record, shared_id, self._job_report, time_left=time_left)
+        if record.status == base.TaskResultStatus.RUNNING:
+            assert backend.results.records is not None
+            backend.results.records.add_started(record, names_of(self._call, message))
+        else:
+            self._job_report.details = encode_record(record).encode()  # The worker stores it before it settles.
 
 
 def _variant(task: Any, attributes: dict[str, Any]) -> Any:

@@ -1,12 +1,16 @@
 """Stores the results of Django tasks in one of Django's caches, when `OPTIONS["results"]` names one.
 
-The record that `enqueue` writes has a key of its own, so it cannot overwrite a worker's record.
+An enqueue, a start and an end are written by different processes. Each has its own key, so that a late write
+cannot replace a later state.
 """
 
+import asyncio
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import wait
 from copy import copy
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -15,20 +19,26 @@ from django.core.cache.backends.db import DatabaseCache
 from django.db import DatabaseError
 
 from raftq.base.backoff import Backoff
-from raftq.contrib.django import cache_writer
-from raftq.contrib.django.api import base
 from raftq.contrib.django.cache_writer import writer_of
 from raftq.contrib.django.encryption import opened
 from raftq.contrib.django.options import BackendOptions
 from raftq.contrib.django.queues import BackendQueues
-from raftq.contrib.django.records import WAIT_SECONDS, TaskRecord, TaskRecords, decode_record, encode_record, merged
-from raftq.worker.jobs import JobReport
+from raftq.contrib.django.records import (
+    WAIT_SECONDS,
+    TaskRecord,
+    TaskRecords,
+    decode_record,
+    encode_record,
+    merged,
+    shortened,
+)
 
 _WRITES_MAX: Final = 30
+_RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
 
 
 class CacheRecords:
-    """The `RecordStore` for a cache. Writes go through a background thread, and callers wait only briefly."""
+    """The `RecordStore` for a cache. Writes go through a background thread."""
 
     def __init__(self, cache: str, options: BackendOptions, cluster: Callable[[], BackendQueues]) -> None:
         self._cluster = cluster
@@ -41,31 +51,37 @@ class CacheRecords:
             on_written()
 
         writer = writer_of(self._cache)
-        writer.wait(writer.submit(write), WAIT_SECONDS)
+        done = writer.submit(write)
+        if writer.stalled_seconds() < WAIT_SECONDS:  # A hung cache must not cost every caller the whole wait.
+            wait([done], WAIT_SECONDS)
 
-    def update(self, record: TaskRecord, shared_id: str | None, report: JobReport, *, time_left: float | None) -> None:
-        del report  # A cache that is down must not hold up the worker, so the wait here is limited.
-
+    def add_started(self, record: TaskRecord, names: Sequence[str]) -> None:
         def write() -> None:
-            latest = merged(self._read(record.id), copy(record))  # The write may be repeated.
-            for name in filter(None, (record.id, shared_id)):
+            latest = merged(self._read(f"{record.id}:started"), copy(record))  # The write may be repeated.
+            for name in names:
+                self._write(f"{name}:started", latest)
+
+        writer_of(self._cache).submit(write)
+
+    async def add_ended(self, details: bytes, names: Sequence[str]) -> None:
+        def write(*, is_short: bool) -> None:
+            record = decode_record(shortened(details, "the cache refuses it") if is_short else details)
+            latest = merged(self._latest(record.id), record)
+            for name in names:
                 self._write(name, latest)
 
-        writer = writer_of(self._cache)
-        done = writer.submit(write)
-        if record.status != base.TaskResultStatus.RUNNING:
-            wait_max = cache_writer.WRITE_TIMEOUT_SECONDS
-            writer.wait(done, wait_max if time_left is None else min(time_left / 2, wait_max))
-        elif time_left is None:
-            writer.wait(done, WAIT_SECONDS)
-        else:
-            done.wait(min(time_left / 4, WAIT_SECONDS / 50))
+        forms = partial(write, is_short=False), partial(write, is_short=True)
+        for pause in _RETRY_SECONDS.pauses():
+            if await asyncio.wrap_future(writer_of(self._cache).submit(*forms)):
+                return
+            await asyncio.sleep(pause)
 
     def read(self, name: str) -> TaskRecords:
-        return TaskRecords(self._read(name), self._read(f"{name}:enqueued"))
+        return TaskRecords(self._latest(name), self._read(f"{name}:enqueued"))
 
-    def flush(self, seconds: float) -> None:
-        writer_of(self._cache).flush(seconds)
+    def _latest(self, name: str) -> TaskRecord | None:
+        ended, started = self._read(name), self._read(f"{name}:started")
+        return ended if started is None else merged(ended, started)
 
     def _key(self, name: str) -> str:
         return f"raftq:result:{self._options.queue_prefix}:{name}"

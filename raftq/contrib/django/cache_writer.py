@@ -3,13 +3,10 @@
 A database cache thereby also stays out of the caller's transaction.
 
 Rules:
-1. A caller waits for its write, so a slow cache slows it down instead of filling the backlog.
-2. Nobody waits behind a write that has already taken longer than they would wait. Otherwise a hung
-   cache would cost every task the whole wait.
-3. A write that fails is repeated for `WRITE_TIMEOUT_SECONDS`. Once one has been given up, the following ones
+1. A write that fails is repeated for `WRITE_TIMEOUT_SECONDS`. Once one has been given up, the following ones
    get a single try each until one succeeds, so a cache that is down does not stall the writer again.
-4. A write that keeps failing while the cache takes others is given up early. Otherwise each value that
-   is too large for the cache would hold up all tasks of the process for `WRITE_TIMEOUT_SECONDS`.
+2. A write that keeps failing while the cache takes others is replaced by its shorter form. Otherwise a value
+   that is too large for the cache would hold up its task for ever.
 """
 
 import logging
@@ -17,7 +14,8 @@ import os
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from functools import cache
 from typing import Final
 
@@ -30,11 +28,12 @@ from raftq.worker.logs import describe
 log: Final = logging.getLogger("raftq.django")
 
 WRITE_TIMEOUT_SECONDS: Final = 10.0
-"""How long a worker waits for one write, and how long a failing write is repeated."""
 
 _BACKLOG_MAX: Final = 20_000
 _REFUSALS_MAX: Final = 5
 _RETRY_SECONDS: Final = Backoff(first=0.01, limit=0.5)
+
+Write = Callable[[], object]
 
 
 class CacheWriter:
@@ -42,72 +41,57 @@ class CacheWriter:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._writes = queue.Queue[tuple[Callable[[], object], threading.Event]](_BACKLOG_MAX)
+        self._writes = queue.Queue[tuple[Sequence[Write], Future[bool]]](_BACKLOG_MAX)
         self._write_began: float | None = None
         """When the write in progress began; None while there is none."""
         self._is_failing = False
-        self._last_submitted: threading.Event | None = None
-        self._submitting = threading.Lock()
         threading.Thread(target=self._serve, name="raftq-results", daemon=True).start()
 
-    def submit(self, write: Callable[[], object]) -> threading.Event:
-        """Queue a write, and return an event that is set once it has ended, successfully or not."""
-        done = threading.Event()
+    def submit(self, *forms: Write) -> Future[bool]:
+        """Queue a write and its shorter forms. The future tells whether one of them was stored."""
+        done = Future[bool]()
         try:
-            with self._submitting:
-                self._writes.put_nowait((write, done))
-                self._last_submitted = done
+            self._writes.put_nowait((forms, done))
         except queue.Full:
-            log.warning("a task's result is not stored: the cache %r does not respond", self._name)
-            done.set()
+            log.warning("the cache %r does not respond", self._name)
+            done.set_result(False)
         return done
 
-    def wait(self, done: threading.Event, seconds: float) -> None:
-        if self._stalled_seconds() < seconds and not done.wait(seconds):
-            log.warning("the cache %r is slow, so the results of tasks are late", self._name)
-
-    def flush(self, seconds: float) -> None:
-        """Wait for the pending writes."""
-        last = self._last_submitted
-        if last is not None and not last.wait(seconds):
-            log.warning("stopping before the cache %r has stored all results", self._name)
-
-    def _stalled_seconds(self) -> float:
+    def stalled_seconds(self) -> float:
         began = self._write_began
         return 0.0 if began is None else time.monotonic() - began
 
     def _serve(self) -> None:
         while True:
-            self._run(*self._writes.get())
+            forms, done = self._writes.get()
+            if done.set_running_or_notify_cancel():
+                self._write_began = time.monotonic()
+                is_stored = self._store(*forms)
+                self._write_began = None
+                done.set_result(is_stored)
 
-    def _run(self, write: Callable[[], object], done: threading.Event) -> None:
-        self._write_began = time.monotonic()
-        problem = self._repeat(write)
-        self._is_failing = problem is not None
-        if problem is not None:
-            log.warning("a task's result is not stored in the cache %r: %r", self._name, problem)
-        self._write_began = None
-        done.set()
-
-    def _repeat(self, write: Callable[[], object]) -> str | None:
-        """Run a write with retries (rules 3 and 4), and describe the last error if it is given up."""
+    def _store(self, write: Write, *shorter: Write) -> bool:
         pauses = _RETRY_SECONDS.pauses()
         refusals = 0
         while (problem := _problem_of(write)) is not None:
-            if self._is_failing or self._stalled_seconds() >= WRITE_TIMEOUT_SECONDS:
-                break
-            if self._takes_writes():
-                refusals += 1
-            if refusals >= _REFUSALS_MAX:
-                break
+            is_refused = self._takes_writes()
+            refusals += is_refused
+            if refusals >= _REFUSALS_MAX and shorter:
+                return self._store(*shorter)
+            is_down = not is_refused and (self._is_failing or self.stalled_seconds() >= WRITE_TIMEOUT_SECONDS)
+            if is_down or refusals >= _REFUSALS_MAX:
+                self._is_failing = is_down
+                log.warning("cannot write to the cache %r: %r", self._name, problem)
+                return False
             time.sleep(next(pauses))
-        return problem
+        self._is_failing = False
+        return True
 
     def _takes_writes(self) -> bool:
         return _problem_of(lambda: caches[self._name].set("raftq:probe", "", 1)) is None
 
 
-def _problem_of(write: Callable[[], object]) -> str | None:
+def _problem_of(write: Write) -> str | None:
     """Try a write, and describe its error if it fails."""
     try:
         try:

@@ -36,18 +36,18 @@ def check_results(options: BackendOptions, where: str) -> Iterator[Any]:
     named = f'OPTIONS["results"] names the cache {cache!r}'
     if cache not in caches.settings:
         yield checks.Error(f"{named}, which CACHES does not have", obj=where, id="raftq.E004")
-    elif isinstance(caches[cache], LocMemCache | DummyCache):
-        yield checks.Warning(
-            f"{named}, which is local to a process, so no other sees a worker's results",
-            hint="Use a shared cache, such as Redis, Memcached or the database.",
-            obj=where,
-            id="raftq.W003",
-        )
+    elif problem := cache_problem(cache):
+        yield checks.Warning(f"{named}, which {problem}", obj=where, id="raftq.W003")
 
 
-def cache_problems(name: str | None) -> Iterator[str]:
-    """Yield problems of the results cache that only a busy site would notice. A worker warns of them."""
-    if name in caches.settings and isinstance(caches[name], DatabaseCache | FileBasedCache):
-        given = caches.settings[name]
-        if "max_entries" not in given and "MAX_ENTRIES" not in given.get("OPTIONS", {}):
-            yield "evicts results after about 150 tasks; raise MAX_ENTRIES in its OPTIONS"
+def cache_problem(name: str | None) -> str | None:
+    """Return why a cache would lose results, and what to do. A worker in a process of its own refuses such a cache."""
+    if name not in caches.settings:
+        return None
+    if isinstance(caches[name], LocMemCache | DummyCache):
+        return 'is local to a process, so no other sees its results; set "results" to True, or use a shared cache'
+    given = caches.settings[name]
+    has_limit = "max_entries" in given or "MAX_ENTRIES" in given.get("OPTIONS", {})
+    if isinstance(caches[name], DatabaseCache | FileBasedCache) and not has_limit:
+        return "evicts results after about 100 tasks; set MAX_ENTRIES in its OPTIONS"
+    return None

@@ -13,7 +13,6 @@ from django.apps import apps
 
 from raftq import QueueDescription, QueueSummary
 from raftq.client.internal.requests import BaseClient
-from raftq.contrib.django.checks import cache_problems
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.encryption import opened
 from raftq.contrib.django.options import BackendOptions
@@ -113,14 +112,8 @@ class DjangoDeployment(Deployment):
                 yield WorkerPermission("send", self.settings.queue(name), "relay the outbox")
 
     def findings(self, queues: Mapping[str, QueueSummary]) -> Iterator[Finding]:
-        yield from cache_findings(self.settings)
         if not possible_outboxes(self.alias, self.settings):
             return
         for name in map(self.settings.queue, self.work.queue_names):
             if name in queues and (problem := outbox_problem(queues[name])):
                 yield Finding("problem", "unfit_queue", name, problem)
-
-
-def cache_findings(options: BackendOptions) -> Iterator[Finding]:
-    for problem in cache_problems(options.results_cache):
-        yield Finding("note", "options", "", f"the cache {options.results!r} {problem}")

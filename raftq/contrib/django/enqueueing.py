@@ -14,7 +14,7 @@ from raftq.client.internal.sending import check_send
 from raftq.contrib.django.api import InvalidTask, base
 from raftq.contrib.django.messages import to_seconds
 from raftq.contrib.django.queues import BackendQueues
-from raftq.contrib.django.results import ResultStore
+from raftq.contrib.django.results import RaftqTaskResult, ResultStore
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.calls.format import Call, encode
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
@@ -101,7 +101,7 @@ class OutgoingTask:
 
 
 def new_result(alias: str, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-    return base.TaskResult(
+    return RaftqTaskResult(
         task=task,
         id=uuid.uuid4().hex,
         status=base.TaskResultStatus.READY,

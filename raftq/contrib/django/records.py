@@ -7,24 +7,26 @@ to a later success, or to a later attempt that is acknowledged early, which `raf
 import json
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
+from raftq.client.internal.messages import BaseMessage
 from raftq.contrib.django.api import base, normalize_json
 from raftq.contrib.django.fates import TaskPosition
 from raftq.contrib.django.messages import to_seconds
-from raftq.jobs.calls.format import Call
+from raftq.errors import MessageTooLarge
+from raftq.jobs.calls.format import Call, call_id
 from raftq.jobs.calls.value_limits import check_values
-from raftq.worker.jobs import JobReport
 
 WAIT_SECONDS: Final = 1.0
-"""The longest wait for the write of an enqueue or a start."""
+"""The longest wait for the write of an enqueue."""
 
 TIMES: Final = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
 _ERRORS_MAX: Final = 20
+_TRACEBACK_LENGTH_MAX: Final = 4_000
 
 
 class TaskRecord(msgspec.Struct, kw_only=True, weakref=True):
@@ -45,6 +47,8 @@ class TaskRecord(msgspec.Struct, kw_only=True, weakref=True):
     errors: list[tuple[str, str]] = []
     worker_ids: list[str] = []
     return_value: Any = None
+    lacks_value: bool = False
+    """The task has succeeded, but its return value could not be stored."""
     delivery_count: int = 0
     original: str | None = None
     """For a deduplicated task, the `shared_id` of the original's record."""
@@ -66,16 +70,30 @@ class RecordStore(Protocol):
 
     def add_enqueued(self, record: TaskRecord, on_written: Callable[[], object]) -> None: ...
 
-    def update(self, record: TaskRecord, shared_id: str | None, report: JobReport, *, time_left: float | None) -> None:
-        """Store the start or the end of an attempt, also under `shared_id`, where the task's duplicates find it.
+    def add_started(self, record: TaskRecord, names: Sequence[str]) -> None:
+        """Store the start of an attempt under each name, without waiting for that."""
 
-        A wait for the store comes out of the task's `time_left`.
-        """
+    async def add_ended(self, details: bytes, names: Sequence[str]) -> None:
+        """Store an encoded end, however long that takes. The worker settles the task only afterwards."""
 
     def read(self, name: str) -> TaskRecords: ...
 
-    def flush(self, seconds: float) -> None:
-        """Wait for this process's pending writes."""
+
+def names_of(call: Call, message: BaseMessage) -> list[str]:
+    """Return a task's id, and the name under which its duplicates find its result, if it can have any."""
+    return [name for name in (call_id(call, message), call.shared_id(message.offset)) if name]
+
+
+def shortened(details: bytes, cause: object) -> bytes:
+    """Return an encoded record without the parts that can be too large for its store."""
+    record = decode_record(details)
+    record.args, record.kwargs, record.return_value = [], {}, None
+    record.errors = [(path, trace[-_TRACEBACK_LENGTH_MAX:]) for path, trace in record.errors]
+    if record.status == base.TaskResultStatus.SUCCESSFUL:
+        note = task_error(MessageTooLarge(f"the result lacks its arguments and its return value: {cause}"))
+        record.errors.append((note.exception_class_path, note.traceback))
+        record.lacks_value = True
+    return encode_record(record).encode()
 
 
 def encode_record(record: TaskRecord) -> str:
@@ -93,7 +111,7 @@ def task_error(error: BaseException) -> Any:
 
 
 def record_of(result: Any, call: Call) -> TaskRecord:
-    """Return a copy of a `TaskResult` as a record. A value that JSON cannot hold becomes None and an error."""
+    """Return a copy of a `TaskResult` as a record. A value that JSON cannot hold is replaced by an error."""
     task, errors, value = result.task, list(result.errors), None
     if result.status == base.TaskResultStatus.SUCCESSFUL:
         try:
@@ -115,6 +133,7 @@ def record_of(result: Any, call: Call) -> TaskRecord:
         errors=[(each.exception_class_path, each.traceback) for each in errors],
         worker_ids=list(result.worker_ids),
         return_value=value,
+        lacks_value=len(errors) > len(result.errors),
         **times,
     )
 

@@ -44,6 +44,23 @@ _unwritten: Final = WeakValueDictionary[tuple[str, str], TaskRecord]()
 """By queue prefix and id, this process's records that wait for a commit or a write. A rollback drops them."""
 
 
+class _LostValue:
+    """Stands for a return value that is not stored. `refresh` copies it like any other."""
+
+
+class RaftqTaskResult(base.TaskResult):
+    """Django's `TaskResult`, which does not pass off a missing return value as None."""
+
+    __slots__ = ()
+
+    @property
+    def return_value(self) -> Any:
+        value = super().return_value
+        if isinstance(value, _LostValue):
+            raise ValueError("Task succeeded, but its return value is not stored; see `errors`")  # noqa: TRY004
+        return value
+
+
 class ResultStore:
     """The results of one backend. Without `records` it stores nothing."""
 
@@ -159,6 +176,7 @@ def _with_state(stored: TaskRecord, status: MessageStatus) -> TaskRecord:
         record.finished_at = stored.finished_at or stored.last_attempted_at or stored.enqueued_at
         if state.record is None or status.reason == TTL_EXPIRED:
             record.errors = [*stored.errors, _queues_error(status)]
+            record.lacks_value = True
     elif state.record is None or state.name == "retrying":
         record.status, record.finished_at = str(base.TaskResultStatus.READY), None
     return record
@@ -184,7 +202,7 @@ def _result_of(record: TaskRecord, result_id: str, alias: str) -> Any:
         base.TaskError(exception_class_path=legacy.current_class_path(path), traceback=text)
         for path, text in record.errors
     ]
-    result = base.TaskResult(
+    result = RaftqTaskResult(
         task=task,
         id=result_id,
         status=base.TaskResultStatus(record.status),
@@ -195,7 +213,7 @@ def _result_of(record: TaskRecord, result_id: str, alias: str) -> Any:
         worker_ids=record.worker_ids,
         **{name: _datetime_of(getattr(record, name)) for name in TIMES},
     )
-    object.__setattr__(result, "_return_value", record.return_value)
+    object.__setattr__(result, "_return_value", _LostValue() if record.lacks_value else record.return_value)
     return result
 
 

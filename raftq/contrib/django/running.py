@@ -9,7 +9,7 @@ import inspect
 import os
 import socket
 from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
@@ -28,8 +28,10 @@ from raftq.contrib.django.api import base, task_backends
 from raftq.contrib.django.attempts import TaskAttempt
 from raftq.contrib.django.declared import UnknownTask, import_tasks
 from raftq.contrib.django.fates import TaskEnded
-from raftq.contrib.django.log_records import store_ending
 from raftq.contrib.django.logs import prepare_logging
+from raftq.contrib.django.outbox.relay import OutboxRelay
+from raftq.contrib.django.queues import outbox_problem
+from raftq.contrib.django.records import names_of
 from raftq.contrib.django.shared_loop import is_abandoned, share_running_loop, use_shared_loop
 from raftq.contrib.django.time_limits import call_within
 from raftq.errors import InvalidArgument
@@ -42,6 +44,7 @@ from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import NoteWriters
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.startup import prepare_queues, prepare_results
 from raftq.jobs.core.time_limits import unenforced_limit
 from raftq.jobs.core.workload import Workload
 from raftq.worker.control import JobControl
@@ -84,33 +87,44 @@ class TaskHandler(SupervisedHandler):
         self.backend = task_backends[alias]
         self._worker_id = f"{socket.gethostname()[:50]}-{os.getpid()}"
         self._jobs: dict[BaseMessage, _RunningJob] = {}
-        self._results: ResultLog | None = None
         self._notes: NoteWriters | None = None  # Records schedules and failures for tools.
         self._has_processes = True  # A handler process never calls `open`.
         self.work: Workload | None = None
         """What the worker consumes and sends. A handler process has none."""
-        self.time_limits: dict[str, float] = {}
-        """By queue, for tasks without their own. The wait for a cache stays within them."""
+        self.is_burst = False
+        self._relays = ExitStack()
         import_tasks(self.backend.settings.imports)
         prepare_logging()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (self._alias, self._overrides), {"time_limits": self.time_limits}
+        return type(self), (self._alias, self._overrides)
 
     async def open(self, client: QueueClient[Any], facts: WorkerFacts) -> None:
-        self._has_processes = facts.has_processes  # The command has checked the rest, and has created the queues.
-        settings = self.backend.settings
-        if settings.results is True:
-            assert isinstance(client, BaseClient), "the settings refuse that with a federation"
-            self._results = ResultLog(client, TaskQueues(client, settings, self.backend.cluster.project.new_queue))
-        if self.work is not None and isinstance(client, BaseClient):
-            self._notes = NoteWriters(client, settings, self.work.queue_names, self.work.schedules)
+        self._has_processes = facts.has_processes  # The command has checked the other facts.
+        backend, work = self.backend, self.work
+        settings = backend.settings
+        assert work is not None
+        queues = TaskQueues(client, settings, backend.cluster.project.new_queue)
+        await prepare_queues(queues, work)
+        if settings.outbox is not None:
+            for queue in filter(None, map(queues.known, work.queue_names)):
+                if problem := outbox_problem(queue):
+                    raise InvalidArgument(problem)
+        if isinstance(client, BaseClient):
+            if settings.results is True:
+                await prepare_results(queues, ResultLog(client, queues), work.queue_names)
+            self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
             await self._notes.show_prefix()
-            self.monitor = ApplicationMonitor(client, settings, self.work.queue_names)
-        elif self.work is not None and isinstance(client, WorkerClient):
-            self.monitor = FederatedMonitor(client, settings, self.work.queue_names)
+            self.monitor = ApplicationMonitor(client, settings, work.queue_names)
+        elif isinstance(client, WorkerClient):
+            self.monitor = FederatedMonitor(client, settings, work.queue_names)
+        for relay in backend.outbox_relays():
+            if self.is_burst:  # Otherwise the queues could be empty while rows are due.
+                await run_on_thread(partial(_relay_all, relay), name="raftq-outbox")
+            self._relays.enter_context(relay.running())
 
     async def close(self, seconds: float) -> None:
+        await run_on_thread(self._relays.close, name="raftq-outbox")
         if self._notes is not None:
             await self._notes.close(seconds)
 
@@ -146,17 +160,12 @@ class TaskHandler(SupervisedHandler):
             attempt.settlement = settlement
             attempt.fail(error)
 
-    def flush(self, seconds: float) -> None:
-        if (records := self.backend.results.records) is not None:
-            records.flush(seconds)
-
     def __call__(self, message: BlockingMessage) -> None:
         job = self._jobs[message]
         job.has_passed_middleware = True
         call = call_or_reject(message)
-        time_limit = self.time_limits.get(message.queue)
         try:
-            attempt = TaskAttempt(self.backend, call, message, job.report, self._worker_id, time_limit)
+            attempt = TaskAttempt(self.backend, call, message, job.report, self._worker_id)
         except UnknownTask as error:
             self._wait_for_newer_worker(call, message, str(error))
             raise
@@ -226,8 +235,8 @@ class TaskHandler(SupervisedHandler):
                     await run_on_thread(work, name="raftq-report")
             except TimeoutError:
                 log.warning("still reporting the failure of %r; not waiting for that", message)
-        if self._results is not None and report.details is not None:
-            await store_ending(self._results, self.backend.settings, message, report.details)
+        if report.details is not None:
+            await self.backend.results.records.add_ended(report.details, names_of(decode(message.body), message))
 
     def _report_loss(self, message: BaseMessage, report: JobReport, loss: Exception) -> None:
         try:
@@ -246,6 +255,13 @@ class TaskHandler(SupervisedHandler):
             self._fail_unstarted(job.settlement, report, loss)
         else:
             job.attempt.lose(loss, report)
+
+
+def _relay_all(relay: OutboxRelay) -> None:
+    try:
+        relay.relay_all()
+    finally:
+        db.connections.close_all()
 
 
 def _completed(value: object, control: JobControl) -> object:

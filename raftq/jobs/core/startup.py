@@ -33,12 +33,8 @@ _Raises = Callable[[Mapping[str, Any]], dict[str, Any]]
 _RETRY_SECONDS: Final = Backoff(first=0.1, limit=2.0)
 
 
-async def prepare_queues(queues: TaskQueues, work: Workload) -> dict[str, float]:
-    """Create, raise and check the queues, and return each one's default time limit by its name in the cluster.
-
-    Raises: RaftqError.
-    """
-    time_limits = {}
+async def prepare_queues(queues: TaskQueues, work: Workload) -> None:
+    """Create, raise and check the queues. Raises: RaftqError."""
     for name in work.used_queues:
         # A deletion can take long, and a queue that only gets scheduled runs must not hold up the others.
         queue = await provide_for_worker(queues, name, work, awaits_deletion=name in work.queue_names)
@@ -48,11 +44,9 @@ async def prepare_queues(queues: TaskQueues, work: Workload) -> dict[str, float]
         if problem := plain_queue_problem(queue, queues.settings):
             log.warning("%s, nor scheduled runs. %s", problem, queues.settings.migration(name))
         warn_of(queue_findings(queue, queues.settings, work))
-        time_limits[queue.name] = work.time_limit(queue)
     for each in work.schedules:
         each.schedule.adapt_to = partial(each.set_level_and_key, may_get_own_key=work.may_get_own_key)
         each.schedule.require_encryption = partial(each.require_fit, queues=queues)
-    return time_limits
 
 
 async def provide_for_worker(

@@ -2,7 +2,7 @@
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from queue import SimpleQueue
 
 import django
@@ -10,6 +10,7 @@ import pytest
 from django.conf import settings
 from django.test import override_settings
 from django_shop import BACKEND
+from support.waiting import until
 
 from raftq.contrib.django.management.commands import raftq_worker
 from raftq.embedded.testing import ControlledCluster
@@ -67,10 +68,11 @@ def working(*arguments, default_backoff=False):
     parser = raftq_worker.Command().create_parser("manage.py", "raftq_worker")
     backoff = [] if default_backoff else ["--backoff=10ms"]
     flags = vars(parser.parse_args([*backoff, *arguments]))
-    with ExitStack() as stack, ThreadPoolExecutor(1) as pool:
-        worker = raftq_worker._prepare(flags, stack)
+    with ThreadPoolExecutor(1) as pool:
+        worker = raftq_worker._prepare(flags)
         running = pool.submit(worker.run)
         try:
+            until(lambda: worker._health.is_consuming or (running.done() and not running.result()))
             yield worker
         finally:
             worker.stop()

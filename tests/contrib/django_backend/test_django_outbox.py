@@ -864,3 +864,11 @@ def test_a_plain_queue_that_a_key_fits_takes_only_the_earlier_rows(with_outbox, 
     with with_outbox(queues={"default": {"encrypted": False}}):
         pack.enqueue("declared")
     assert stored() == ["first", "left over", "declared"]
+
+
+def test_a_key_that_its_queue_would_ignore_gets_no_row(with_outbox, client, prefix):
+    client.create_queue(f"{prefix}default", dedup_window="1d")
+    with with_outbox(tasks={pack.module_path: {"key": "{order}"}}), transaction.atomic(DATABASE):
+        with pytest.raises(raftq.InvalidArgument, match="not ordered by key"):
+            pack.enqueue(1)
+        assert not rows.exists()

@@ -38,7 +38,10 @@ def work(monkeypatch):
 
 def seen(result):
     fresh = result.task.get_result(result.id)
-    value = fresh.return_value if fresh.status == "SUCCESSFUL" else None
+    try:
+        value = fresh.return_value
+    except ValueError:
+        value = "lost" if fresh.status == "SUCCESSFUL" else None
     return fresh.status, value, *(error.exception_class for error in fresh.errors)
 
 
@@ -57,7 +60,7 @@ def test_a_result_follows_its_task(configured, work, client, prefix):
         assert seen(gated) == ("SUCCESSFUL", "gated")
         assert seen(results[0]) == ("SUCCESSFUL", "flaky", OSError)
         until(lambda: seen(results[2]) == seen(results[0]))
-        assert seen(results[1]) == ("SUCCESSFUL", None, raftq.MessageTooLarge)
+        assert seen(results[1]) == ("SUCCESSFUL", "lost", raftq.MessageTooLarge)
         with pytest.raises(TaskResultDoesNotExist):
             work.get_result("0" * 32)
     assert client.get_queue(f"{prefix}raftq-results").options["retain_seconds"] == 7_200

@@ -21,7 +21,6 @@ from raftq.client.producing.outgoing import SentBatch
 from raftq.contrib.django import cache_writer, declared, fates
 from raftq.contrib.django.api import base, signals
 from raftq.contrib.django.fates import TaskEnded
-from raftq.worker import shutdown
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
 
@@ -286,7 +285,9 @@ def test_a_value_that_the_cache_refuses_holds_nothing_up(echo, client, queue, mo
     with working():
         until(lambda: client.describe_queue(queue).settled == 2)
     assert len(refused) == cache_writer._REFUSALS_MAX
-    assert (*seen(large), large.return_value) == ("SUCCESSFUL", TaskEnded, None)
+    assert seen(large) == ("SUCCESSFUL", raftq.MessageTooLarge)
+    with pytest.raises(ValueError, match="not stored"):
+        _ = large.return_value
     assert (*seen(small), small.return_value) == ("SUCCESSFUL", "small")
 
 
@@ -314,24 +315,24 @@ def test_a_locked_cache_loses_no_result(echo, client, queue, monkeypatch, raises
 
     monkeypatch.setattr(LocMemCache, "set", store_once_unlocked)
     with working():
-        until(lambda: cache_writer.writer_of("default")._stalled_seconds() > 1.2)
+        until(lambda: cache_writer.writer_of("default").stalled_seconds() > 1.2)
         assert client.describe_queue(queue).settled == 0
         unlocked.set()
         until(lambda: client.describe_queue(queue).settled == 5)
     assert [result.refresh() or result.return_value for result in results] == [*map(str, range(5))]
 
 
-def test_a_stop_writes_what_is_pending(echo, client, queue, monkeypatch):
+def test_a_task_is_not_acknowledged_while_the_cache_is_down(echo, client, queue, monkeypatch, caplog):
     result, store = echo.enqueue("x"), LocMemCache.set
-    unlocked = threading.Event()
-    monkeypatch.setattr(LocMemCache, "set", lambda *given: unlocked.wait(60) and store(*given))
+    is_up = threading.Event()
+    monkeypatch.setattr(LocMemCache, "set", lambda *given: store(*given) if is_up.is_set() else 1 / 0)
     monkeypatch.setattr(cache_writer, "WRITE_TIMEOUT_SECONDS", 0.01)
-    monkeypatch.setattr(shutdown, "_CLOSE_SECONDS_MAX", 60.0)
-    with working():
+    with working() as worker:
+        until(lambda: caplog.text.count("cannot write to the cache") >= 3)
+        assert client.describe_queue(queue).in_flight == 1
+        is_up.set()
         until(lambda: client.describe_queue(queue).settled)
-        (timer := threading.Timer(0.5, unlocked.set)).start()
-    assert result.refresh() or result.return_value == "x"
-    timer.join()
+    assert (*seen(result), result.return_value, worker.stats.succeeded) == ("SUCCESSFUL", "x", 1)
 
 
 def test_a_duplicate_keeps_its_result_when_a_restored_queue_forgets_the_task(

@@ -21,8 +21,7 @@ pytestmark = [
 ]
 
 JOBS = """
-import os, threading, time
-from raftq.contrib.django import cache_writer
+import os, time
 from raftq.contrib.django.api import base
 
 @base.task(delivery_limit=2, backoff="10ms")
@@ -38,13 +37,7 @@ def fatal(): os.kill(os.getpid(), 9)
 def healthy(): time.sleep(0.5)
 
 @base.task
-def outruns_the_cache():
-    writer, stopping = cache_writer.writer_of("default"), threading.Event()
-    flush = writer.flush
-    writer.flush = lambda seconds: (stopping.set(), flush(seconds))
-    writer.submit(lambda: (stopping.wait(), time.sleep(0.5)))
-    cache_writer.WRITE_TIMEOUT_SECONDS = 0.01
-    return "written late"
+def returns(): return "value"
 
 def outcomes(*ids):
     results = map(hung.get_backend().get_result, ids)
@@ -58,6 +51,7 @@ ENV = {"DJANGO_SETTINGS_MODULE": "settings"}
 @pytest.fixture
 def site(tmp_path, raftq_cluster, monkeypatch):
     cache = {"BACKEND": "django.core.cache.backends.filebased.FileBasedCache", "LOCATION": str(tmp_path / "cache")}
+    cache["OPTIONS"] = {"MAX_ENTRIES": 1_000}
     backend = {"BACKEND": BACKEND, "OPTIONS": {"url": raftq_cluster.url, "results": "default"}}
     (tmp_path / "jobs.py").write_text(JOBS)
     (tmp_path / "settings.py").write_text(
@@ -83,13 +77,26 @@ def test_a_killed_task_has_its_own_attempts_and_a_result(site, tmp_path, raftq_c
     assert site.outcomes(*ids) == [["FAILED", "TimeoutError"], ["FAILED", "ProcessDied", "ProcessDied"]]
 
 
-def test_a_handler_process_writes_what_is_pending_when_it_stops(site, tmp_path, raftq_client):
-    result = site.outruns_the_cache.enqueue()
+def test_the_result_of_a_handler_process_is_cached_before_the_ack(site, tmp_path, raftq_client):
+    result = site.returns.enqueue()
     with running("django", "raftq_worker", "--processes=1", env=ENV, cwd=tmp_path) as worker:
         until(lambda: raftq_client.describe_queue("default").settled)
+        result.refresh()
         stop(worker)
-    result.refresh()
-    assert (result.errors, result.return_value) == ([], "written late")
+    assert (result.errors, result.return_value) == ([], "value")
+
+
+@pytest.mark.parametrize(
+    ("kind", "problem"), [("locmem.LocMemCache", "local to a process"), ("filebased.FileBasedCache", "MAX_ENTRIES")]
+)
+@pytest.mark.usefixtures("site")
+def test_a_worker_refuses_a_cache_that_would_lose_results(tmp_path, kind, problem):
+    cache = {"BACKEND": f"django.core.cache.backends.{kind}", "LOCATION": str(tmp_path / "cache")}
+    with (tmp_path / "settings.py").open("a") as settings:
+        settings.write(f"\nCACHES = dict(default={cache})")
+    with running("django", "raftq_worker", "--skip-checks", env=ENV, cwd=tmp_path, stderr=subprocess.PIPE) as worker:
+        assert problem in str(worker.communicate(timeout=60)[1])
+        assert worker.returncode == 1
 
 
 @pytest.mark.soak  # The test of its neighbors checks the same.

@@ -19,10 +19,9 @@ from django_in_process import called, calls, receiving, working
 from support.waiting import until
 
 import raftq
-from raftq.contrib.django import cache_writer, declared
+from raftq.contrib.django import declared
 from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base, signals
 from raftq.contrib.django.queues import BackendQueues
-from raftq.worker import shutdown
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
 
@@ -311,7 +310,9 @@ def test_a_result_follows_its_task(configured):
             gate.set()
             assert (finished(retried).return_value, retried.attempts, len(retried.errors)) == (2, 2, 1)
             assert retried.started_at < retried.last_attempted_at <= retried.finished_at
-            assert finished(opaque).return_value is None
+            assert finished(opaque).status == "SUCCESSFUL"
+            with pytest.raises(ValueError, match="not stored"):
+                _ = opaque.return_value
             assert opaque.errors[0].exception_class is TypeError
         for name in ("missing", "a b", 7, f"{waiting.id}:enqueued"):
             with pytest.raises(TaskResultDoesNotExist):
@@ -326,24 +327,7 @@ def test_a_result_is_kept_for_its_ttl_after_it_is_due(configured, monkeypatch):
         assert (called(), called()) == (3_600, pytest.approx(36_000, abs=100))
 
 
-@pytest.mark.parametrize("hangs", [False, True])
-def test_a_broken_cache_neither_fails_nor_repeats_a_task(configured, client, queue, monkeypatch, caplog, hangs):
-    def broken(*_):
-        gate.wait(None if hangs else 0)
-        raise ConnectionError
-
-    monkeypatch.setattr(LocMemCache, "set", broken)
-    monkeypatch.setattr(cache_writer, "WRITE_TIMEOUT_SECONDS", 0.1)
-    monkeypatch.setattr(shutdown, "_CLOSE_SECONDS_MAX", 2.0)
-    with configured(results="default"), working() as worker:
-        for order in range(3):
-            ship.enqueue(order)
-        until(lambda: client.describe_queue(queue).depth == 0)
-    assert (worker.stats.succeeded, worker.stats.failed) == (3, 0)
-    assert "the cache 'default'" in caplog.text
-
-
-def test_a_write_that_a_database_cache_drops_is_repeated(configured, monkeypatch, caplog):
+def test_a_write_that_a_database_cache_drops_is_repeated(configured, monkeypatch):
     rows, tried = {}, set()
 
     def drop_first(_cache, key, value, _seconds):
@@ -356,7 +340,6 @@ def test_a_write_that_a_database_cache_drops_is_repeated(configured, monkeypatch
     cache = {"BACKEND": "django.core.cache.backends.db.DatabaseCache"}
     with override_settings(CACHES={"default": cache}), configured(results="default"), working():
         assert finished(ship.enqueue(1)).return_value == [1, "eu"]
-    assert "raise MAX_ENTRIES" in caplog.text
 
 
 def test_an_unknown_task_waits_an_hour_without_spending_attempts(configured, client, queue):

@@ -27,8 +27,9 @@ from raftq.base.journal import is_journal, prioritize_unhandled, with_priority
 from raftq.base.platforms import is_posix, require_posix
 from raftq.base.text.parsing import parse_duration
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
+from raftq.contrib.django.checks import cache_problem
 from raftq.contrib.django.declared import tasks_of
-from raftq.contrib.django.deployment import DjangoDeployment, cache_findings
+from raftq.contrib.django.deployment import DjangoDeployment
 from raftq.contrib.django.project import ProjectTasks
 from raftq.contrib.django.reloading import run_reloader
 from raftq.contrib.django.running import DatabaseHook, TaskHandler
@@ -36,15 +37,12 @@ from raftq.contrib.django.schedules import read_schedules
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.checking.assess import assess
 from raftq.jobs.checking.gather import gather
-from raftq.jobs.core.findings import warn_of
-from raftq.jobs.core.startup import prepare_queues, prepare_results
 from raftq.jobs.core.time_limits import require_main_thread, require_stoppable
 from raftq.jobs.core.workload import Workload
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
 from raftq.worker.logs import choose_json
-from raftq.worker.notifying import reporting_through_outage
 from raftq.worker.reloading import follow_reloader
 from raftq.worker.soft_limits import can_interrupt_here
 
@@ -136,21 +134,18 @@ class Command(BaseCommand):
         # Under `call_command`, the process and its service belong to the caller.
         is_service = self._called_from_command_line and is_posix()
         service = ServiceManager.take_from_environment() if is_service else None
-        stack = ExitStack()
         try:
             require_posix("a raftq worker")
             if flags["check"]:
                 self._check_deployment(flags)
                 return
             with _exiting_on_signals():
-                worker = _prepare(flags, stack, owns_process=self._called_from_command_line, service=service)
+                worker = _prepare(flags, owns_process=self._called_from_command_line)
             db.connections.close_all()  # Tasks open connections of their own.
             report = partial(self._report, worker.stats, as_json=flags["json"])
             worker.run_as_command(report, must_return=not self._called_from_command_line, service=service)
         except (RaftqError, ImproperlyConfigured, BadFlag) as error:
             raise CommandError(f"{type(error).__name__}: {error}") from error
-        finally:
-            stack.close()
         if worker.stats.abandoned:
             sys.exit(1)
 
@@ -228,6 +223,10 @@ def _plan(flags: dict[str, Any], *, owns_process: bool) -> _WorkerSetup:
     )
     if not _runs_tasks_on_main_thread(flags, owns_process=owns_process):
         require_main_thread(work.tasks_on(*names))
+    if owns_process and (problem := cache_problem(options.results_cache)):
+        raise InvalidArgument(f'OPTIONS["results"] names the cache {options.results!r}, which {problem}')
+    handler.work = work
+    handler.is_burst = bool(flags["burst"])
     deployment = DjangoDeployment(
         settings=options,
         work=work,
@@ -239,40 +238,11 @@ def _plan(flags: dict[str, Any], *, owns_process: bool) -> _WorkerSetup:
     return _WorkerSetup(worker, handler, deployment)
 
 
-def _prepare(
-    flags: dict[str, Any], stack: ExitStack, *, owns_process: bool = False, service: ServiceManager | None = None
-) -> Worker:
-    """Validate the flags and settings, then create the queues, start the outbox's relay and return the worker."""
-    worker, handler, deployment = _plan(flags, owns_process=owns_process)
-    backend: RaftqBackend = handler.backend
-    options = deployment.settings
-    work = deployment.work
-    require_stoppable(work, options)
-    stack.enter_context(worker.serving_admin())  # Creating the queues waits through an outage.
-    handler.work = work
-    handler.time_limits = _prepare_queues(backend, work, service or ServiceManager())
-    warn_of(cache_findings(options))
-    if options.outbox is not None:
-        for name in work.queue_names:
-            backend.cluster.check_deduplicates(name)
-    for relay in backend.outbox_relays():
-        if flags["burst"]:
-            relay.relay_all()  # Otherwise the queues could be empty while rows are due.
-        stack.enter_context(relay.running())
+def _prepare(flags: dict[str, Any], *, owns_process: bool = False) -> Worker:
+    """Return the worker, unless it could not do what the tasks declare. It creates its queues when it runs."""
+    worker, _, deployment = _plan(flags, owns_process=owns_process)
+    require_stoppable(deployment.work, deployment.settings)
     return worker
-
-
-def _prepare_queues(backend: RaftqBackend, work: Workload, service: ServiceManager) -> dict[str, float]:
-    cluster = backend.cluster
-
-    async def prepare() -> dict[str, float]:
-        async with reporting_through_outage(service):
-            time_limits = await prepare_queues(cluster.queues, work)
-            if backend.settings.results is True:
-                await prepare_results(cluster.queues, cluster.results, work.queue_names)
-        return time_limits
-
-    return cluster.thread.run(prepare())
 
 
 def _runs_tasks_on_main_thread(flags: dict[str, Any], *, owns_process: bool) -> bool:
