@@ -601,16 +601,13 @@ def test_a_worker_relays_after_its_database_has_failed(with_outbox, caplog):
     assert re.search(r"holds 1 tasks, and the oldest has waited 36\d\d s", caplog.text)
 
 
-def test_a_queue_without_a_dedup_window_is_refused(with_outbox, client, prefix, stored):
+def test_a_queue_without_a_dedup_window_takes_tasks_once_a_worker_has_added_one(with_outbox, client, prefix):
     client.create_queue(f"{prefix}default")
     with with_outbox():
-        with pytest.raises(raftq.InvalidArgument, match="--dedup-window"), working():
-            pass
         pack.enqueue(1)
         assert "--dedup-window" in rows.get().error
-        client.update_queue(f"{prefix}default", dedup_window="2h")
-        relay_once()
-    assert stored() == [1]
+        with working():
+            assert called() == 1
 
 
 @pytest.fixture
