@@ -18,7 +18,7 @@ from raftq.base.reserved_names import NO_HANDLER_ERROR_PREFIX
 OVERDUE: Final = "handled for more than "
 """Is in the error of an attempt that has reached its `max_handling_time`."""
 _GIVEN_UP: Final = ": given up, and its on_failure is enqueued"
-"""Ends the error of a job that only waits for its expiry. A run now would follow its own `on_failure`."""
+"""A worker of 0.9.0 ends the error of a job with this, if it has enqueued the `on_failure` ahead of the expiry."""
 
 CLASS_NAME_MAX: Final = 60
 SEALED_BYTES_MAX: Final = (MAX_REASON_BYTES - CLASS_NAME_MAX - len(f": [encrypted:]{_GIVEN_UP}")) // 4 * 3
@@ -32,24 +32,24 @@ def cut_to(text: str, size: int) -> str:
     return text[:size].encode(errors="backslashreplace")[:size].decode(errors="ignore")
 
 
-def as_given_up(error: str) -> str:
-    """Mark a job's last error. It is cut first, because a nack would cut off the mark."""
-    return cut_to(error, MAX_REASON_BYTES - len(_GIVEN_UP)) + _GIVEN_UP
-
-
 def without_given_up(error: str) -> str:
     """Return an error as its task has raised it, because programs compare that text."""
     return error.removesuffix(_GIVEN_UP)
 
 
+def was_given_up(error: str) -> bool:
+    """Whether a job with this last error has had its `on_failure`."""
+    return error.endswith(_GIVEN_UP)
+
+
 def is_given_up(state: str, error: str) -> bool:
     """Whether a message with this state and last error only waits for its expiry."""
-    return state == "delayed" and error.endswith(_GIVEN_UP)
+    return state == "delayed" and was_given_up(error)
 
 
 def with_mark_of(error: str, text: str) -> str:
     """Return `text`, marked as given up if `error` is."""
-    return text + _GIVEN_UP if error.endswith(_GIVEN_UP) else text
+    return text + _GIVEN_UP if was_given_up(error) else text
 
 
 def only_marks(error: str) -> str:

@@ -4,6 +4,7 @@ The handler is synchronous for async tasks too. It returns their coroutines, whi
 one event loop.
 """
 
+import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -11,7 +12,11 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, Final
 
-from raftq import BlockingMessage, QueueClient
+from raftq import BlockingMessage, DeadLetter, QueueClient
+from raftq.base.env import ambient
+from raftq.base.failures import was_given_up
+from raftq.base.task_groups import cancel_all
+from raftq.client.internal.deaths import DeathReports
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.state import deadlock_check
@@ -21,10 +26,14 @@ from raftq.jobs.abandoned import warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
 from raftq.jobs.calls.format import Call, MalformedTask, UnknownTask, decode
 from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_logs import JobRef
+from raftq.jobs.calls.reading import call_in
+from raftq.jobs.calls.seen import job_id_of
 from raftq.jobs.cluster import ClusterBackend, ClusterJobs
 from raftq.jobs.context import Context, Retry, running
 from raftq.jobs.core.arguments import misfit_behind
 from raftq.jobs.core.attempts import call_or_reject, job_options, refuse_generator, wait_for_newer_worker
+from raftq.jobs.core.deaths import DeathWatch, announce_death, error_of
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import NoteWriters
@@ -95,6 +104,9 @@ class JobHandler(SupervisedHandler):
         self._check_blocking: Callable[[], None] = lambda: None
         self._notes: NoteWriters | None = None  # Records schedules and failures for tools.
         self._on_failure: FailureSender | None = None
+        self._reports: DeathReports | None = None
+        self._deaths: DeathWatch | None = None
+        self._background: list[asyncio.Task[None]] = []
         self._has_processes = True  # A handler process never calls `open`.
         self._key_names = settings.key_names()
         self._encryption: dict[int, bool] = {}
@@ -148,13 +160,21 @@ class JobHandler(SupervisedHandler):
         self._check_blocking = deadlock_check(client)
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
         await self._notes.show_prefix()
-        self._flows = FlowConsumer(client, settings, self._tasks)
+        self._reports = DeathReports(client)
+        if any(task.on_failure for task in self._tasks):
+            watched = [name for name in map(settings.queue, work.queue_names) if name not in self.left_out]
+            self._deaths = DeathWatch(self._reports, watched, self._report_dead_letter)
+            self._background.append(asyncio.create_task(self._deaths.run()))
+        self._flows = FlowConsumer(client, settings, self._tasks, self._reports)
         self._flows.start()
 
     async def has_other_work(self) -> bool:
+        if self._deaths is not None and await self._deaths.look():
+            return True
         return self._flows is not None and await self._flows.has_work()
 
     async def close(self, seconds: float) -> None:
+        await cancel_all(self._background)
         if self._notes is not None:
             await self._notes.close(seconds)
 
@@ -192,10 +212,29 @@ class JobHandler(SupervisedHandler):
 
     async def _send_on_failure(self, on_failure: OnFailure, call: Call, message: BaseMessage, error: str) -> None:
         assert self._on_failure is not None
+        assert self._reports is not None
         is_encrypted = self._is_encrypted(call, message)
         outgoing = failure_call(on_failure, call, self._tasks, is_encrypted=is_encrypted)
         failure = Failure(job_id=self.job_id(message), task=call.task, error=error)
-        await self._on_failure.send_until_stored(outgoing, failure, message)
+        await self._on_failure.send_until_stored(outgoing, failure, message.queue)
+        await announce_death(self._reports, message)
+
+    async def _report_dead_letter(self, letter: DeadLetter) -> bool:
+        """Enqueue the `on_failure` of a job that no worker has seen die. False leaves it to another worker."""
+        assert self._on_failure is not None
+        assert self.monitor is not None
+        call = call_in(letter.body)
+        if call is None or was_given_up(letter.error):
+            return True
+        task = self._tasks.get(call.task)
+        if task is None:  # In a deploy, a newer worker may know it.
+            return ambient.wall_seconds() - letter.died_at > self._settings.unknown_task_timeout
+        if task.on_failure is None or await self.monitor.has_abort(JobRef.of_letter(call, letter)):
+            return True
+        outgoing = failure_call(task.on_failure, call, self._tasks, is_encrypted=bool(self._key_names))
+        failure = Failure(job_id=str(job_id_of(letter)), task=call.task, error=error_of(letter))
+        await self._on_failure.send(outgoing, failure, letter.queue)
+        return True
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
         if self._notes is not None:

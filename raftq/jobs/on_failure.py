@@ -1,4 +1,4 @@
-"""Enqueues a task's `on_failure` when a worker dead-letters its job, or knows that the job will expire.
+"""Enqueues a task's `on_failure` before a worker dead-letters its job, or else from the dead letter (`deaths`).
 
 Rules:
 1. The call is stored before the job is settled, so a crash repeats the job and loses no call.
@@ -24,7 +24,6 @@ from raftq.base.env import ambient
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.text.commands import queue_command
 from raftq.base.text.parsing import parse_size
-from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import OVERHEAD_BYTES
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
@@ -192,32 +191,38 @@ class FailureSender:
         accept_as_it_is(self._client, target)
         await check_may_send(self._client, target.name)
 
-    async def send_until_stored(self, outgoing: OutgoingCall, failure: Failure, message: BaseMessage) -> None:
-        """Send the call, and retry whatever the error (rule 2). `message` is that of the failed job."""
-        job_id = escape(failure.job_id)
+    async def send_until_stored(self, outgoing: OutgoingCall, failure: Failure, queue: str) -> None:
+        """Send the call, and retry whatever the error (rule 2). `queue` is that of the failed job."""
         logged_at = -math.inf
         for pause in _RETRY_SECONDS.pauses():
             try:
-                sent = await self._send_once(outgoing, failure, message)
+                await self.send(outgoing, failure, queue)
             except RaftqError as error:
-                self._queues.forget(outgoing.queue_name)  # An operator may replace it.
                 if ambient.monotonic_seconds() - logged_at >= _LOG_EVERY_SECONDS:
                     logged_at = ambient.monotonic_seconds()
                     log.error(
                         "the job %s stays in flight until its on_failure, %s, is enqueued: %s",
-                        job_id,
+                        escape(failure.job_id),
                         outgoing.call.task,
                         escape(describe(error)),
                     )
                 await asyncio.sleep(pause)
             else:
-                # With the call's own id, a duplicate only shows that an earlier try was stored.
-                is_dropped = sent.receipt.duplicate and sent.outgoing.dedup_id != outgoing.call.id
-                log_on_failure(outgoing, job_id, is_dropped=is_dropped)
                 return
 
-    async def _send_once(self, outgoing: OutgoingCall, failure: Failure, message: BaseMessage) -> SentCall:
-        source = await self._queues.summary(self._queues.settings.queue_name(message.queue))
+    async def send(self, outgoing: OutgoingCall, failure: Failure, queue: str) -> None:
+        """Send the call once. `queue` is that of the failed job. Raises: RaftqError."""
+        try:
+            sent = await self._store(outgoing, failure, queue)
+        except RaftqError:
+            self._queues.forget(outgoing.queue_name)  # An operator may replace it.
+            raise
+        # With the call's own id, a duplicate only shows that an earlier try was stored.
+        is_dropped = sent.receipt.duplicate and sent.outgoing.dedup_id != outgoing.call.id
+        log_on_failure(outgoing, escape(failure.job_id), is_dropped=is_dropped)
+
+    async def _store(self, outgoing: OutgoingCall, failure: Failure, queue: str) -> SentCall:
+        source = await self._queues.summary(self._queues.settings.queue_name(queue))
         if source.config.get("encrypted"):
             # The client sends to whichever queue has the name now, and that may not be encrypted.
             self._queues.forget(outgoing.queue_name)

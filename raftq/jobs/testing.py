@@ -16,7 +16,6 @@ from typing import Any, Final, TypeVar
 from raftq import MessageStatus
 from raftq.base.endings import UNHANDLED
 from raftq.base.env import ambient
-from raftq.base.failures import as_given_up, is_given_up
 from raftq.base.ids import Offset
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import duration_us
@@ -142,6 +141,8 @@ class _RecordedJob:
         if self.now.state in _WAITING and ambient.wall_seconds() >= self._expires_at:
             state: Final = "discarded" if self._discards_expired else "dead"
             self.now = MessageStatus(state, "expired", self.now.error)
+            if state == "dead":
+                self._report_failure()
 
     async def status(self) -> MessageStatus:
         self.expire_if_due()
@@ -156,7 +157,7 @@ class _RecordedJob:
         if not self._can_run_early:
             raise InvalidArgument("a queue with timestamp order or SQS semantics cannot run a job early")
         self.expire_if_due()
-        if self.now.state != "delayed" or is_given_up(self.now.state, self.now.error):
+        if self.now.state != "delayed":
             return False
         self.now = MessageStatus("ready", "", self.now.error, self.now.delivery_count)
         return True
@@ -223,15 +224,11 @@ class _RecordedJob:
         else:
             until = ambient.wall_seconds() + duration_us(nack["delay"], "delay") / SECOND
             self.now = MessageStatus("delayed", "", nack["reason"], deliveries, until)
-            if self._failures and until >= self._expires_at and self._task.on_failure is not None:
-                self._report_failure()
-                error = as_given_up(nack["reason"])
-                self.now = MessageStatus("delayed", "", error, deliveries, until)
 
     def _report_failure(self) -> None:
         if self._task.on_failure is not None:
             outgoing = failure_call(self._task.on_failure, decode(self._body), self._tasks, is_encrypted=False)
-            failure = Failure(job_id=self.id, task=self.task_name, error=self.now.error)
+            failure = Failure(job_id=self.id, task=self.task_name, error=self.now.error or self.now.reason)
             self._send_on_failure(outgoing, failure)
 
     def call(self) -> object:

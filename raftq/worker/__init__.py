@@ -13,7 +13,6 @@ event loop does all I/O with the cluster, so that a busy handler cannot delay ac
     main_thread  gives the main thread to the handler of a process with one slot
     jobs         options for single jobs, and the hook that stores their results
     retries      the pause before the next attempt, and the limit on attempts
-    expiry       predicts when a queue will expire a job
     failures     logs failures, and reports them to error trackers
     soft_limits  interrupts a job at its soft time limit
     burst        decides when a worker with `burst` stops

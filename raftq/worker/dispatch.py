@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq import Consumer
 from raftq.base.env import ambient
-from raftq.base.failures import OVERDUE, as_given_up
+from raftq.base.failures import OVERDUE
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import cancel_all
 from raftq.base.text.parsing import duration_us
@@ -28,7 +28,6 @@ from raftq.federation.internal.workers import PolledParts
 from raftq.worker import failures
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.control import JobControl
-from raftq.worker.expiry import expiry, own_expiry
 from raftq.worker.health import QueueJobs, WorkerHealth
 from raftq.worker.jobs import (
     JobEnding,
@@ -37,6 +36,7 @@ from raftq.worker.jobs import (
     ProcessDied,
     SupervisedHandler,
     close,
+    has_expired,
     is_last_attempt,
     options_of,
     runs_alone,
@@ -60,9 +60,6 @@ _SETTLING_MAX: Final = 256
 
 _DYING_SECONDS: Final = 1.0
 """After this time in `job_dying`, a job frees its slot."""
-
-_EXPIRY_MARGIN_SECONDS: Final = 0.25
-"""A retry that is due this close to its job's expiry may not reach a worker in time."""
 
 PolledConsumer = Consumer[Any] | PolledParts  # The latter consumes a federated queue.
 
@@ -139,12 +136,6 @@ class DispatchedJob:
     supervised: SupervisedHandler | None = None
     delivery_limit: int = 0
     """The lower of the task's limit and the queue's; 0 for none."""
-    is_expiring: bool = False
-    """Whether the job has failed, and will expire before its next attempt."""
-    is_given_up: bool = False
-    """Whether `job_dying` reports its failure ahead of that expiry, so that nobody may run it early."""
-    earlier_error: str = ""
-    """The last error of its earlier attempts. It is read only for an expiring job whose attempt has none."""
 
     @property
     def control(self) -> JobControl:
@@ -583,8 +574,7 @@ class JobDispatcher:
         nack = job.own_nack
         with suppress(StaleReceipt):  # The handler's own settlement is under way, and stands.
             if nack is not None and consumer.is_unsettled(job.message):
-                error = _stored_error(job, _last_error(job, reason))
-                await consumer.settle_nack([job.message], **(nack | {"reason": error}))
+                await consumer.settle_nack([job.message], **(nack | {"reason": _reason_of(nack)}))
             else:
                 await self._settle(consumer, job, report, reason, delay)
 
@@ -605,14 +595,9 @@ class JobDispatcher:
             job.own_nack = how
             if _is_fatal(consumer, job, how):
                 failures.log_death(job.label, _reason_of(how), is_rejected=how["reject"])
-            else:
-                delay = _predict_expiry(consumer, job, delay, has_failed=how["count"])
-                if how["count"]:
-                    _log_retry(consumer, job, _reason_of(how), delay)
-                if job.is_expiring:
-                    job.own_nack = how | {"delay": delay}
-        is_final = job.is_expiring or _is_fatal(consumer, job, job.own_nack)
-        return is_final and job.supervised.job_dying(message) is not None
+            elif how["count"]:
+                _log_retry(consumer, job, _reason_of(how), delay)
+        return _is_fatal(consumer, job, job.own_nack) and job.supervised.job_dying(message) is not None
 
     async def _before_dead_letter(
         self, consumer: PolledConsumer, job: DispatchedJob, reason: Outcome, *, is_stuck: bool
@@ -632,9 +617,8 @@ class JobDispatcher:
 
         timer = self._loop.call_later(_DYING_SECONDS, free_slot)
         try:
-            if job.is_expiring and not _own_error(job, reason) and self._monitoring is not None:
-                job.earlier_error = await self._monitoring.last_error(job.message)
-            await self._store(consumer, job, work(_last_error(job, reason)))
+            error = str(reason) if job.own_nack is None else _reason_of(job.own_nack)
+            await self._store(consumer, job, work(error))
         finally:
             timer.cancel()
 
@@ -674,8 +658,7 @@ class JobDispatcher:
         if not consumer.is_unsettled(message):
             return
         if reason == NOT_STARTED:
-            error = _stored_error(job, NOT_STARTED)
-            await consumer.settle_nack([message], delay=delay, reason=error, count=False, reject=False)
+            await consumer.settle_nack([message], delay=delay, reason="", count=False, reject=False)
             return
         # A handler process has the application's tracer, so it reports this span itself.
         with nullcontext() if self._runner.is_isolated else settle_span(message, reason):
@@ -685,22 +668,20 @@ class JobDispatcher:
             is_rejected = report.is_rejected or job.options.is_last_attempt
             error = str(reason)
             if job.supervised is not None and not _dead_reason(consumer, job, report):
-                error = _stored_error(job, error)
                 _log_retry(consumer, job, reason, delay)
             # A thread that has exceeded its time limit may still be working on it.
             message.source.lose(message.offset, "the worker has nacked it")
             await consumer.settle_nack([message], delay=delay, reason=error, count=True, reject=is_rejected)
 
     def _next_delay(self, consumer: PolledConsumer, job: DispatchedJob, report: JobReport, reason: Outcome) -> float:
-        """Return the delay of the worker's nack, if one follows, and note whether the job expires first."""
+        """Return the delay of the worker's nack, if one follows."""
         if reason is None or job.own_nack is not None or not consumer.is_unsettled(job.message):
             return 0.0
         if reason == NOT_STARTED:
-            return _predict_expiry(consumer, job, report.retry_delay or 0, has_failed=False)
+            return report.retry_delay or 0.0
         if report.is_rejected or job.options.is_last_attempt:
             return 0.0
-        delay = report.retry_delay or self._delay(consumer, job)
-        return _predict_expiry(consumer, job, delay, has_failed=True)
+        return report.retry_delay or self._delay(consumer, job)
 
     def _delay(self, consumer: PolledConsumer, job: DispatchedJob) -> float:
         """The seconds until the next attempt. With 0, the queue applies its own backoff."""
@@ -723,29 +704,10 @@ def _outcome_without_run(consumer: PolledConsumer, job: DispatchedJob) -> Outcom
         loss = ProcessDied(WORKER_DIED)
         failures.log_loss(job.label, loss)
         return KilledOutcome.by(loss)
-    config = consumer.info.config
-    if options.expires and own_expiry(job.message, options, config) <= ambient.wall_seconds():
+    if has_expired(job.message, options, consumer.info.config):
         job.report.retry_delay = 1 / SECOND  # The queue's timers run before it can return.
         return NOT_STARTED
     return None
-
-
-def _predict_expiry(consumer: PolledConsumer, job: DispatchedJob, delay: float, *, has_failed: bool) -> float:
-    """Set `is_expiring` for a job that is requeued with this delay, and return the delay to use.
-
-    If a job with work in `job_dying` might expire just around its retry, the retry is put off beyond the
-    expiry. Otherwise the job could expire unreported, or run after its failure was reported.
-    """
-    if job.supervised is None or not (has_failed or job.message.failures):
-        return delay
-    seconds_left = expiry(job.message, job.options, consumer.info.config) - ambient.wall_seconds()
-    longest = delay or (queue_pause(consumer.info.config, job.message) if has_failed else 0.0)
-    may_expire = longest + _EXPIRY_MARGIN_SECONDS >= seconds_left
-    if may_expire and job.supervised.job_dying(job.message) is not None:
-        delay = max(delay, max(seconds_left, 0) + _EXPIRY_MARGIN_SECONDS)
-        job.is_given_up = seconds_left > 0
-    job.is_expiring = delay >= seconds_left
-    return delay
 
 
 def _dead_reason(consumer: PolledConsumer, job: DispatchedJob, report: JobReport) -> str:
@@ -768,54 +730,32 @@ def _reason_of(nack: NackOptions) -> str:
     return nack["reason"] or "the application has nacked its message"
 
 
-def _own_error(job: DispatchedJob, reason: Outcome) -> str:
-    """Return the error of this attempt. A postponement has none."""
-    return str(reason or "") if job.own_nack is None else job.own_nack["reason"]
-
-
-def _last_error(job: DispatchedJob, reason: Outcome) -> str:
-    """Return the error of a job that has failed for good."""
-    if error := _own_error(job, reason) or job.earlier_error:
-        return error
-    if job.own_nack is not None:
-        return _reason_of(job.own_nack)
-    return "the job expires before its next attempt"
-
-
-def _stored_error(job: DispatchedJob, error: str) -> str:
-    """Return the error with which the job is requeued."""
-    return as_given_up(_last_error(job, error)) if job.is_given_up else error
-
-
 def _log_ending(consumer: PolledConsumer, job: DispatchedJob, report: JobReport, reason: Outcome) -> bool:
     """Log a dead-lettered job or a late failure, and return whether the job has failed for good.
 
     Error trackers are told only of a final failure without an exception, because they know of the others.
     """
     if job.own_nack is not None:
-        is_final = job.is_expiring or _is_fatal(consumer, job, job.own_nack)
+        is_final = _is_fatal(consumer, job, job.own_nack)
         if is_final and reason is None:
             failures.tell_trackers(job.label, failures.JobDied(_reason_of(job.own_nack)))
         return is_final
     if not reason:
-        return job.is_expiring
+        return False
     is_dead = bool(_dead_reason(consumer, job, report))
-    is_final = is_dead or job.is_expiring
     if not consumer.is_unsettled(job.message):
         failures.log_late_failure(job.label, reason)
     elif is_dead:
         failures.log_death(job.label, reason, is_rejected=report.is_rejected)
-    if is_final and report.retry_delay is not None:
+    if is_dead and report.retry_delay is not None:
         failures.tell_trackers(job.label, failures.JobDied(reason))
-    return is_final
+    return is_dead
 
 
 def _log_retry(consumer: PolledConsumer, job: DispatchedJob, reason: str, delay: float) -> None:
     """Log when the failed job runs again. With a `delay` of 0, the queue chooses the backoff and its jitter."""
     of_queue = queue_pause(consumer.info.config, job.message)
-    if job.is_expiring:
-        failures.log_expiry(job.label, reason)
-    elif delay or not of_queue:
+    if delay or not of_queue:
         failures.log_retry(job.label, reason, delay, is_exact=True)
     else:
         failures.log_retry(job.label, reason, of_queue, is_exact=False)

@@ -112,12 +112,6 @@ def log_retry(label: JobLabel, error: str, seconds: float, *, is_exact: bool) ->
     )
 
 
-def log_expiry(label: JobLabel, error: str) -> None:
-    """Log that a failed job expires before its retry. No worker sees the expiry, so this is its last line."""
-    error = _shown(error)
-    log.error("%s failed, and expires before its next attempt: %s", str(label), error, extra=label.extra(error=error))
-
-
 def log_death(label: JobLabel, error: str, *, is_rejected: bool) -> None:
     error = _shown(error)
     cause = "rejected" if is_rejected else "delivery_limit"

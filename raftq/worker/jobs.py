@@ -4,12 +4,15 @@
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from raftq import QueueClient
+from raftq.base.env import ambient
+from raftq.base.env.clock import mocked_offset
+from raftq.base.limits import SECOND
 from raftq.client.internal.messages import BaseMessage, NackOptions
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
@@ -145,7 +148,7 @@ class SupervisedHandler(ABC):
         return ""
 
     def job_dying(self, message: BaseMessage) -> Callable[[str], Awaitable[None]] | None:
-        """Return the work, if any, that must be done before a failed job becomes a dead letter or expires.
+        """Return the work, if any, that must be done before a failed job becomes a dead letter.
 
         The work takes the job's last error. The rules of `job_ended` apply, and the application's own
         reject waits for it too.
@@ -196,6 +199,16 @@ def runs_alone(handler: SupervisedHandler | None, message: BaseMessage) -> bool:
     if not message.source.suspicion:
         return False
     return message.source.must_run_alone or options_of(handler, message).is_last_attempt
+
+
+def has_expired(message: BaseMessage, options: JobOptions, config: Mapping[str, Any]) -> bool:
+    """Return whether the job's `expires` has ended while it waited in this worker, in a queue with these options."""
+    if options.expires is None:
+        return False
+    due_at = options.due_at or message.timestamp + config.get("delay_us", 0) / SECOND
+    received_at = (message.source.received_us + mocked_offset()) / SECOND
+    # If it has ended before the delivery, the job was redriven, or this clock is ahead.
+    return received_at < due_at + options.expires <= ambient.wall_seconds()
 
 
 def is_last_attempt(message: BaseMessage, delivery_limit: int | None) -> bool:

@@ -61,10 +61,6 @@ class JobMonitor(Protocol):
         """Cancel an aborted job that is back in its queue."""
         ...
 
-    async def last_error(self, message: BaseMessage) -> str:
-        """Return the last error of the job's earlier attempts, or "" if it is unknown."""
-        ...
-
     def progress_store(self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]) -> ProgressStore: ...
 
 
@@ -95,7 +91,6 @@ class AbortsAndProgress:
         self._prefetched = asyncio.Queue[BaseMessage]()
         """Aborted jobs that were taken out of a consumer's buffer."""
         self.wait_until_ready = monitor.wait_until_ready
-        self.last_error = monitor.last_error
 
     async def follow_aborts(self) -> None:
         await self._monitor.run(self._apply_aborts)

@@ -16,11 +16,9 @@ from jobs_world import working
 from support.waiting import until
 
 from raftq import AsyncClient
-from raftq.client.results import MessageStatus
 from raftq.errors import InvalidArgument, InvalidCall, JobFailed, MessageTooLarge
 from raftq.jobs import Jobs, Retry, current
 from raftq.jobs.calls.run_now import RunNow
-from raftq.jobs.outcomes import FinishedJob, result_of
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs
@@ -291,79 +289,30 @@ def test_an_invalid_nack_fails_only_its_job(jobs, caplog, how):
     assert death.error.startswith("InvalidArgument")
 
 
-@pytest.mark.parametrize(
-    ("expires", "line"), [("20m", "failed, and expires before its next attempt"), ("2h", "failed; next attempt in")]
-)
-def test_the_log_promises_no_attempt_after_the_expiry(jobs, caplog, expires, line):
-    job = jobs.task(name="charge", expires=expires, backoff="1h")(fail).enqueue(17)
-    jobs.worker(burst=True).run()
-    assert f"(job {job.id}, attempt 1 of 70) {line}" in caplog.text
-
-
 def retry_tomorrow(order):
     raise Retry("1d")
 
 
-def nack_until_tomorrow(order):
-    current().message.nack(delay="1d")
+def give_up(client, queue, **options):
+    """Nack the next job as a worker of 0.9.0 does once it has enqueued the `on_failure` ahead of an expiry."""
+    messages = client.receive(queue, max_messages=1, wait=10)
+    client.nack(messages, reason="ValueError: declined: given up, and its on_failure is enqueued", **options)
 
 
-@pytest.mark.parametrize("function", [fail, retry_tomorrow, nack, nack_until_tomorrow])
-@pytest.mark.parametrize(
-    ("expires", "message_ttl", "expected"), [("20m", None, [17]), (None, "20m", [17]), ("2d", "2d", [])]
-)
-def test_on_failure_follows_the_last_attempt_before_an_expiry(create, function, expires, message_ttl, expected):
-    jobs = create(queue_options={"backoff": "1h", "message_ttl": message_ttl})
-    charge, noted = declare(jobs, function, expires=expires)
+def test_a_given_up_job_reports_its_error_and_gets_no_second_on_failure(jobs, client, prefix):
+    charge, noted = declare(jobs, expires="3s")
     job = charge.enqueue(17)
-    jobs.worker(burst=True).run()
-    assert (noted, job.status().state) == (expected, "delayed")
-    assert job.run_now() == (not noted)
-
-
-@pytest.mark.parametrize("is_own_nack", [False, True])
-def test_a_job_that_is_postponed_past_its_expiry_keeps_its_last_error(jobs, is_own_nack):
-    errors = []
-    note = jobs.task(name="note")(lambda: errors.append(current().failure.error))
-
-    @jobs.task(name="charge", on_failure=note, expires="2h", backoff="1h")
-    def charge():
-        if current().attempt == 1:
-            raise ValueError("declined")
-        if not is_own_nack:
-            raise Retry("1d", count=False)
-        current().message.nack(delay="1d", count=False)
-
-    job = charge.enqueue()
-    jobs.worker(burst=True).run()
-    assert job.run_now()
-    jobs.worker(burst=True).run()
-    assert errors == [job.status().error] == ["ValueError: declined"]
-    assert not job.run_now()
-
-
-def test_a_given_up_job_reports_the_error_of_its_task(create, client, prefix):
-    def decline(order):
-        raise ValueError("declined")
-
-    jobs = create(queue_options={"backoff": "1h", "message_ttl": "20m"})
-    charge, noted = declare(jobs, decline)
-    job = charge.enqueue(17)
-    jobs.worker(burst=True).run()
-    assert noted == [17]
+    give_up(client, prefix + "default", delay="1h")
     assert job.status().error == "ValueError: declined"
-    assert asyncio.run(job.astatus()) == job.status()
-    [stored] = client.message_status(prefix + "default", [(0, 0)])
-    expired = FinishedJob(MessageStatus("dead", "expired", stored.error), None)
+    wait_until_dead(job)
     with pytest.raises(JobFailed) as failure:
-        result_of(job.id, expired, keeps_result=False, declares_value=False)
+        job.result()
     assert failure.value.error == "ValueError: declined"
+    jobs.worker(burst=True).run()
+    assert noted == []
 
 
-def test_no_tool_runs_a_job_early_after_its_on_failure(create, cluster, prefix):
-    def fail_at_length(order):
-        raise ValueError("é" * 2_000)
-
+def test_no_tool_runs_a_job_early_after_its_on_failure(create, client, cluster, prefix):
     async def run_retrying():
         async with AsyncClient(cluster.url) as tool:
             request = RunNow(tool)
@@ -371,17 +320,19 @@ def test_no_tool_runs_a_job_early_after_its_on_failure(create, cluster, prefix):
             return request
 
     jobs = create(queue_options={"backoff": "1h", "message_ttl": "20m"})
-    charge, _ = declare(jobs, fail_at_length)
+    charge, _ = declare(jobs)
     given_up = charge.enqueue(17)
-    jobs.task(name="unreported")(fail).enqueue(18)
+    give_up(client, prefix + "default", delay="1h")
+    charge.enqueue(18)
     jobs.worker(burst=True).run()
     request = asyncio.run(run_retrying())
     assert request.skipped == {given_up.id: "given_up"}
-    assert request.by_task == {"unreported": 1}
+    assert request.by_task == {"charge": 1}
+    assert not given_up.run_now()
 
 
 @pytest.mark.parametrize(("expires", "attempts"), [("20m", 1), ("60h", 3)])
-def test_the_testing_mode_has_on_failure_before_an_expiry(expires, attempts):
+def test_the_testing_mode_has_on_failure_after_an_expiry(expires, attempts):
     jobs = Jobs()
     charge, noted = declare(jobs, retry_tomorrow, expires=expires)
     with jobs.testing() as recorded:

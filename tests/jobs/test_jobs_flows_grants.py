@@ -198,8 +198,8 @@ def test_run_now_on_a_known_job_needs_only_the_manage_grant(site, permission):
     owner.jobs.worker(burst=True).run()
     if permission == "receive":
         found = [operator.jobs.get(job.id) for job in found]
-    given_up, scheduled = found
-    assert (given_up.run_now(), scheduled.run_now()) == (False, True)
+    retrying, scheduled = found
+    assert (retrying.run_now(), scheduled.run_now()) == (True, True)
     assert not site.refusals()
 
 

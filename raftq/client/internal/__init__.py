@@ -12,6 +12,7 @@ The interface is the names in each module's `__all__`:
 - `requests`, `raising`: send a request for which there is no public call.
 - `stored`, `logs`, `message_walk`: read messages by position, in pages or by state, without delivering them.
 - `waiting`, `waking`: wait until messages are finished, and end their delays.
+- `deaths`: list the dead letters that no worker has reported, and record the reports.
 - `messages`: copy messages, and choose how they are acked.
 - `deliveries`: schedule, watch and lease deliveries whose handlers run elsewhere.
 - `schedules`: read and write the cluster's records of schedules.

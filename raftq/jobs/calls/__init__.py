@@ -21,6 +21,7 @@ Listing and finding
     census       counts each task's jobs within a time limit
     successes    finds recent successes in a queue's log
     finding      finds a job by its id
+    copies       finds the copy of a job that has returned from a dead-letter queue
     resolving    finds the message or the job that a user has named
     situation    reads one job's progress, pending abort and failing line of code
     member_errors  reads the errors of a flow's failed jobs, with the reader's grants

@@ -21,12 +21,15 @@ from raftq.client.internal.message_walk import MessageStateRange, MessageWalker,
 from raftq.client.internal.results import UNKNOWN
 from raftq.client.internal.stored import read_stored
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound
+from raftq.jobs.calls.copies import CopySearch
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.format import Call
 from raftq.jobs.calls.ids import JobId, not_found
+from raftq.jobs.calls.job_logs import place_of
 from raftq.jobs.calls.job_state import JobState, latest_record, state_of
 from raftq.jobs.calls.log_names import is_application_log
 from raftq.jobs.calls.member_errors import MemberErrors
+from raftq.jobs.calls.progress import first_job
 from raftq.jobs.calls.records import ResultRecord, state_at
 from raftq.jobs.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
 from raftq.jobs.calls.seen import STATES, MessageLocation, SeenJob, in_own_queue
@@ -163,10 +166,14 @@ class JobFinder:
             return None
         if dead_letter := await self._first(legs, lambda job: job.id == job_id):
             return dead_letter
+        copies = CopySearch(self._client, job_id, first and first_job(first.held.message))
+        found = await copies.latest(searches_backlog=True)
+        if found is not None and (copy := await self.at(place_of(found.message))) is not None:
+            is_forwarded = copy.detail.reason == FORWARDED
+            return (await self._first(legs, lambda job: job.id == copy.id) if is_forwarded else None) or copy
+        # The copy may be in the dead-letter queue too, and no longer in the log of its own queue.
         call_id = job_id.token if first is None else first.call.id
-        if not call_id:
-            return None
-        return await self._search([job_id.queue], lambda job: job.call.id == call_id)
+        return await self._first(legs, lambda job: job.call.id == call_id) if call_id else None
 
     async def _search(self, names: list[str], matches: Callable[[SeenJob], bool]) -> SeenJob | None:
         """Look at failing jobs, then at backlogs, and then at the newest finished jobs."""

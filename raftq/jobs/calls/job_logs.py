@@ -18,7 +18,7 @@ from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
 import msgspec
 
-from raftq import QueueSummary
+from raftq import DeadLetter, QueueSummary
 from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.client import tracing
 from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
@@ -27,7 +27,7 @@ from raftq.client.internal.requests import BaseClient
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 from raftq.jobs.calls.borrowed_keys import accept_as_it_is, borrow_key, names_with_keys, sealed_for
 from raftq.jobs.calls.decoding import decode_record
-from raftq.jobs.calls.format import Call, call_id
+from raftq.jobs.calls.format import Call, call_id, call_id_at
 from raftq.jobs.calls.log_encryption import must_encrypt
 from raftq.jobs.calls.log_names import RESULTS_LOG, create_command
 from raftq.jobs.calls.ownership import belongs_to, by_name, owner_of
@@ -55,6 +55,11 @@ class JobRef(msgspec.Struct, frozen=True):
     def of_message(cls, message: BaseMessage) -> Self | None:
         call = call_in(message.body)
         return None if call is None else cls.of(call, message)
+
+    @classmethod
+    def of_letter(cls, call: Call, letter: DeadLetter) -> Self:
+        place = MessageLocation(letter.queue, letter.partition, letter.offset)
+        return cls(place, call_digest(call_id_at(call, place, letter.timestamp)), letter.timestamp)
 
     @classmethod
     def of_seen(cls, job: SeenJob) -> Self:

@@ -11,6 +11,7 @@ queues         sends calls, and creates queues on first use
 deduplication  sends a call again whose dedup id belongs to a cancelled or expired job
 result_log     the log that stores results
 note_writers   records a worker's schedules and the source lines of failures, for the CLI and the UI
+deaths         finds the dead jobs that no worker has seen die
 monitor        connects a worker to the logs of aborts and of progress
 federated_monitor  does so in each cluster of a federation
 abort_watch    follows the log of aborts, and cancels aborted jobs

@@ -13,6 +13,7 @@ Rules:
 5. A job that cannot be cancelled is requeued once, and then rejected. Otherwise it would be redelivered for
    ever, and block its key. The job's last error tells any worker that it was requeued once.
 6. A log that is still a standby copy counts as down, because a promotion opens the queues one by one.
+7. An abort also applies to the copy that a retry from a dead-letter queue sends, as it does after a redrive.
 """
 
 import asyncio
@@ -24,11 +25,13 @@ from typing import Final
 from raftq import QueueSummary
 from raftq.base.backoff import Backoff
 from raftq.base.endings import DELIVERY_LIMIT, TTL_EXPIRED
+from raftq.base.reserved_names import FIRST_JOB_HEADER
 from raftq.client.internal.message_walk import MessageStateRange
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.calls.aborts import AbortLog
 from raftq.jobs.calls.job_logs import JobRef, ended_jobs, place_of, runnable_job
+from raftq.jobs.calls.progress import first_job
 from raftq.jobs.calls.queue_lookup import may_exist
 from raftq.jobs.calls.seen import MessageLocation
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
@@ -44,6 +47,8 @@ _LOOKUP_TIMEOUT_SECONDS: Final = 2.0
 """How long an outage may hold up the jobs of an application that may have no aborts at all."""
 _SWEEP_SECONDS: Final = Backoff(first=1.0, limit=15.0)
 
+_REMEMBERED_MAX: Final = 50_000
+
 _LACKS_PERMISSION: Final = "aborted, but its worker needs the send permission on the queue to cancel it"
 _HAS_OTHER_SUBSCRIPTIONS: Final = "aborted; it can be cancelled only if no other subscription has received it"
 
@@ -58,6 +63,8 @@ class AbortWatch:
         self._tail = LogTail(log)
         self._pending: dict[MessageLocation, JobRef] = {}
         """By `place` (queue, partition and offset). A `JobRef` adds a digest of the call, as places are reused."""
+        self._remembered: dict[JobRef, None] = {}
+        """The latest aborts, also of jobs that have left their queues (rule 7)."""
         self._is_forbidden = False
         self._is_missing = False
         self._found_at = math.inf
@@ -72,7 +79,10 @@ class AbortWatch:
 
     def is_aborted(self, message: BaseMessage) -> bool:
         job = self._pending.get(place_of(message)) if self._pending else None
-        return job is not None and job == JobRef.of_message(message)
+        if job is not None and job == JobRef.of_message(message):
+            return True
+        is_copy = bool(self._remembered) and FIRST_JOB_HEADER in message.headers
+        return is_copy and first_job(message) in self._remembered
 
     async def follow(self, on_abort: Callable[[], None]) -> None:
         while True:
@@ -112,6 +122,9 @@ class AbortWatch:
                 async for record, _ in records:
                     if record.job.place.queue in self._queues:
                         self._pending[record.job.place] = record.job
+                        self._remembered[record.job] = None
+                        if len(self._remembered) > _REMEMBERED_MAX:
+                            del self._remembered[next(iter(self._remembered))]
                         self._has_new_abort.set()
                         on_abort()
             self._is_ready.set()
@@ -119,7 +132,11 @@ class AbortWatch:
     async def look_up(self, message: BaseMessage) -> bool:
         """Ask the cluster whether the job is aborted, without relying on what was read so far (rule 2)."""
         job = JobRef.of_message(message)
-        if job is None or self._is_forbidden:
+        return job is not None and await self.has_abort(job)
+
+    async def has_abort(self, job: JobRef) -> bool:
+        """Return whether the log has an abort of the job."""
+        if self._is_forbidden:
             return False
         while True:
             try:

@@ -89,9 +89,6 @@ class FederatedMonitor:
     async def cancel(self, message: BaseMessage) -> None:
         await self._on_all(lambda monitor: monitor.cancel(message))
 
-    async def last_error(self, message: BaseMessage) -> str:
-        return await self._on_own(message, lambda monitor: monitor.last_error(message)) or ""
-
     def progress_store(self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]) -> ProgressStore:
         del message, is_held
         raise AssertionError("only Django's tasks run in a federation, and they have no progress")

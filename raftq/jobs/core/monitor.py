@@ -5,16 +5,13 @@ The generic worker (`raftq.worker`) knows only the `JobMonitor` protocol. This i
 """
 
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from typing import Any
 
-from raftq.base.failures import without_given_up
 from raftq.base.task_groups import together
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
-from raftq.errors import RaftqError
 from raftq.jobs.calls.aborts import abort_log
-from raftq.jobs.calls.job_logs import ApplicationInfo, JobRef, runnable_job
+from raftq.jobs.calls.job_logs import ApplicationInfo, JobRef
 from raftq.jobs.calls.progress import first_job, progress_log
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.log_tail import RecordRenewer
@@ -38,12 +35,13 @@ class ApplicationMonitor:
         self._client = client
         self._aborts = AbortWatch(aborts, queues)
         # A renewer rewrites the records of unfinished jobs before retention deletes them.
-        self._abort_renewal = RecordRenewer(aborts, queues, removes_ended=True)
+        self._abort_renewal = RecordRenewer(aborts, queues, removes_ended=True, follows_letters=True)
         self._progress = CheckedProgressLog(progress)  # It checks permissions and encryption.
         self._progress_renewal = RecordRenewer(progress, queues, follows_letters=True)
         self.wait_until_ready = self._aborts.wait_until_ready
         self.is_aborted = self._aborts.is_aborted
         self.look_up = self._aborts.look_up
+        self.has_abort = self._aborts.has_abort
 
     async def run(self, on_abort: Callable[[], None]) -> None:
         await together(
@@ -60,13 +58,6 @@ class ApplicationMonitor:
 
     async def cancel(self, message: BaseMessage) -> None:
         await self._aborts.finish(_job_in(message))
-
-    async def last_error(self, message: BaseMessage) -> str:
-        job = JobRef.of_message(message)
-        with suppress(RaftqError):
-            if job is not None and (held := await runnable_job(self._client, job)) is not None:
-                return without_given_up(held.detail.error)
-        return ""
 
     def progress_store(self, message: BaseMessage, is_held: Callable[[], Awaitable[bool]]) -> AttemptProgress:
         """Return one attempt's store. `is_held` confirms that this worker still has the job in flight."""

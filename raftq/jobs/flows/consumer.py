@@ -16,12 +16,13 @@ from functools import lru_cache, partial
 from itertools import chain
 from typing import Any, Final
 
-from raftq import QueueSummary
+from raftq import DeadLetter, QueueSummary
 from raftq.base.env import ambient
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import DEFAULTS
 from raftq.base.task_groups import at_most, cancel_all
 from raftq.client import tracing
+from raftq.client.internal.deaths import DeathReports
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.waiting import MessageWaits
 from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StaleReceipt
@@ -34,6 +35,8 @@ from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_logs import lend_key
 from raftq.jobs.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
 from raftq.jobs.calls.queue_lookup import may_exist
+from raftq.jobs.calls.seen import job_id_of
+from raftq.jobs.core.deaths import DeathWatch, error_of
 from raftq.jobs.core.monitor import application_with
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
@@ -44,7 +47,7 @@ from raftq.jobs.flows.leases import FlowLease, FlowLeases, WorkerFull
 from raftq.jobs.flows.queues import provide_journal
 from raftq.jobs.flows.requeues import LeaveToOthers, RequeueDelays
 from raftq.jobs.flows.runner import FlowRunner, RunnerServices
-from raftq.jobs.flows.sending import TargetQueues
+from raftq.jobs.flows.sending import CannotSend, TargetQueues, on_failure_call
 from raftq.jobs.flows.successes import FlowSuccesses, save_dead_flows
 from raftq.jobs.outcomes import UNFINISHED, latest_outcome
 from raftq.worker.logs import describe, escape, log
@@ -70,8 +73,9 @@ _WARN_EVERY_SECONDS: Final = 600
 class FlowConsumer:
     """Receives and runs a worker's flows on the client's thread. No method raises a `RaftqError`."""
 
-    def __init__(self, client: BaseClient[Any], settings: Settings, tasks: TaskRegistry) -> None:
+    def __init__(self, client: BaseClient[Any], settings: Settings, tasks: TaskRegistry, reports: DeathReports) -> None:
         self._client = client
+        self._reports = reports
         self._settings = settings
         self._application = application_with(settings)._replace(declared_queues=tasks.declared_queues)
         self._name = settings.queue(FLOWS_QUEUE)
@@ -87,6 +91,8 @@ class FlowConsumer:
         self._dead_check: asyncio.Task[None] | None = None
         self._successes: dict[FlowLease, FlowSuccesses] = {}
         self._is_refused = False
+        self._deaths = DeathWatch(reports, [self._name], self._report_dead_letter)
+        self._journal: QueueSummary | None = None
 
     def start(self) -> None:
         self._background.append(self._loop.create_task(self._run()))
@@ -151,6 +157,9 @@ class FlowConsumer:
     async def _receive_for_a_while(self) -> None:
         services, journal = await self._prepare()
         self._is_refused = False
+        if self._journal is None:
+            self._background.append(self._loop.create_task(self._deaths.run()))
+        self._journal = journal
         if self._dead_check is None or self._dead_check.done():
             self._dead_check = self._loop.create_task(self._check_dead_flows(services, journal))
         until = self._loop.time() + _CHECK_SECONDS
@@ -187,6 +196,28 @@ class FlowConsumer:
             log.exception("cannot record the successes of dead flows")
         await asyncio.sleep(services.look_seconds)
 
+    async def _report_dead_letter(self, letter: DeadLetter) -> bool:
+        """Enqueue the `on_failure` of a flow that its queue has ended, as by an expiry. Raises: RaftqError, Unsent."""
+        assert self._journal is not None
+        flow = job_id_of(letter)
+        try:
+            plan = decode_plan(letter.body)
+        except MalformedTask:
+            return True
+        if flow is None or plan.on_failure is None:
+            return True
+        journal = FlowJournal(self._client, self._application, self._journal, flow)
+        await journal.read()
+        if journal.state.is_aborted:
+            return True
+        cause = error_of(letter) if journal.state.death is None else journal.state.death.cause
+        try:
+            death = f"died at {letter.died_at}"
+            await self._queues.send(await on_failure_call(self._targets, journal, plan, cause, death, plan.headers))
+        except CannotSend as error:
+            log.error("the on_failure of the flow %s cannot be sent: %s", escape(str(flow)), escape(str(error)))
+        return True
+
     async def _prepare(self) -> tuple[RunnerServices, QueueSummary]:
         """Check the grants, the key and the logs. Return what the runners share, and the journal."""
         client, settings = self._client, self._settings
@@ -213,6 +244,7 @@ class FlowConsumer:
             targets=self._targets,
             results=self._results,
             waits=self._waits,
+            reports=self._reports,
             results_seconds=retention,
             unknown_task_timeout=settings.unknown_task_timeout,
         )
@@ -277,6 +309,8 @@ class FlowConsumer:
         with suppress(AccessDenied, QueueNotFound):
             flows = await self._client.describe_queue(self._name)
             if flows.ready and not flows.config.get("paused"):
+                return True
+            if self._journal is None or await self._deaths.look():
                 return True
         return self._leases.busy > 0
 

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from raftq.base.backoff import Backoff
 from raftq.base.endings import REJECTED
+from raftq.client.internal.deaths import DeathReports
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.waiting import MessageWaits
 from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
@@ -35,6 +36,7 @@ from raftq.jobs.calls.flows.journal import FlowJournal, now, read_results
 from raftq.jobs.calls.flows.members import FlowMember, find_in_doubt, record_found
 from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan
 from raftq.jobs.calls.flows.state import Blocked, Died, Reported, Retried, Unrecorded, Waiting
+from raftq.jobs.core.deaths import announce_death
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.flows.endings import NO_RECORD, describe_failures, without_outcome
 from raftq.jobs.flows.leases import FlowLease, WorkerFull
@@ -64,6 +66,7 @@ class RunnerServices(NamedTuple):
     targets: TargetQueues
     results: ResultLog
     waits: MessageWaits
+    reports: DeathReports
     results_seconds: float
     """How long the log of results retains a record."""
     unknown_task_timeout: float
@@ -331,6 +334,8 @@ class FlowRunner:
                     cause = f"its on_failure cannot be sent: {error}; {cause}"
             await journal.append(Reported())
         await self._store(self._own_outcome().failed(REJECTED, cause, ""))
+        if self._plan.on_failure is not None:
+            await announce_death(self._services.reports, self._lease.message)
         await self._client.nack([self._lease.message], reject=True, reason=cause)
         log.error("the flow %s is dead: %s", escape(str(journal.flow)), escape(cause))
 

@@ -310,36 +310,44 @@ class FlowCalls:
 
     async def send_on_failure(self, cause: str) -> None:
         """Send the `on_failure` call for the flow's current failure, at least once, as for a task."""
-        planned = self._plan.on_failure
-        assert planned is not None
-        queues = await self._targets.check([planned.queue], self._plan)
-        await self._targets.count_fitting(queues[planned.queue], [planned])
-        death = f"{planned.call.id}/{self._journal.state.retries}"
-        call_id = hashlib.sha256(death.encode(errors="backslashreplace")).hexdigest()[:32]
-        call = replace(planned.call, id=call_id)
-        outgoing = outgoing_of(planned, call, dedup_id=call_id, headers=self._headers)
-        # The errors of encrypted jobs must not be stored in the clear.
-        if queues[planned.queue].config.get("encrypted") or not await self._has_encrypted_failure():
-            errors = MemberErrors(self._journal.client, self._journal.application)
-            cause = await errors.added_to(cause)
-        failure = Failure(job_id=str(self._journal.flow), task=FLOW_TASK, error=cause)
-        outgoing = with_failure(outgoing, failure, call_bytes_max(queues[planned.queue].config))
+        death = str(self._journal.state.retries)
+        outgoing = await on_failure_call(self._targets, self._journal, self._plan, cause, death, self._headers)
         await self._lease.confirm()
         try:
             await self._targets.queues.send(outgoing)
         except RaftqError as error:
             raise send_error(error) from error
 
-    async def _has_encrypted_failure(self) -> bool:
-        """Return whether a member that has not succeeded is, or may be, in an encrypted queue."""
-        journal = self._journal
-        members = members_of(journal, self._plan)
-        if any(member.planned.queue in self._plan.encrypted_queues for member in members):
-            return True
-        for queue in by_queue(members):
-            try:
-                if (await journal.client.get_queue(queue)).config.get("encrypted"):
-                    return True
-            except (AccessDenied, InvalidQueueName, QueueNotFound):
+
+async def on_failure_call(
+    targets: TargetQueues, journal: FlowJournal, plan: FlowPlan, cause: str, death: str, headers: dict[str, str] | None
+) -> OutgoingCall:
+    """Return a flow's `on_failure` call. `death` tells this death from the flow's others, for the dedup id.
+
+    Raises: CannotSend, Unsent, RaftqError.
+    """
+    planned = plan.on_failure
+    assert planned is not None
+    queue = (await targets.check([planned.queue], plan))[planned.queue]
+    await targets.count_fitting(queue, [planned])
+    call_id = hashlib.sha256(f"{planned.call.id}/{death}".encode(errors="backslashreplace")).hexdigest()[:32]
+    outgoing = outgoing_of(planned, replace(planned.call, id=call_id), dedup_id=call_id, headers=headers)
+    # The errors of encrypted jobs must not be stored in the clear.
+    if queue.config.get("encrypted") or not await _has_encrypted_failure(journal, plan):
+        cause = await MemberErrors(journal.client, journal.application).added_to(cause)
+    failure = Failure(job_id=str(journal.flow), task=FLOW_TASK, error=cause)
+    return with_failure(outgoing, failure, call_bytes_max(queue.config))
+
+
+async def _has_encrypted_failure(journal: FlowJournal, plan: FlowPlan) -> bool:
+    """Return whether a member that has not succeeded is, or may be, in an encrypted queue."""
+    members = members_of(journal, plan)
+    if any(member.planned.queue in plan.encrypted_queues for member in members):
+        return True
+    for queue in by_queue(members):
+        try:
+            if (await journal.client.get_queue(queue)).config.get("encrypted"):
                 return True
-        return False
+        except (AccessDenied, InvalidQueueName, QueueNotFound):
+            return True
+    return False

@@ -18,6 +18,12 @@ CARD = "Card4111"
 NUMBERS = count()
 
 
+def as_given_up(error):
+    """Mark an error as a worker of 0.9.0 does."""
+    mark = ": given up, and its on_failure is enqueued"
+    return failures.cut_to(error, MAX_REASON_BYTES - len(mark)) + mark
+
+
 class Declined(Exception):
     """Its name does not look like that of an exception."""
 
@@ -89,7 +95,7 @@ def shown_errors(world, name, **options):
                 (f"Declined: {CARD}", False, "Declined: [encrypted]"),
                 (f"NotLoadedError: {CARD}", False, "NotLoadedError: [encrypted]"),
                 (worker_errors.UNKNOWN_TASK + CARD, False, "UnknownTask: [encrypted]"),
-                (failures.as_given_up(CARD), False, failures.as_given_up("[encrypted]")),
+                (as_given_up(CARD), False, as_given_up("[encrypted]")),
                 (worker_errors.HANDLER_DIED + CARD, False, "[encrypted]"),
                 (worker_errors.WORKER_DIED, True, worker_errors.WORKER_DIED),
                 (f"{failures.OVERDUE}0.5 s", False, f"{failures.OVERDUE}0.5 s"),
@@ -107,7 +113,7 @@ def test_only_the_key_shows_more_than_the_class_and_the_marks(world, fail, text,
 
 
 def test_a_long_error_is_cut_before_it_is_encrypted(world):
-    text = failures.as_given_up("A" * 55 + "Error: \ud800" + "é" * MAX_REASON_BYTES)
+    text = as_given_up("A" * 55 + "Error: \ud800" + "é" * MAX_REASON_BYTES)
     name = failed_queue(world, nacking(text))
     [error] = shown_errors(world, name, encryption_keys={name: KEY})
     assert failures.is_given_up("delayed", error)
@@ -169,7 +175,7 @@ def test_a_diagnosis_counts_encrypted_errors_by_their_class(world):
     [
         (f"ValueError: {CARD}", ""),
         (worker_errors.UNKNOWN_TASK + CARD, worker_errors.UNKNOWN_TASK),
-        (failures.as_given_up(CARD), failures.as_given_up("")),
+        (as_given_up(CARD), as_given_up("")),
     ],
 )
 def test_a_status_has_no_error_text_without_the_permission_to_receive(world, text, for_senders):

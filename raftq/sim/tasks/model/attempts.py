@@ -8,6 +8,7 @@ from raftq.sim.tasks.model.allowances import Allowance
 from raftq.sim.tasks.model.catalog import DAY, DELIVERY_LIMIT, SLOTS
 from raftq.sim.tasks.model.history import Alarm, Call, History, RecordedRun, WorkerLife
 from raftq.sim.tasks.model.verdict import Verdict
+from raftq.sim.tasks.model.views import may_be_dead
 
 _START_SECONDS: Final = 3
 """A ready job starts within this time if a worker has a free slot."""
@@ -110,10 +111,7 @@ def _check_alarm(history: History, verdict: Verdict, alarm: Alarm) -> None:
     call = history.calls[alarm.token]
     verdict.require("values arrive", alarm.values == call.values, call, alarm)
     runs = history.runs_of(call.token)
-    has_failed = any(run.has_failed and run.ended <= alarm.at for run in runs)
-    is_dead = causes.has_spent_attempts(history, call, alarm.at) or verdict.allows(
-        Allowance.ON_FAILURE_AHEAD_OF_EXPIRY, call.declared.expires and has_failed
-    )
+    is_dead = may_be_dead(history, verdict, call, alarm.at)
     verdict.require("on_failure needs a failure", is_dead, call, alarm)
     for run in runs:
         is_unasked = not causes.is_retried(history, call, call.began, run.began)

@@ -37,31 +37,12 @@ def _check_agreement(history: History, verdict: Verdict, look: Look) -> None:
         return
     if "forgotten" in {look.outcome, after} and look.ended - call.began >= DAY:
         return  # The queue, the dead-letter queue and the results each forget at their own time.
-    has_copy = history.configuration.has_dead_letter_queue and causes.is_retried(history, call, 0, look.ended)
-    agrees = (
-        look.outcome == after
-        or _is_awaiting_outcome(history, verdict, look)
-        or (has_copy and look.outcome == "failed" and _may_stay_dead(history, verdict, look))
-    )
+    agrees = look.outcome == after or _is_awaiting_outcome(history, verdict, look)
     verdict.require("a job has one state", agrees, call, look, f"the tool shows {after}")
     if look.status is not None:
         # `result` and the tool differ only by an allowance, which then covers either answer.
         is_same = look.status in {look.outcome, after}
         verdict.require("a status is the job's state", is_same, call, look, look.status)
-
-
-def _may_stay_dead(history: History, verdict: Verdict, look: Look) -> bool:
-    """Return whether a `Job` may be dead although the tools have found its copy in another state."""
-    call = history.calls[look.token]
-    _, copy = look.shown
-    declared = call.declared
-    has_link = declared.keeps_result and not (declared.has_dedup_id or declared.is_unique)
-    has_result_expired = causes.has_succeeded(history, call, look.ended - DAY)
-    return (
-        verdict.allows(Allowance.OLD_JOB_STAYS_DEAD, copy != "succeeded")
-        or verdict.allows(Allowance.OLD_JOB_MISSES_SUCCESS, not has_link)
-        or verdict.allows(Allowance.OLD_JOB_FORGETS_SUCCESS, has_result_expired)
-    )
 
 
 def _is_awaiting_outcome(history: History, verdict: Verdict, look: Look) -> bool:
@@ -172,10 +153,6 @@ def _check_on_failure(history: History, verdict: Verdict, look: Look) -> None:
     tokens = {each.token for each in history.sharing_job(call)}
     is_told = (
         any(alarm.token in tokens and alarm.job_id == look.job_id for alarm in history.alarms)
-        or verdict.allows(
-            Allowance.EXPIRY_HAS_NO_ON_FAILURE,
-            causes.may_have_expired(history, call, look.ended) and look.reason != "rejected",
-        )
         or verdict.allows(Allowance.UNKNOWN_TASK_HAS_NO_ON_FAILURE, causes.has_waited_out(history, call, look.ended))
         or verdict.allows(Allowance.ABORTED_JOB_IS_DEAD, causes.is_asked_to_stop(history, call, look.ended))
     )
