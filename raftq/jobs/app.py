@@ -298,13 +298,13 @@ class Jobs:
     ) -> Task[..., Any]:
         """Return a task to enqueue without importing its code. This application's workers do not run it.
 
-        The sender applies the options below, so repeat those that the task declares.
+        Its calls take only keywords. The sender applies the options below, so repeat those that the task declares.
 
         Args:
             name: The name that its workers know, such as "billing.charge".
             queue: The name of its queue, without the prefix.
             priority: As for `task`.
-            key: As for `task`. A format string names keyword arguments, or positions such as "{0}".
+            key: As for `task`. A format string names keyword arguments.
             dedup_id: Given like `key`.
             unique: Given like `key`.
             expires: As for `task`.

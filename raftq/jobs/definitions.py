@@ -19,15 +19,15 @@ from raftq.base.endings import REJECTED
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.errors import InvalidArgument, InvalidCall
-from raftq.jobs.calls.format import PRIORITY_MAX, Call, encode, scoped_dedup_id
+from raftq.jobs.calls.format import PRIORITY_MAX, Call, argument_names, encode, scoped_dedup_id
 from raftq.jobs.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE
 from raftq.jobs.core.arguments import CallVerdict, judge_call, misfit_before_call
 from raftq.jobs.core.attempts import EXPIRES
-from raftq.jobs.core.binding import SentParameters, result_hint
+from raftq.jobs.core.binding import result_hint
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.task_options import DeclaredTask
-from raftq.jobs.core.template_fields import determines
+from raftq.jobs.core.template_fields import arguments_in, determines
 from raftq.jobs.core.typed_calls import fill_template, types_digest, write_arguments
 from raftq.jobs.core.wanted import QueueUse, new_queue
 from raftq.jobs.core.workload import TaskSchedule
@@ -75,6 +75,11 @@ class TaskDefinition(DeclaredTask):
         self.check_templates()
         self._check_unique()
         self.schedule(settings)
+
+    def _check_template(self, template: object, name: str) -> None:
+        super()._check_template(template, name)
+        if self.is_remote and any(field.isdecimal() for field in arguments_in(template, name)):
+            raise InvalidArgument(f'a remote task takes only keywords, so its {name} names them, as in "{{order}}"')
 
     def _check_unique(self) -> None:
         if self.unique is None:
@@ -129,9 +134,21 @@ class TaskDefinition(DeclaredTask):
         error_class = status.error.partition(":")[0]
         return error_class not in _names_with_subclasses(self.reject_on)
 
-    def sent_parameters(self, call: Call) -> SentParameters:
-        sent = super().sent_parameters(call)
-        return sent._replace(other_parameters=()) if self.is_remote else sent
+    def call_with(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Call:
+        """Raises: InvalidCall for a remote task's positional argument, whose parameter only its worker knows."""
+        if self.is_remote and args:
+            problem = f"{self.name} is remote, so pass its arguments by keyword, as in enqueue(order=7)"
+            raise with_value_free(InvalidCall(problem), problem)
+        return super().call_with(args, kwargs)
+
+    def by_keyword(self, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return all arguments of a call by name, for a remote `on_failure`. Raises: InvalidCall."""
+        names = argument_names(self.call_with(args, kwargs))
+        if len(names) < len(args):
+            problem = f"a remote task takes keywords, and not every argument of {self.name} has a certain name"
+            problem += "; pass them by keyword"
+            raise with_value_free(InvalidCall(problem), problem)
+        return dict(zip(names, args, strict=True)) | kwargs
 
     def types_digest(self, call: Call) -> str:
         """Return a digest of the types that this version of the task gives the call's arguments."""

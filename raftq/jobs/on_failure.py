@@ -28,9 +28,8 @@ from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import OVERHEAD_BYTES
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.jobs.calls.borrowed_keys import accept_as_it_is
-from raftq.jobs.calls.format import Call, encode, other_parameters
-from raftq.jobs.calls.seen import argument_names
-from raftq.jobs.core.arguments import misfit_before_call, misfit_of_order
+from raftq.jobs.calls.format import Call, encode
+from raftq.jobs.core.arguments import misfit_before_call, misfit_of_names
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues
 from raftq.jobs.core.startup import is_draining, provide_for_worker, through_outage
 from raftq.jobs.core.workload import Workload
@@ -135,10 +134,11 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry, *, is_e
         failed_job=None,
         flow=None,
     )
-    # `on_failure` may have an order of its own, so the sender's counts only if the failed task's has changed.
+    # `on_failure` may have names of its own. They replace the sender's only if the failed task still has those.
     failed = tasks.get(call.task)
-    is_reordered = failed is not None and misfit_of_order(failed, call) is not None
-    sent = other.sent_parameters(copy)
+    if not other.is_remote and failed is not None and misfit_of_names(failed, call) is None:
+        own = other.call_with(call.args, call.kwargs)
+        copy = replace(copy, argument_names=own.argument_names, other_parameters=own.other_parameters)
     return OutgoingCall(
         queue_name=on_failure.queue_name,
         call=copy,
@@ -147,8 +147,6 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry, *, is_e
         may_get_own_key=True,  # A queue that is ordered by key gives it a unique one.
         dedup_id=None,
         acks="quorum",
-        argument_names=tuple(argument_names(call)) if is_reordered else sent.argument_names,
-        other_parameters=other_parameters(call) if is_reordered else sent.other_parameters,
     )
 
 

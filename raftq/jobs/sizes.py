@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from raftq.client.internal.settings import OVERHEAD_BYTES
-from raftq.jobs.calls.format import shortest_body
 from raftq.jobs.core.queues import OutgoingCall, check_size
 from raftq.jobs.on_failure import check_failure_size
 
@@ -19,6 +18,5 @@ def check_call_size(outgoing: OutgoingCall, options: Mapping[str, Any]) -> None:
         added_bytes += _TOKEN_BYTES
     if options.get("encrypted"):
         added_bytes += OVERHEAD_BYTES
-    body = shortest_body(outgoing.call, outgoing.body)
-    check_size(body, options.get("max_message_bytes"), added_bytes=added_bytes)
+    check_size(outgoing.body, options.get("max_message_bytes"), added_bytes=added_bytes)
     check_failure_size(outgoing, options)

@@ -13,7 +13,7 @@ from raftq.base.limits import MAX_KEY_BYTES, SECOND
 from raftq.base.text.parsing import Duration, Moment, duration_us, parse_timestamp_us, shown
 from raftq.client.internal.sending import check_send
 from raftq.errors import InvalidArgument, InvalidCall
-from raftq.jobs.calls.format import Call, encode, shortest_body, with_arguments_of
+from raftq.jobs.calls.format import Call, encode, with_arguments_of
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.task_options import key_bytes
@@ -68,7 +68,7 @@ class Task(Generic[Arguments, Result]):
         """Have a worker make this call. It returns once a majority of the nodes has stored the job.
 
         Args:
-            *args: The task's positional arguments.
+            *args: The task's positional arguments. A remote task takes none.
             **kwargs: Its keyword arguments.
 
         Raises:
@@ -154,7 +154,9 @@ class Task(Generic[Arguments, Result]):
 
     def _encode(self, args: tuple[Any, ...], kwargs: dict[str, Any], failed: TaskDefinition | None) -> OutgoingCall:
         task, overrides = self._definition, self._overrides
-        given = Call(task=task.name, args=list(args), kwargs=kwargs)
+        if task.is_remote and failed is not None:
+            args, kwargs = (), failed.by_keyword(args, kwargs)
+        given = task.call_with(args, kwargs)
         # A stored job may be beyond the limits, and its failure must still be reported.
         if failed is None:
             _check_limits(given)
@@ -169,8 +171,7 @@ class Task(Generic[Arguments, Result]):
                 problem = f"the on_failure of {task.name} must take the same arguments"
                 refusal = InvalidCall(f"{problem}: {error}")
                 raise with_value_free(refusal, f"{problem}: {value_free_text(error)}") from None
-            failure_body = shortest_body(failure.call, failure.body)
-            failure_bytes = max(len(failure_body), failure.failure_bytes)
+            failure_bytes = max(len(failure.body), failure.failure_bytes)
         delay = overrides.delay or None
         call = replace(
             written,
@@ -194,7 +195,6 @@ class Task(Generic[Arguments, Result]):
         if unique is None and task.unique is not None and key is not None:
             # It matches no other call, but a later one of its key must not be coalesced into a job before it.
             unique = call.id
-        sent = task.sent_parameters(call)
         return OutgoingCall(
             queue_name=queue_name,
             call=call,
@@ -205,8 +205,6 @@ class Task(Generic[Arguments, Result]):
             unique=unique,
             headers=trace_headers(),
             failure_bytes=failure_bytes,
-            argument_names=sent.argument_names,
-            other_parameters=sent.other_parameters,
             # Without a key, it then waits for no other job in an ordered queue.
             may_get_own_key=True,
             dedup_id=call.dedup_id,

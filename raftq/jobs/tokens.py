@@ -24,7 +24,7 @@ from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import Conflict
 from raftq.jobs.absorbing import UniqueCallProperties
-from raftq.jobs.calls.format import Call
+from raftq.jobs.calls.format import Call, argument_names, other_parameters
 from raftq.jobs.core.arguments import judge_call
 from raftq.jobs.definitions import TaskDefinition
 
@@ -68,9 +68,10 @@ class UniqueToken(NamedTuple):
         return self.types == task.types_digest(call)
 
     def _other_parameters(self, task: TaskDefinition) -> list[str]:
-        """Return those that this version still has. The final "*" stands for a "*rest" that it has lost."""
-        names = task.parameter_names
-        return [name for name in names if _digest(self.text, name) in self.parameter_digests] + ["*"]
+        """Return the names behind the digests. One that this version has lost becomes "*", which it cannot match."""
+        own = (*task.parameters.positional, *task.parameters.by_name)
+        names = {_digest(self.text, name): name for name in own}
+        return [names.get(digest, "*") for digest in self.parameter_digests]
 
 
 def _digest(token_text: str, parameter: str) -> str:
@@ -83,10 +84,9 @@ def new_token(call: Call, terms: UniqueCallProperties, task: TaskDefinition, now
     layout = json.dumps([len(call.args), list(call.kwargs)])
     if len(layout) > _LAYOUT_BYTES_MAX:
         layout = ""
-    sent = task.sent_parameters(call)
-    others = tuple(_digest(call.id, name) for name in sent.other_parameters)
+    others = tuple(_digest(call.id, name) for name in other_parameters(call))
     types = _types_of(call, task)
-    return UniqueToken(call.id, now, layout, terms, types, sent.argument_names, others)
+    return UniqueToken(call.id, now, layout, terms, types, tuple(argument_names(call)), others)
 
 
 def _types_of(call: Call, task: TaskDefinition) -> str:

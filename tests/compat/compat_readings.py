@@ -15,6 +15,7 @@ import raftq
 from raftq.jobs import Jobs
 from raftq.jobs.calls.format import decode
 from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.typed_calls import fill_template
 from raftq.jobs.outcomes import JobOutcome, decode_outcome
 
 SIGNATURES = [
@@ -80,6 +81,11 @@ def versions(group):
     return [(function, CALLS) for function in functions]
 
 
+def id_with_numbers(value):
+    """The text of "{value}". As the template of an id, that would be refused for a member's number."""
+    return fill_template("{value}", [], {"value": value}, [value])
+
+
 def send(url, prefix, group):
     """Return each stored call with its sender's number, key and `unique` identity, and its result's record."""
     stored = []
@@ -87,8 +93,9 @@ def send(url, prefix, group):
         for number, (function, calls) in enumerate(versions(group)):
             jobs = Jobs(url, queue_prefix=prefix + group, queue_options={"ordering": "key"})
             template = "{value}" if group == "typed" else lambda *args, **kwargs: f"{args}{kwargs}"
-            task = jobs.task(name=f"t{number}", key=template, dedup_id=template)(function)
-            unique = jobs.task(name="unique", unique=template)(function)
+            id_template = template if group == "plain" else id_with_numbers
+            task = jobs.task(name=f"t{number}", key=template, dedup_id=id_template)(function)
+            unique = jobs.task(name="unique", unique=id_template)(function)
             for args, kwargs in calls:
                 try:
                     task.enqueue(*args, **kwargs)

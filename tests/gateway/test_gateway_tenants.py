@@ -169,7 +169,7 @@ def open_bank(world):
     first = pay.enqueue(SECRET)
     keyless = world.jobs(token, queue_prefix="bank.")
     with suppress(RaftqError), keyless.flow() as plain:  # It must not leave plain logs behind.
-        plain.add(keyless.remote("echo"), 1)
+        plain.add(keyless.remote("echo"), value=1)
     with jobs.flow() as ended:
         ended.add(pay, SECRET)
         ended.then(pay, SECRET)

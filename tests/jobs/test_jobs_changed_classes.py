@@ -18,13 +18,15 @@ import jobs_world as world
 import msgspec
 import pydantic
 import pytest
-from jobs_versions import REMOTE, as_argument, as_result, body_of
+from jobs_versions import REMOTE, as_argument, as_result, body_of, taking
 from jobs_world import working
 from support.waiting import until
 from typing_extensions import TypedDict
 
+from raftq.errors import MessageTooLarge
 from raftq.jobs import InvalidCall, JobFailed
-from raftq.jobs.calls.format import body_with_digest, decode, encode, shortest_body
+from raftq.jobs.calls.format import decode, encode_stored
+from raftq.jobs.core.typed_calls import read_arguments
 from raftq.jobs.outcomes import JobOutcome, without_shape
 from raftq.jobs.values.hints import TypeHint
 from raftq.jobs.values.shapes import shape_digest
@@ -736,43 +738,41 @@ def test_a_call_that_does_not_fit_keeps_its_names_for_on_failure(create):
     assert not seen
 
 
-def test_a_shape_makes_no_call_or_result_too_large(create):
+def test_a_shape_makes_no_result_too_large_and_is_never_left_out_of_a_new_call(create):
     limit = {"max_message_bytes": 2000}
     jobs = create(queues={"default": limit}, results_options=limit)
     cls = record("Long" * 100, action=Old, text=str)
 
     @jobs.task(name="echo", keep_result=True)
-    def echo(value: cls) -> cls:
-        return value
+    def echo(value: cls, length: int) -> cls:
+        return cls(value.action, "x" * length)
 
-    value = cls(Old.REMIND, "x" * 1600)
-    with jobs.batch() as batch:
-        batch.add(echo, value)
-    sent = [*batch.jobs, echo.enqueue(value)]
+    large = cls(Old.REMIND, "x" * 1600)
+    with pytest.raises(MessageTooLarge):
+        echo.enqueue(large, 0)
+    job = echo.enqueue(cls(Old.REMIND, ""), 1600)
     jobs.worker(burst=True).run()
-    assert [job.result(timeout=60) for job in sent] == [value, value]
+    assert job.result(timeout=60) == large
 
     deployed = create(queues={"default": limit}, results_options=limit)
     changed = record("Long" * 100, action=New, text=str)
 
     @deployed.task(name="echo", keep_result=True)
-    def echo_changed(value: changed) -> changed:
-        return value
+    def echo_changed() -> changed: ...
 
-    waiting = echo.enqueue(value)
-    deployed.worker(burst=True).run()
-    assert "its classes have changed" in waiting.status().error
     with pytest.raises(JobFailed, match="its classes have changed"):
-        deployed.get(sent[0].id).result(timeout=60)
+        deployed.get(job.id).result(timeout=60)
+
+
+def test_stored_work_without_room_for_its_shapes_is_guarded_by_their_digest():
+    body = body_of(Old.REMIND, Old)
+    guarded = decode(encode_stored(decode(body), len(body) - 1))
+    assert read_arguments(guarded, taking(Old)).args == [Old.REMIND]
+    with pytest.raises(InvalidCall, match="its classes have changed"):
+        read_arguments(guarded, taking(New))
 
 
 def test_a_digest_takes_no_more_room_than_no_shape():
-    body = body_of(Old.REMIND, Old)
-    call = decode(body)
-    guarded = body_with_digest(call)
-    assert len(guarded) <= len(shortest_body(call, body))
-    passed_on = decode(guarded)
-    assert shortest_body(passed_on, encode(passed_on)) == shortest_body(call, body)
     stored = JobOutcome(task="give", id="1").encode_with(Old.REMIND, TypeHint(Old))
     bare = JobOutcome(task="give", id="1", value=Old.REMIND.value, is_typed=True)
     assert len(without_shape(stored)) <= len(bare.encode())

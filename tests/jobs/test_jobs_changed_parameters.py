@@ -1,6 +1,5 @@
 """A deploy changes a task's parameters or classes: what its worker does, and that the check has said so."""
 
-import enum
 import inspect
 import json
 import random
@@ -16,7 +15,6 @@ from support.waiting import until
 
 import raftq
 from raftq.jobs import JobFailed, current
-from raftq.jobs.calls.flows.plan import decode_plan
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs
@@ -62,18 +60,23 @@ def texts(jobs, kind="problem"):
         ("user, notify, *rest", "user, *rest", False),
         ("user, *rest", "user, purge=0, *rest", False),
         ("user, account", "user, tenant=0, account=0", False),
-        ("user, notify=0, purge=0", "user, tell=0, purge=0", True),
-        ("user, notify=0, purge=0", "user, notify=0", True),
+        ("user, notify", "user, hard_delete=0", False),
+        ("user, notify=0, purge=0", "user, notify=0, purge=0, more=0", True),
+        ("user, *rest", "user, *rest, purge=0", True),
         ("user, notify", "user, notify, purge=0", True),
-        ("user, notify", "*args, **kwargs", True),
-        ("user, *rest", "user, notify", True),
-        ("user, *rest", "user, *more", True),
+        ("user, notify", "*args, **kwargs", False),
+        ("user, *rest", "user, notify", False),
+        ("user, *rest", "user, *more", False),
     ],
 )
-def test_a_job_waits_unless_its_argument_keeps_its_parameter(create, old, new, runs):
-    job = create().task(name="task")(taking(old)).enqueue("ada", True)
+@pytest.mark.parametrize("has_session", [False, True])
+def test_a_job_waits_unless_its_argument_keeps_its_parameter(create, old, new, runs, has_session):
+    def declare(jobs, signature):
+        return jobs.task(name="task")(with_session(taking(f"db, {signature}")) if has_session else taking(signature))
+
+    job = declare(create(), old).enqueue("ada", True)
     jobs = create()
-    jobs.task(name="task")(taking(new))
+    declare(jobs, new)
     assert len(findings(jobs)) == (not runs)
     with working(jobs):
         until(lambda: job.status().state == "acked" or "would reach" in job.status().error)
@@ -91,14 +94,14 @@ def random_signature(draw):
 
 
 def random_function(draw, signature, note):
-    """Return a function that takes these parameters after one that a decorator, an object or a partial gives."""
-    bind = draw.choice([None, None, with_session, "method", "partial"])
+    """Return a function that takes these parameters after one that an object or a partial gives."""
+    bind = draw.choice([None, "method", "partial"])
     if bind is None:
         return taking(signature, note)
     function = taking(f"session, {signature}", note)
     if bind == "method":
         return MethodType(function, "session")
-    return partial(function, "session") if bind == "partial" else bind(function)
+    return partial(function, "session")
 
 
 def parameters_by_value(signature, args, kwargs):
@@ -116,15 +119,14 @@ def test_the_check_and_the_worker_agree_on_random_deploys(create, seed):
     with sender.batch() as batch:
         while len(sent) < 150:
             name, old, new = f"task{len(sent)}", random_signature(draw), random_signature(draw)
+            new = draw.choice([old, new, new])
             args = range(1, draw.randrange(1, 5))
             kwargs = dict.fromkeys(draw.sample("abcd", draw.randrange(2)), 9)
             try:
                 meant = parameters_by_value(old, args, kwargs)
             except TypeError:
                 continue
-            is_remote = draw.random() < 0.15
-            function = random_function(draw, old, print)
-            task = sender.remote(name) if is_remote else sender.task(name=name)(function)
+            task = sender.task(name=name)(random_function(draw, old, print))
             batch.add(task, *args, **kwargs)
             sent.append(name)
             jobs.task(name=name)(random_function(draw, new, lambda _, name=name: ran.add(name)))
@@ -132,9 +134,7 @@ def test_the_check_and_the_worker_agree_on_random_deploys(create, seed):
                 reached = parameters_by_value(new, args, kwargs)
             except TypeError:
                 continue
-            in_both = set(re.findall("[a-z]+", old)) & set(re.findall("[a-z]+", new))
-            changes = [{meant[each], reached[each]} for each in args if meant[each] != reached[each]]
-            if is_remote or not any(in_both & names for names in changes):
+            if all(meant[each] == reached[each] for each in args):
                 expected.add(name)
     refused = set(re.findall(r"of (task\d+)", texts(jobs)))
     jobs.worker(burst=True).run()
@@ -198,58 +198,58 @@ def test_a_unique_job_that_would_wait_absorbs_no_call(create, cluster, prefix, k
 
     old = "user, notify=0, purge=0"
     assert enqueue(old, "ada") == enqueue(old, "ada") != enqueue("user, purge=0", "ada")
-    assert enqueue(old, "bob") == enqueue("user, tell=0, purge=0", "bob")
+    assert enqueue(old, "bob") == enqueue(f"{old}, more=0", "bob") != enqueue("user, tell=0, purge=0", "bob")
     assert enqueue("user, *rest, purge=0", "cy") != enqueue("user, purge=0", "cy")
-    assert enqueue("user, *rest", "di") == enqueue("user, *more", "di")
+    assert enqueue("user, *rest", "di") == enqueue("user, *rest", "di") != enqueue("user, *more", "di")
     assert enqueue("user, *rest", "ed") != enqueue("user, purge=0, *rest", "ed")
     many = ", ".join(f"option_{number}=0" for number in range(200))
-    assert enqueue(f"user, notify, {many}", "flo") == enqueue(f"user, tell, {many}", "flo")
+    assert enqueue(f"user, notify, {many}", "flo") == enqueue(f"user, notify, {many}, more=0", "flo")
     if keys:
         with cluster.client(encryption_keys=keys["encryption_keys"]) as reader:
             tokens = list(reader.reader(f"{prefix}raftq-results", partition=0, start=0, follow=False))
         assert "purge" not in str(tokens[0].headers)
 
 
-class Speed(enum.IntEnum):
-    SLOW = 1
+def test_a_call_without_names_runs_by_position(create, client, prefix):
+    jobs, ran = create(), []
+    clean(jobs, note=ran.append).enqueue("bob")
+    client.send(f"{prefix}default", b'{"task":"clean","args":["ada",true]}')
+    assert not findings(jobs)
+    jobs.worker(burst=True).run()
+    assert {"user": "ada", "notify": True, "purge": 0} in ran
 
 
-def test_a_moved_parameter_does_not_undo_a_dedup_id_with_an_enum(create):
-    def old(order, note, speed: Speed = Speed.SLOW): ...
-    def new(order, fee=0, note="", speed: Speed = Speed.SLOW): ...
-
-    options = {"name": "ship", "dedup_id": "{order}-{speed}"}
-    first = create().task(**options)(old).enqueue(7, "fragile")
-    again = create().task(**options)(new).enqueue(7, note="fragile", speed=Speed.SLOW)
-    assert again.id.split(":")[:3] == first.id.split(":")[:3]
-
-
-def test_the_list_of_parameters_goes_first_when_a_call_is_near_its_limit(create, client, prefix):
-    task = clean(create(queue_options={"max_message_bytes": 1_024}))
-    fields = []
-    for size in range(800, 1_024, 5):
-        try:
-            task.enqueue("x" * size, True)
-        except raftq.MessageTooLarge:
-            break
-        [message] = client.receive(f"{prefix}default")
-        message.ack()
-        fields.append(list(json.loads(message.body))[-1])
-    assert list(dict.fromkeys(fields)) == ["other_parameters", "argument_names", "run_after"]
-    assert len(message.body) > 1_024 - 5
+@pytest.mark.parametrize("way", ["enqueue", "batch", "flow"])
+def test_a_call_near_its_limit_keeps_its_names_or_is_refused(create, client, prefix, way):
+    old = create(queue_options={"max_message_bytes": 1_024, "delivery_limit": 1})
+    task, count = clean(old), 0
+    with pytest.raises(raftq.MessageTooLarge):  # noqa: PT012
+        for size in range(500, 1_024, 20):
+            if way == "enqueue":
+                task.enqueue("x" * size, True)
+            else:
+                with getattr(old, way)() as calls:
+                    calls.add(task, "x" * size, True)
+            count += 1
+    jobs, ran = create(**AT_ONCE), []
+    clean(jobs, "user, purge=0", ran.append, delivery_limit=1)
+    assert count > 1
+    assert re.search(rf"\b{count} .*'notify' would reach", texts(jobs))
+    with working(jobs):
+        until(lambda: client.describe_queue(f"{prefix}default").dead == count)
+    assert ran == []
 
 
-def test_a_flow_that_fits_only_without_the_lists_is_stored_without_them(create, client, prefix):
-    client.create_queue(f"{prefix}raftq-flows", max_message_bytes=8_192, dedup_window="1d")
-    jobs = create()
-    task = clean(jobs, f"user, {'long' * 100}=0")
-    for count, has_lists in (2, True), (20, False):
-        with jobs.flow() as flow:
-            for _ in range(count):
-                flow.add(task, "ada")
-        [message] = client.receive(f"{prefix}raftq-flows")
-        message.ack()
-        assert bool(decode_plan(message.body).calls[0].other_parameters) == has_lists
+def test_a_job_that_an_earlier_release_stored_without_room_for_names_gets_its_on_failure(create, client, prefix):
+    jobs, ran = create(queue_options={"max_message_bytes": 1_024, "delivery_limit": 1}), []
+    signature = f"user, {'long' * 100}=0"
+    undo = jobs.task(name="undo")(taking(signature, ran.append))
+    clean(jobs, signature, lambda _: 1 / 0, on_failure=undo)
+    jobs.worker(burst=True).run()
+    client.send(f"{prefix}default", json.dumps({"task": "clean", "args": ["x" * 700]}).encode())
+    with working(jobs):
+        until(lambda: ran)
+    assert ran[0]["user"] == "x" * 700
 
 
 def quoting(jobs, field):

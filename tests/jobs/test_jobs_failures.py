@@ -199,7 +199,7 @@ def test_a_call_of_an_older_version_is_passed_on(create):
     jobs = create()
     _, noted = declare(jobs, on={"key": lambda order: 1 // order}, delivery_limit=1)
     with working(jobs):
-        create(queue_options={"ordering": "key"}).remote("charge", queue="default").enqueue(0)
+        create(queue_options={"ordering": "key"}).remote("charge", queue="default").enqueue(order=0)
         until(lambda: noted == [0])
 
 

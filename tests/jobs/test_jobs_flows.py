@@ -297,8 +297,8 @@ def test_add_refuses_what_cannot_work(create, client, prefix):
     jobs = create(queues={"off": {"dedup_window": "0s"}, "timed": {"ordering": "timestamp"}})
     album = Album(jobs)
     refused = {
-        "with unique": jobs.remote("a", unique="{0}"),
-        "with dedup_id": jobs.remote("b", dedup_id="{0}"),
+        "with unique": jobs.remote("a", unique="{number}"),
+        "with dedup_id": jobs.remote("b", dedup_id="{number}"),
         "windowless' has no dedup_window": jobs.remote("c", queue="windowless"),
         "off' has no dedup_window": album.resize.using(queue="off"),
         "ordered by timestamp": album.resize.using(queue="timed", delay=1),
@@ -308,11 +308,11 @@ def test_add_refuses_what_cannot_work(create, client, prefix):
         for text, task in refused.items():
             for method in flow.add, flow.then, flow.on_failure:
                 with pytest.raises(InvalidArgument, match=text):
-                    method(task, 1)
+                    method(task, number=1)
         with pytest.raises(InvalidCall):
             flow.add(album.resize)
         with pytest.raises(MessageTooLarge):
-            flow.add(jobs.remote("e"), "x" * 2**20)
+            flow.add(jobs.remote("e"), text="x" * 2**20)
         with pytest.raises(InvalidArgument, match="once its `with` block has ended"):
             flow.job  # noqa: B018
         flow.add(album.resize, 4)
@@ -330,7 +330,7 @@ def test_a_flow_that_add_has_filled_is_stored(jobs, text, fewest):
     count = 0
     with jobs.flow() as flow, pytest.raises(MessageTooLarge):  # noqa: PT012
         while True:
-            flow.then(echo, text)
+            flow.then(echo, text=text)
             count += 1
     assert count >= fewest
     assert flow.job.progress() == Progress(0, count)

@@ -186,10 +186,10 @@ def test_sends_that_wait_for_room_keep_no_other_flow_out(create, client, prefix,
     jobs = create(queues={"full": {"max_bytes": 1_000}}, timeout=120)
     album = Album(jobs)
     blocked = jobs.remote("blocked", queue="full")
-    blocked.enqueue("x" * 700)
+    blocked.enqueue(text="x" * 700)
     for _ in range(3):
         with jobs.flow() as flow:
-            flow.add(blocked, "x" * 400)
+            flow.add(blocked, text="x" * 400)
     with working(jobs, "default"):
         try:
             assert album.start(1).result(60) == [0]

@@ -24,12 +24,12 @@ def stored_calls(client, prefix):
 def send_batch(jobs, calls):
     with jobs.batch() as batch:
         for task, value in calls:
-            batch.add(task, value)
+            batch.add(task, value=value)
 
 
-@pytest.mark.parametrize("options", [{}, {"unique": "{0}"}, {"dedup_id": "{0}"}])
+@pytest.mark.parametrize("options", [{}, {"unique": "{value}"}, {"dedup_id": "{value}"}])
 def test_later_changes_to_arguments_have_no_effect(jobs, client, prefix, options):
-    task = jobs.remote("task", **options)
+    task = jobs.task(name="task", **options)(lambda value, items, order: None)
     items = []
 
     async def send():
@@ -48,15 +48,15 @@ def test_later_changes_to_arguments_have_no_effect(jobs, client, prefix, options
     assert stored == [([n, [[n]]], {"order": {"items": [n]}}) for n in range(3)]
 
 
-@pytest.mark.parametrize("options", [{}, {"unique": "{0}"}])
+@pytest.mark.parametrize("options", [{}, {"unique": "{value}"}])
 def test_a_lowered_limit_fails_only_the_large_call_of_a_batch(jobs, client, prefix, options):
     task = jobs.remote("task", **options)
-    task.enqueue("a")
+    task.enqueue(value="a")
     client.update_queue(f"{prefix}default", max_message_bytes=2000)
     with pytest.raises(MessageTooLarge) as raised:
         send_batch(jobs, [(task, "b"), (task, "x" * 3000), (task, "c")])
     assert (raised.value.failed, raised.value.outcome) == ((1,), "not_applied")
-    assert [each.args for each in stored_calls(client, prefix)] == [["a"], ["b"], ["c"]]
+    assert [each.kwargs["value"] for each in stored_calls(client, prefix)] == ["a", "b", "c"]
 
 
 def test_a_refused_call_holds_back_only_the_later_calls_of_its_key(jobs, client, prefix):
@@ -82,9 +82,9 @@ def test_an_error_after_a_unique_job_is_stored_has_an_unknown_outcome(jobs, clie
         raise ConnectionFailed
 
     monkeypatch.setattr(UniqueSender, "_retire_overtaken", fail)
-    task = jobs.remote("task", unique="{0}", key="{0}")
+    task = jobs.remote("task", unique="{value}", key="{value}")
     with pytest.raises(ConnectionFailed) as single:
-        task.enqueue("a")
+        task.enqueue(value="a")
     with pytest.raises(ConnectionFailed) as batch:
         send_batch(jobs, [(task, "b")])
     assert len(stored_calls(client, prefix)) == 2
@@ -138,7 +138,7 @@ def test_threads_share_one_connection_and_close_ends_a_replaced_one(jobs, monkey
 def test_no_job_overtakes_one_that_a_lowered_limit_has_refused(jobs, client, prefix):
     client.create_queue(f"{prefix}default", ordering="key", partitions=1)
     one, two = (jobs.remote("task").using(key=key) for key in ("one", "two"))
-    one.enqueue("first")
+    one.enqueue(value="first")
     client.update_queue(f"{prefix}default", max_message_bytes=2000)
     with pytest.raises(MessageTooLarge) as raised:
         send_batch(jobs, [(one, "a"), (one, "x" * 300_000), (two, "b"), (one, "c")])

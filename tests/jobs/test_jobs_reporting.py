@@ -54,7 +54,7 @@ def work(python, monkeypatch):
 
 
 def enqueue(jobs, name, text=None):
-    return jobs.remote(f"failing_app.{name}", queue="default").enqueue(text or name)
+    return jobs.remote(f"failing_app.{name}", queue="default").enqueue(text=text or name)
 
 
 def test_each_failure_in_a_handler_process_is_told_once(jobs, client, prefix, work, tmp_path):
@@ -112,7 +112,7 @@ def test_a_time_limit_or_an_expiry_is_one_unhandled_event_in_the_senders_trace(p
     script = (
         "import failing_app as app, sentry_sdk\n"
         f"for name, text in {calls}:\n"
-        "    print(app.jobs.remote(f'failing_app.{name}', expires='1h').enqueue(text).id)\n"
+        "    print(app.jobs.remote(f'failing_app.{name}', expires='1h').enqueue(text=text).id)\n"
         "print(sentry_sdk.get_traceparent()[:32])"
     )
     *ids, trace_id = python("-c", script).stdout.split()

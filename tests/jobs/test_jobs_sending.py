@@ -102,9 +102,13 @@ def test_an_exception_in_a_batch_sends_and_locks_nothing(app):
     assert app.ran == [2]
 
 
+def taking_any(jobs, name, **options):
+    return jobs.task(name=name, **options)(lambda *args: None)
+
+
 def test_the_error_of_a_batch_names_the_unconfirmed_calls(jobs, client, prefix):
     client.create_queue(f"{prefix}other", max_message_bytes=2000)  # The sender cannot know that.
-    small, large = jobs.remote("small"), jobs.remote("large", queue="other")
+    small, large = taking_any(jobs, "small"), taking_any(jobs, "large", queue="other")
     batch = jobs.batch()
     with pytest.raises(MessageTooLarge, match=r"2 of 4: 1 \(large\), 2 \(large\)") as raised:
         add_all(batch, [(small, 0), (large, "x" * 3000), (large, "y" * 3000), (large, 3)])
@@ -135,7 +139,7 @@ def test_a_refusal_that_ends_the_block_names_every_added_call_as_failed(app):
 
 def test_add_follows_a_limit_that_was_raised(create, client, prefix):
     jobs = create(queue_options={"max_message_bytes": 2000})
-    task = jobs.remote("task")
+    task = taking_any(jobs, "task")
     task.enqueue()
     client.update_queue(f"{prefix}default", max_message_bytes=4000)
     [job] = add_all(jobs.batch(), [(task, "x" * 3000)])
@@ -144,7 +148,7 @@ def test_add_follows_a_limit_that_was_raised(create, client, prefix):
 
 def test_a_full_partition_fails_only_its_own_calls(create, client, prefix):
     jobs = create(queue_options={"partitions": 2, "max_messages": 4}, timeout=3)
-    task = jobs.remote("task", key="{0}")
+    task = taking_any(jobs, "task", key="{0}")
     add_all(jobs.batch(), [(task, "a")] * 2)
     partitions = {key: client.partition_of(f"{prefix}default", key.encode()) for key in "abcdefg"}
     free = next(key for key in partitions if partitions[key] != partitions["a"])
@@ -156,7 +160,7 @@ def test_a_full_partition_fails_only_its_own_calls(create, client, prefix):
 
 
 def test_a_batch_larger_than_any_request_creates_a_deleted_queue_again(jobs, client, prefix):
-    task, unique = jobs.remote("task"), jobs.remote("unique", unique="all")
+    task, unique = taking_any(jobs, "task"), jobs.remote("unique", unique="all")
     unique.enqueue()
     for name in "default", "raftq-results":
         client.delete_queue(prefix + name, force=True)
@@ -197,10 +201,13 @@ def test_typed_arguments_pass_through_a_batch_of_remote_unique_calls(app):
     def sync(customer: UUID):
         app.ran.append(customer)
 
-    remote = app.jobs.remote("sync", unique="{0}")
+    remote = app.jobs.remote("sync", unique="{customer}")
     customers = [UUID(int=1), UUID(int=2)]
     waiting = sync.enqueue(customers[0])
-    assert add_all(app.jobs.batch(), [(remote, each) for each in customers])[0].id == waiting.id
+    with app.jobs.batch() as batch:
+        for each in customers:
+            batch.add(remote, customer=each)
+    assert batch.jobs[0].id == waiting.id
     app.drain()
     assert sorted(app.ran) == customers
 
@@ -230,10 +237,40 @@ def test_a_remote_task_has_the_result_that_its_owner_keeps(create):
         assert sender.remote("billing.note", queue="billing").enqueue().result(60) is None
 
 
+def test_a_remote_task_takes_only_keywords(jobs, client, prefix):
+    refund = jobs.remote("refund")
+    with jobs.batch() as batch, pytest.raises(InvalidCall, match="by keyword"):
+        batch.add(refund, 7)
+    with jobs.flow() as flow:
+        for method in flow.add, flow.on_failure:
+            with pytest.raises(InvalidCall, match="by keyword"):
+                method(refund, 7)
+        flow.add(refund, order=7)
+    for enqueue in refund.enqueue, lambda *args: asyncio.run(refund.aenqueue(*args)):
+        with pytest.raises(InvalidCall, match="by keyword"):
+            enqueue(7, 1999)
+    assert client.describe_queue(f"{prefix}default").depth == 0
+    for option in "key", "dedup_id", "unique":
+        with pytest.raises(InvalidArgument, match="only keywords"):
+            jobs.remote("refund", **{option: "{0}"})
+
+
+def test_a_remote_on_failure_gets_the_arguments_by_their_names(create):
+    jobs, other, seen = create(), create(), []
+    undo = jobs.remote("undo", queue="undo", key="{order}")
+    jobs.task(name="pay", delivery_limit=1, on_failure=undo)(lambda order, cents: 1 / 0).enqueue(7, 1999)
+    other.task(name="undo", queue="undo")(lambda cents, order, fee=0: seen.append((order, cents, fee)))
+    with pytest.raises(InvalidCall, match="by keyword"):
+        jobs.task(name="many", on_failure=undo)(lambda order, *cents: None).enqueue(7, 1999)
+    jobs.worker(burst=True).run()
+    other.worker(burst=True).run()
+    assert seen == [(7, 1999, 0)]
+
+
 def test_the_testing_mode_records_a_remote_call_and_leaves_it_waiting():
     jobs = Jobs()
     with jobs.testing() as recorded:
-        job = jobs.remote("billing.charge", queue="billing").enqueue(1)
+        job = jobs.remote("billing.charge", queue="billing").enqueue(order=1)
         assert recorded.drain() == 0
     assert [(call.task, call.queue) for call in recorded.calls] == [("billing.charge", "billing")]
     assert job.status().state == "ready"

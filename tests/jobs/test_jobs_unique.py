@@ -22,22 +22,23 @@ def declare(jobs, name="sync", **options):
     return jobs.task(name=name, **options)(lambda account, part=None: None)
 
 
-def send(jobs, calls, *, is_batch=False):
-    """Return the id of each call's job."""
+def send(jobs, calls, *, is_batch=False, keyword=None):
+    """Return the id of each call's job. With a `keyword`, each call passes its one argument by that."""
+    calls = [(task, [], {keyword: args[0]}) if keyword else (task, args, {}) for task, *args in calls]
     if not is_batch:
-        return [task.enqueue(*args).id for task, *args in calls]
+        return [task.enqueue(*args, **kwargs).id for task, args, kwargs in calls]
     with jobs.batch() as batch:
-        for task, *args in calls:
-            batch.add(task, *args)
+        for task, args, kwargs in calls:
+            batch.add(task, *args, **kwargs)
     return [job.id for job in batch.jobs]
 
 
 @pytest.fixture(params=["node", "node batch", "testing", "testing batch"])
 def originals(request):
-    def originals(jobs, calls):
+    def originals(jobs, calls, keyword=None):
         """Return for each call the position of the first one that has its job."""
         with jobs.testing() if "testing" in request.param else nullcontext():
-            ids = send(jobs, calls, is_batch="batch" in request.param)
+            ids = send(jobs, calls, is_batch="batch" in request.param, keyword=keyword)
         return list(map(ids.index, ids))
 
     return originals
@@ -70,9 +71,9 @@ def test_no_call_passes_another_task_with_its_key(jobs, originals, rival, caplog
     book = {
         "declared": lambda: declare(jobs, "book", key="{account}"),
         "given": lambda: declare(jobs, "book").using(key=7),
-        "remote": lambda: jobs.remote("book", key="{0}"),
+        "remote": lambda: jobs.remote("book", key="{account}"),
     }[rival]()
-    assert originals(jobs, [(book, 7), (total, 7)] * 2) == [0, 1, 2, 3]
+    assert originals(jobs, [(book, 7), (total, 7)] * 2, keyword="account") == [0, 1, 2, 3]
     assert caplog.text.count("a queue of its own") == 1
 
 

@@ -357,7 +357,7 @@ def test_each_argument_finds_its_parameter_under_a_decorator():
 
         return wrapper
 
-    @jobs.task(key="{order}/{due:%Y}")
+    @jobs.task(key="{0}/{due:%Y}")
     @with_session
     def note(session: str, order: UUID, /, *sums: Decimal, due: date = DAY, **colors: Color):
         seen.extend([order, sums, due, colors])
@@ -397,10 +397,10 @@ def test_a_remote_task_is_read_by_the_workers_annotation(create):
     echo_task(worker, list[Parcel | Color], seen)
     remote = sender.remote("echo", keep_result=True)
     with pytest.raises(InvalidCall, match="password"):
-        remote.enqueue([User(userId=ID, password="hunter2")])
+        remote.enqueue(value=[User(userId=ID, password="hunter2")])
     with sender.batch() as batch:
-        batch.add(remote, [Parcel(ID)])
-        batch.add(remote, [Color.RED])
+        batch.add(remote, value=[Parcel(ID)])
+        batch.add(remote, value=[Color.RED])
     worker.worker(burst=True, concurrency=1).run()
     assert repr(seen) == repr([[Parcel(ID)], [Color.RED]])
     assert batch.jobs[0].result() == [{"item": str(ID), "weight": 0, "label": ""}]

@@ -5,9 +5,10 @@ from typing import Any, Final
 
 from raftq.jobs.calls.decoding import TOO_LARGE
 from raftq.jobs.calls.flow_queues import holds_flows
+from raftq.jobs.calls.format import argument_names
 from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.jobs.calls.reading import with_all_arguments
-from raftq.jobs.calls.seen import SeenJob, argument_names, is_printable
+from raftq.jobs.calls.seen import SeenJob, is_printable
 
 _CELL_LENGTH: Final = 100
 

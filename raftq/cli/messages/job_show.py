@@ -23,12 +23,12 @@ from raftq.client.client import AsyncClient
 from raftq.jobs.calls.finding import JobDetails
 from raftq.jobs.calls.flows.overview import FlowOverview
 from raftq.jobs.calls.flows.plan import is_flow
-from raftq.jobs.calls.format import Call
+from raftq.jobs.calls.format import Call, argument_names
 from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
 from raftq.jobs.calls.progress import Progress
 from raftq.jobs.calls.reading import with_all_arguments
 from raftq.jobs.calls.resolving import find_job
-from raftq.jobs.calls.seen import argument_names, arguments_text, labeled_arguments, value_text
+from raftq.jobs.calls.seen import arguments_text, labeled_arguments, value_text
 from raftq.jobs.calls.situation import JobSituation, read_situation
 
 _SAME_TIME_SECONDS: Final = 5

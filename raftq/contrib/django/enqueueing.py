@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from django.utils import timezone
+from msgspec.structs import replace
 
 from raftq.base.limits import SECOND
 from raftq.client.internal.sending import check_send
@@ -16,7 +17,7 @@ from raftq.contrib.django.messages import to_seconds
 from raftq.contrib.django.queues import BackendQueues
 from raftq.contrib.django.results import RaftqTaskResult, ResultStore
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.jobs.calls.format import Call, encode
+from raftq.jobs.calls.format import encode
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.trace_headers import trace_headers
@@ -51,10 +52,8 @@ class OutgoingTask:
             )
         except InvalidArgument as error:
             raise InvalidTask(f"{task.module_path}: {error}") from error
-        self.call = Call(
-            task=task.module_path,
-            args=args,
-            kwargs=kwargs,
+        self.call = replace(
+            declaration.call_with(args, kwargs),
             id=result.id,
             priority=int(task.priority),
             run_after=task.run_after and to_seconds(task.run_after),
@@ -66,7 +65,7 @@ class OutgoingTask:
         self._record = results.prepare(result, self.call)  # For `get_result`, if it is on.
 
     def body_for_outbox(self) -> bytes:
-        return self.cluster.body_for_outbox(self.result.task.queue_name, self.call, self.body)
+        return self.cluster.encryption.stored(self.result.task.queue_name, self.body)
 
     def check(self) -> None:
         """Refuse now what `send` would refuse after the commit. Raises: RaftqError."""

@@ -12,21 +12,17 @@ from typing import Any, Final
 
 from raftq import BlockingFederatedMessage, QueueSummary, Receipt
 from raftq.base.connection_variables import KEYS_VARIABLE
-from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.queue_options import OPTIONS
 from raftq.base.retry_defaults import limit_of
 from raftq.base.text.commands import queue_command
-from raftq.base.text.parsing import parse_duration, parse_size
-from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES
+from raftq.base.text.parsing import parse_duration
 from raftq.client.internal.threads import ClientThread
-from raftq.contrib.django.declared import imported_task
 from raftq.contrib.django.encryption import RecordEncryption
 from raftq.contrib.django.options import BackendOptions
 from raftq.contrib.django.project import ProjectTasks
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 from raftq.federation.internal.workers import BaseFederatedClient
-from raftq.jobs.calls.format import Call, other_parameters, with_names, without_names
-from raftq.jobs.calls.seen import argument_names
+from raftq.jobs.calls.format import Call
 from raftq.jobs.core.queues import (
     OutgoingCall,
     TaskQueues,
@@ -85,9 +81,6 @@ class BackendQueues:
         """
         dedup_id = call.dedup_id or (call.id if is_repeatable else None)
         acks = "quorum" if is_repeatable else None
-        names, others = self._names_in(call)
-        # A row of the outbox has them already. They must not make it too large for the queue as it is now.
-        body = without_names(body, names, others)
 
         def send_once() -> Receipt:
             if is_repeatable:
@@ -103,8 +96,6 @@ class BackendQueues:
                 dedup_id,
                 acks=acks,
                 headers=headers,
-                argument_names=names,
-                other_parameters=others,
                 is_stored_work=is_stored_work,
                 is_repeatable=is_repeatable,
                 checks_key=checks_key,
@@ -117,12 +108,6 @@ class BackendQueues:
             if not deserves_second_try(error):  # It does if the cached queue may be outdated.
                 raise
         return send_once()
-
-    def body_for_outbox(self, queue_name: str, call: Call, body: bytes) -> bytes:
-        """Add the names of parameters now, because the relay may run another version of the task."""
-        limit = parse_size(self._known(queue_name, "max_message_bytes") or DEFAULT_MESSAGE_BYTES, "max_message_bytes")
-        named = with_names(body, *self._names_in(call), limit - MARKED_OVERHEAD_BYTES)
-        return self.encryption.stored(queue_name, named)
 
     def check_encryption(self, queue_name: str) -> None:
         """Refuse a plain queue that should be encrypted, if the cluster can be asked. Raises: InvalidArgument."""
@@ -138,13 +123,6 @@ class BackendQueues:
             self.queues.require_keys(queue, task_name)
         elif not uses_keys(self.project.new_queue(queue_name)):
             raise ignored_key(task_name, queue_name)
-
-    def _names_in(self, call: Call) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Return the `argument_names` and `other_parameters` that the call has, or else those of this code."""
-        task = imported_task(call.task)
-        if task is None or call.argument_names or call.other_parameters:
-            return tuple(argument_names(call)), other_parameters(call)
-        return self.options.declaration(task).sent_parameters(call)
 
     def summary(self, queue_name: str) -> QueueSummary:
         """Create the queue if it is missing, and return it as it was last seen."""

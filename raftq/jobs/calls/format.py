@@ -8,7 +8,6 @@ import hashlib
 import json
 import math
 from collections.abc import Iterable
-from functools import lru_cache
 from typing import Annotated, Any, Final, TypedDict
 
 import msgspec
@@ -30,6 +29,8 @@ _OPTIONAL_FIELDS: Final = (
     "flow",
     "shapes",
     "types",
+    "argument_names",
+    "other_parameters",
 )
 
 
@@ -80,11 +81,15 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     shapes: list[dict[str, Any]] | None = None
     """The *shape*, a description of the sender's annotation, of each typed argument and then each hinted one."""
     types: str | None = None
-    """The `joint_digest` of the shapes, in a message that would be too large with them."""
+    """The `joint_digest` of the shapes, in a call that an earlier release has sent without them."""
     argument_names: Any = None
-    """The names of the first `args` in the sender's code. `with_names` adds them, and `encode` does not."""
+    """The parameters of the first `args` in the sender's code."""
     other_parameters: Any = None
-    """The rest of the sender's parameters, likewise. One like "*rest" has taken the `args` that have no name."""
+    """The sender's parameters, in order. One like "*rest" has taken the `args` that have no name.
+
+    If a decorator hides which of them the `args` reach, there are no `argument_names`.
+    Earlier releases list only those that are not in `argument_names`.
+    """
 
     @property
     def is_extended(self) -> bool:
@@ -116,7 +121,6 @@ def encode(call: Call) -> bytes:
 
 def _fields(call: Call) -> dict[str, Any]:
     fields = msgspec.structs.asdict(call)
-    del fields["argument_names"], fields["other_parameters"]
     for name in _OPTIONAL_FIELDS:
         if fields[name] is None:
             del fields[name]
@@ -133,33 +137,20 @@ def with_arguments_of(call: Call, body: bytes) -> Call:
     return msgspec.structs.replace(call, args=own.args, kwargs=own.kwargs)
 
 
-def with_names(body: bytes, names: tuple[str, ...], others: tuple[str, ...], bytes_max: int) -> bytes:
-    """Return an encoded call with its `argument_names`, and then its `other_parameters`, as far as they fit."""
-    for field, value in ("argument_names", names), ("other_parameters", others):
-        if value:
-            ending = _last_field(field, value)
-            if len(body) - 1 + len(ending) > bytes_max:
-                break
-            body = body[:-1] + ending
-    return body
-
-
-def without_names(body: bytes, names: tuple[str, ...], others: tuple[str, ...]) -> bytes:
-    """Undo `with_names`, if it has added these."""
-    ending = with_names(b"}", names, others, len(body))
-    return body.removesuffix(ending) + b"}" if body.endswith(ending) else body
-
-
-@lru_cache(4096)
-def _last_field(field: str, names: tuple[str, ...]) -> bytes:
-    return f',"{field}":{_ENCODER.encode(names)}}}'.encode()
+def argument_names(call: Call) -> list[str]:
+    """Return the names of the first positional arguments, if the sender has given any."""
+    return list(_well_formed(call.argument_names)[: len(call.args)])
 
 
 def other_parameters(call: Call) -> tuple[str, ...]:
-    """Return the call's `other_parameters`, if they are well formed."""
-    names = call.other_parameters
-    is_valid = isinstance(names, list) and all(isinstance(name, str) for name in names)
-    return tuple(names) if is_valid else ()
+    return _well_formed(call.other_parameters)
+
+
+def _well_formed(names: object) -> tuple[str, ...]:
+    """Return a list of names, or none if another program has written something else."""
+    if isinstance(names, list | tuple) and all(isinstance(name, str) for name in names):
+        return tuple(names)
+    return ()
 
 
 def joint_digest(digests: Iterable[str]) -> str:
@@ -167,28 +158,18 @@ def joint_digest(digests: Iterable[str]) -> str:
     return hashlib.sha256(" ".join(digests).encode()).hexdigest()[:6]
 
 
-def body_with_digest(call: Call) -> bytes | None:
-    """Encode a call with a digest in place of its shapes. Leaving out its empty fields makes room for that.
+def encode_stored(call: Call, bytes_max: int) -> bytes:
+    """Encode a call that continues stored work, leaving out as much as this size demands.
 
-    Returns None for a remote task (one called by name only), whose inferred shapes no worker has.
+    Earlier releases have accepted jobs and flows whose later calls have no room for their shapes or names.
     """
-    if call.shapes:
-        if any(shape.get("is_inferred") for shape in call.shapes):
-            return None
-        digest = joint_digest(shape["digest"] for shape in call.shapes)
-        call = msgspec.structs.replace(call, shapes=None, types=digest)
     fields = {name: value for name, value in _fields(call).items() if value}
-    return _ENCODER.encode(fields).encode()
-
-
-def shortest_body(call: Call, body: bytes) -> bytes:
-    """Return the encoded call without its shapes or their digest, if a worker can do without them."""
-    name, value = ("shapes", call.shapes) if call.shapes else ("types", call.types)
-    if not value or call.is_extended:
-        return body
-    # It is the last field, and cutting it off saves encoding the arguments again.
-    field = f',"{name}":{_ENCODER.encode(value)}}}'.encode()
-    return body.removesuffix(field) + b"}" if body.endswith(field) else body
+    if call.shapes and not call.is_extended and not any(shape.get("is_inferred") for shape in call.shapes):
+        fields["types"] = joint_digest(shape["digest"] for shape in fields.pop("shapes"))
+    optional = ["other_parameters", "argument_names", "types", *([] if call.is_extended else ["shapes"])]
+    while len(body := _ENCODER.encode(fields).encode()) > bytes_max and optional:
+        fields.pop(optional.pop(0), None)
+    return body
 
 
 def decode(body: bytes) -> Call:

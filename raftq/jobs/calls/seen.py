@@ -18,7 +18,7 @@ from raftq.client.internal.message_walk import MessageHolder, MessageStateRange,
 from raftq.client.internal.messages import BaseMessage
 from raftq.jobs.calls.decoding import TOO_LARGE, decoded_bytes
 from raftq.jobs.calls.flow_queues import holds_flows
-from raftq.jobs.calls.format import Call, call_id_at
+from raftq.jobs.calls.format import Call, argument_names, call_id_at
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_state import state_of
 from raftq.jobs.calls.log_names import is_application_log
@@ -205,14 +205,6 @@ def is_printable(value: object) -> bool:
     except NestedTooDeeply:
         return False
     return True
-
-
-def argument_names(call: Call) -> list[str]:
-    """Return the names of the first positional arguments, if the sender has given any."""
-    names = call.argument_names
-    if isinstance(names, list) and all(isinstance(name, str) for name in names):
-        return names[: len(call.args)]
-    return []
 
 
 def labeled_arguments(call: Call) -> list[tuple[str, object]]:

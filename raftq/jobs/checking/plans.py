@@ -10,8 +10,6 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
-from msgspec.structs import replace
-
 from raftq import QueueDescription, QueueSummary
 from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.base.env.offload import offload
@@ -23,7 +21,7 @@ from raftq.errors import RaftqError
 from raftq.jobs.calls.flows.journal import FlowJournal
 from raftq.jobs.calls.flows.plan import FlowPlan, NewerPlan, PlannedCall, decode_plan
 from raftq.jobs.calls.flows.state import FlowState
-from raftq.jobs.calls.format import Call, MalformedTask, decode
+from raftq.jobs.calls.format import MalformedTask, decode
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.checking.backlog import Backlog, IncompatibleJobs
 from raftq.jobs.checking.deployment import Deployment, Incompatibility
@@ -136,7 +134,7 @@ class FlowBacklog(Backlog):
         if plan.on_failure is not None:
             calls.append((None, plan.on_failure))
         for member, planned in calls:
-            call = _as_sent(planned)
+            call = planned.call
             if misfit := deployment.planned_misfit(planned.queue, call):
                 is_plain = deployment.settings.queue_prefix + planned.queue in self.plain_queues
                 shown = misfit if is_plain else misfit.without_values()
@@ -154,13 +152,6 @@ class FlowBacklog(Backlog):
             for call in (plan.calls[member].call for member in step):
                 if misfit := self.unreadable_results.get(call.id):
                     yield readers, call.task, misfit
-
-
-def _as_sent(planned: PlannedCall) -> Call:
-    """Return the call as its worker will get it. Raises: MalformedTask."""
-    return replace(
-        planned.call, argument_names=list(planned.argument_names), other_parameters=list(planned.other_parameters)
-    )
 
 
 async def _state_in(journal: FlowJournal) -> FlowState:

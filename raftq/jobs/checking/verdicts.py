@@ -7,7 +7,7 @@ from typing import Final
 
 from raftq.jobs.calls.format import Call
 from raftq.jobs.checking.deployment import Incompatibility
-from raftq.jobs.core.arguments import CallVerdict, changed_parameters, foreseen_behind
+from raftq.jobs.core.arguments import CallVerdict, foreseen_behind
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.values.value_free import describe_without_values
 
@@ -24,24 +24,14 @@ def incompatibility_of(task: DeclaredTask, verdict: CallVerdict) -> Incompatibil
         reason = wait_reason or str(refusal)
         value_free = describe_without_values(refusal) if refusal and reason == str(refusal) else ""
         return Incompatibility("problem", "arguments", reason, _KEEP_ARGUMENTS, value_free)
-    return _behind_decorators(task, call) or _renamed_parameter(task, call)
+    return _behind_decorators(task, call)
 
 
 def _behind_decorators(task: DeclaredTask, call: Call) -> Incompatibility | None:
-    """A guess about a decorator fails no deploy."""
     found = foreseen_behind(task, call)
     if found is None:
         return None
-    if found.is_certain:
+    if found.is_change:
         return Incompatibility("problem", "arguments", found.reason, _KEEP_ARGUMENTS)
     reason = f"unless a decorator changes the arguments, {found.reason}"
     return Incompatibility("unchecked", "arguments", reason)
-
-
-def _renamed_parameter(task: DeclaredTask, call: Call) -> Incompatibility | None:
-    """A new name does no harm, but no call can tell it from a parameter that has replaced another."""
-    for change in changed_parameters(task, call):
-        if not any(name.startswith("*") for name in change):
-            remedy = "Unless that is its new name, keep the old parameter until those jobs have run"
-            return Incompatibility("unchecked", "arguments", str(change), remedy)
-    return None

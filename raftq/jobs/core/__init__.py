@@ -2,9 +2,8 @@
 
 task_options   a task's key, dedup id, attempts, backoff and time limits
 arguments      decides whether this version of a task takes a stored call
-binding        the values that a call gives to the parameters that a template names, and their annotations
+binding        which parameters a call's arguments reach, also behind decorators
 typed_calls    writes and reads the typed arguments of a call; Django has its own rules
-decorators     follows a call's arguments through a task's decorators
 settings       the names and options of an application's queues
 wanted         derives a queue's options from the settings, the tasks and the schedules
 queues         sends calls, and creates queues on first use

@@ -1,12 +1,10 @@
 """Decides whether this version of a task takes a stored call, and with which values.
 
 Workers, the pre-deploy check and the senders of unique jobs all ask `judge_call`, so they cannot disagree.
-Its rules are frozen (decision 0069):
+A call waits for another worker (decision 0089) if:
 
-1. A call waits for another worker if Python would refuse its arguments, or if a typed value would change.
-2. It also waits if a positional argument would reach another parameter, and one of the two parameters is in both
-   versions of the task. Python would run such a call with wrong values.
-3. Any other call runs. If the old parameter is gone and the other one is new, that counts as a new name.
+1. Python would refuse its arguments, or a typed value would change.
+2. A positional argument would reach a parameter of another name. A call without names runs by position.
 
 A decorator may add or remove arguments. So only the outermost signature is checked before the call,
 and the signature of a decorated function only after the call has failed without reaching it.
@@ -14,14 +12,14 @@ and the signature of a decorated function only after the call has failed without
 
 import inspect
 import traceback
-from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache, partial
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import takewhile, zip_longest
 from typing import Any, NamedTuple
 
 from raftq.errors import InvalidCall
-from raftq.jobs.calls.format import Call, other_parameters
-from raftq.jobs.calls.seen import argument_names
-from raftq.jobs.core.binding import InnerRefusal, binding_error, refusal_inside
+from raftq.jobs.calls.format import Call, argument_names, other_parameters
+from raftq.jobs.core.binding import Reading, TaskParameters, binding_error, is_collector
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.typed_calls import InvalidValue, read_arguments
 from raftq.jobs.core.typed_calls import undescribed_class as undescribed_class  # noqa: PLC0414
@@ -65,7 +63,7 @@ def judge_call(
 
 
 def _read(task: DeclaredTask, call: Call, annotated: Sequence[Callable[..., Any]]) -> Call:
-    if problem := misfit_of_order(task, call):
+    if problem := misfit_of_names(task, call):
         raise with_value_free(InvalidCall(problem), problem)
     if annotated and (call.typed_arguments or call.hinted_arguments):
         return read_arguments(call, annotated)
@@ -77,36 +75,45 @@ def misfit_before_call(task: DeclaredTask, call: Call, *, may_lack_arguments: bo
     return _misfit(task.function, task, call, may_lack_arguments=may_lack_arguments)
 
 
-class ChangedParameter(NamedTuple):
-    """The parameter of a positional argument in its sender's code, and the other one that it reaches here."""
-
-    meant: str
-    reached: str
-
-    def __str__(self) -> str:
-        return f"the argument for {self.meant!r:.200} would reach the parameter {self.reached!r}"
+def misfit_of_names(task: DeclaredTask, call: Call) -> str | None:
+    """Return why the call must not run, if an argument could reach a parameter of another name (rule 2)."""
+    problem = call.args and _other_name(task.parameters, call)
+    return f"{task.name!r} does not take this call: {problem}" if problem else None
 
 
-def changed_parameters(task: DeclaredTask, call: Call) -> Iterator[ChangedParameter]:
-    """Compare the positional arguments whose parameters are known on both sides."""
-    meant = argument_names(call)
-    if unnamed := len(call.args) - len(meant):
-        collector = [name for name in other_parameters(call) if name.startswith("*")][:1]
-        meant += collector * unnamed
-    if meant:
-        for sent_name, own_name in zip(meant, task.parameters_reached(call), strict=False):
-            if sent_name != own_name:
-                yield ChangedParameter(sent_name, own_name)
-
-
-def misfit_of_order(task: DeclaredTask, call: Call) -> str | None:
-    """Return why the call must not run, if one of its arguments would reach the parameter of another (rule 2)."""
-    for change in changed_parameters(task, call):
-        is_moved = change.meant in task.parameter_names
-        is_displaced = change.reached in (*argument_names(call), *other_parameters(call))
-        if is_moved or is_displaced:
-            return f"{task.name!r} does not take this call: {change}"
+def _other_name(own: TaskParameters, call: Call) -> str | None:
+    meant, others = tuple(argument_names(call)), other_parameters(call)
+    if not meant and others and not is_collector(others[0]):
+        return _other_order(own, call)
+    meant += tuple(filter(is_collector, others))[:1] * (len(call.args) - len(meant))
+    readings = own.readings(len(call.args), tuple(call.kwargs))
+    if any(each.names[: len(meant)] == meant and _was_supplied(own, each, call) for each in readings):
+        return None
+    for name, reached in zip_longest(meant, readings[0].names):
+        if name != reached:
+            target = "no parameter" if reached is None else f"the parameter {reached!r}"
+            return f"the argument for {name!r:.200} would reach {target}"
     return None
+
+
+def _other_order(own: TaskParameters, call: Call) -> str | None:
+    """Judge a call that lists all parameters that its arguments may reach, since a decorator has hidden which."""
+    listed = tuple(takewhile(lambda name: name not in call.kwargs, other_parameters(call)))
+    if own.positional[: len(listed)] == listed:
+        return None
+    return f"its arguments are for the parameters {listed!r:.200}, and would reach {own.positional!r}"
+
+
+def _was_supplied(own: TaskParameters, reading: Reading, call: Call) -> bool:
+    """Whether a decorator is known to fill the first parameters. Otherwise a deploy has put them there.
+
+    Only earlier releases name the arguments behind such a decorator. If they list parameters, they list these first.
+    """
+    listed = other_parameters(call)[: len(reading.supplied)]
+    is_listed = call.other_parameters is None or listed == reading.supplied
+    # If a decorator fills only the first of several, Python must refuse the call for lack of the last argument.
+    last = reading.names[-1:] if len(reading.supplied) > 1 else ()
+    return is_listed and all(map(own.is_required, reading.supplied + last))
 
 
 def misfit_behind(error: BaseException, task: DeclaredTask, call: Call) -> str | None:
@@ -124,23 +131,35 @@ def misfit_behind(error: BaseException, task: DeclaredTask, call: Call) -> str |
     return _misfit(function, task, call, may_lack_arguments=True)
 
 
+class InnerRefusal(NamedTuple):
+    """Why a call would fail inside its task's decorators."""
+
+    reason: str
+    is_change: bool
+    """Whether the sender's function was different in this. Otherwise a decorator may see to it."""
+
+
 def foreseen_behind(task: DeclaredTask, call: Call) -> InnerRefusal | None:
     """Foresee that a decorated function will refuse the call, which a worker learns only by making it."""
-    return refusal_inside(task.function, len(call.args) + task.takes_context, tuple(call.kwargs))
+    own = task.parameters
+    if not own.is_decorated:
+        return None
+    known = {*argument_names(call), *other_parameters(call)}
+    has_list = call.other_parameters is not None
+    if unknown := [keyword for keyword in call.kwargs if not own.takes_keyword(keyword)]:
+        is_change = not has_list or not known.isdisjoint(unknown)
+        return InnerRefusal(f"its function takes no argument {unknown[0]!r:.200}", is_change)
+    if len(own.readings(len(call.args), tuple(call.kwargs))[0].names) < len(call.args):
+        return InnerRefusal("its function takes fewer arguments", is_change=False)
+    given = {*call.kwargs, *(known if has_list else own.positional[: len(call.args)])}
+    # A call whose names are in doubt lists only those keyword-only parameters that it passes.
+    compared = own.positional if call.args and not call.argument_names else own.by_name
+    if missing := [name for name in compared if own.is_required(name) and name not in given]:
+        return InnerRefusal(f"its function needs the argument {missing[0]!r}", is_change=has_list)
+    return None
 
 
 def _misfit(function: Callable[..., Any], task: DeclaredTask, call: Call, *, may_lack_arguments: bool) -> str | None:
     positional = len(call.args) + task.takes_context
-    problem = _certain_error(function, positional, tuple(call.kwargs), may_lack_arguments)
+    problem = binding_error(function, positional, tuple(call.kwargs), is_partial=may_lack_arguments)
     return problem and f"{task.name!r} does not take this call: {problem}"
-
-
-@lru_cache(1024)
-def _certain_error(
-    function: Callable[..., Any], positional: int, keywords: tuple[str, ...], is_partial: bool
-) -> str | None:
-    """Return why the arguments do not bind. It is cached: only their number and names matter."""
-    # A signature that a decorator declares need not be what it accepts.
-    if hasattr(function, "__signature__"):
-        return None
-    return binding_error(function, positional, keywords, is_partial=is_partial)

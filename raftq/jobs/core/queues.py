@@ -30,7 +30,7 @@ from raftq.client.internal.settings import MARKED_OVERHEAD_BYTES, check_kind, re
 from raftq.client.options import MessageOptions
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
 from raftq.jobs.calls.borrowed_keys import accept_as_it_is
-from raftq.jobs.calls.format import Call, body_with_digest, level_of, shortest_body, with_names
+from raftq.jobs.calls.format import Call, encode_stored, level_of
 from raftq.jobs.calls.log_encryption import must_encrypt
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.calls.queue_lookup import once_created
@@ -77,9 +77,6 @@ class OutgoingCall(NamedTuple):
     failure_bytes: int = 0
     """The size of the largest `on_failure` call that can follow if this job is dead-lettered."""
     headers: dict[str, str] | None = None
-    argument_names: tuple[str, ...] = ()
-    other_parameters: tuple[str, ...] = ()
-    """These two are as in `Call`. They are added to `body` only if it stays within the size limit."""
     is_stored_work: bool = False
     """Whether it only continues what is stored in the clear already, so that a plain queue takes it despite a key."""
     is_repeatable: bool = False
@@ -476,29 +473,20 @@ def check_delay(outgoing: OutgoingCall, queue: str, options: Mapping[str, Any]) 
 
 
 def _body_in(queue: QueueSummary, outgoing: OutgoingCall, log: logging.Logger) -> bytes:
-    """Return the call's body, dropping optional parts until it fits the queue's size limit.
-
-    The names of parameters go first. Then the schemas of typed arguments are replaced by a digest, or left out.
-    """
-    limit = queue.config.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES
-    # Encryption makes a body larger.
-    added_bytes = MARKED_OVERHEAD_BYTES if queue.config.get("encrypted") else 0
-    bytes_max = limit - added_bytes
-    if len(outgoing.body) <= bytes_max:
-        return with_names(outgoing.body, outgoing.argument_names, outgoing.other_parameters, bytes_max)
-    body = shortest_body(outgoing.call, outgoing.body)
-    if len(body) > limit or body == outgoing.body:
+    """Return the call's body. A new call is never shortened: its queue refuses it if it is too large."""
+    if not outgoing.is_stored_work:
         return outgoing.body
-    guarded = body_with_digest(outgoing.call)
-    if guarded is not None and len(guarded) <= max(len(body), bytes_max):
-        return guarded
+    limit = queue.config.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES
+    bytes_max = limit - (MARKED_OVERHEAD_BYTES if queue.config.get("encrypted") else 0)
+    if len(outgoing.body) <= bytes_max:
+        return outgoing.body
     log.warning(
-        "a call of %s has no room for the description of its classes, so a deploy that changes "
+        "a stored call of %s has no room for all names of its parameters and classes, so a deploy that changes "
         "them could change its values; raise max_message_bytes of the queue %r",
         outgoing.call.task,
         queue.name,
     )
-    return body
+    return encode_stored(outgoing.call, bytes_max)
 
 
 def level_in(queue: QueueSummary, priority: int) -> int:

@@ -8,8 +8,7 @@ import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
-from inspect import Parameter, Signature
+from inspect import Parameter
 from typing import Any, Final, Self
 from uuid import UUID
 
@@ -19,17 +18,10 @@ from raftq.base.text.parsing import check_names, duration_us, shown, text_bytes
 from raftq.client.internal.sending import check_send
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.calls.format import Call, scoped_dedup_id
-from raftq.jobs.core.binding import (
-    SentParameters,
-    named_values,
-    parameter_names,
-    parameters_reached,
-    sent_parameters,
-)
+from raftq.jobs.core.binding import TaskParameters, parameters_of
 from raftq.jobs.core.template_fields import arguments_in, field_values, numbered_values
 from raftq.jobs.values.templates import numbered_enum
 from raftq.jobs.values.value_free import value_free_text, with_value_free
-from raftq.worker.loading import signature_of
 
 log = logging.getLogger("raftq.jobs")
 
@@ -104,16 +96,13 @@ class DeclaredTask:
         return self.options.dedup_id is not None
 
     @property
-    def parameter_names(self) -> tuple[str, ...]:
-        return parameter_names(self.function)
+    def parameters(self) -> TaskParameters:
+        return parameters_of(self.function, takes_context=self.takes_context)
 
-    def parameters_reached(self, call: Call) -> tuple[str, ...]:
-        """Return the parameter of each positional argument, such as "user" or "*rest", up to the first in doubt."""
-        return parameters_reached(self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context)
-
-    def sent_parameters(self, call: Call) -> SentParameters:
-        """Return the names that this task sends with the call."""
-        return sent_parameters(self.function, len(call.args), tuple(call.kwargs), takes_context=self.takes_context)
+    def call_with(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Call:
+        """Return a call of this task, with the names of its arguments."""
+        names, others = self.parameters.sent_names(len(args), tuple(kwargs))
+        return Call(task=self.name, args=list(args), kwargs=kwargs, argument_names=names, other_parameters=others)
 
     def check_templates(self) -> None:
         """Refuse a template that names an argument which the task does not take. Raises: InvalidArgument."""
@@ -122,7 +111,7 @@ class DeclaredTask:
 
     def _check_template(self, template: object, name: str) -> None:
         for field in arguments_in(template, name):
-            known = self._signature().parameters
+            known = self.parameters.by_name
             takes_any = any(each.kind is Parameter.VAR_KEYWORD for each in known.values())
             if field.isidentifier() and field not in known and not takes_any:
                 raise InvalidArgument(f"{name} names {field!r}, which is no argument of the task")
@@ -208,7 +197,7 @@ class DeclaredTask:
     def _values(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments that a template names. Raises: TypeError, UnsafeTemplate."""
         fields = arguments_in(template, name)
-        values = named_values(self.function, fields, args, kwargs, takes_context=self.takes_context)
+        values = self.parameters.values(fields, args, kwargs)
         if values is None:
             problem = (
                 f"the {name} of {self.name} names {', '.join(fields)}, but the task's decorator could move "
@@ -222,18 +211,9 @@ class DeclaredTask:
         del arguments
         return template.format(*numbered, **named)
 
-    def _signature(self) -> Signature:
-        return _signature_of_calls(self.function, self.takes_context)
-
 
 def key_bytes(value: object, name: str) -> bytes | None:
     """Text, bytes, a whole number or a UUID as a key; None if it is empty. Raises: InvalidArgument."""
     if value is None or isinstance(value, bytes):
         return value or None
     return text_bytes(str(value) if isinstance(value, int | UUID) else value, name) or None
-
-
-@lru_cache(1024)
-def _signature_of_calls(function: Callable[..., Any], takes_context: bool) -> Signature:
-    parameters = list(signature_of(function, follow_wrapped=True).parameters.values())
-    return Signature(parameters[1:] if takes_context else parameters)

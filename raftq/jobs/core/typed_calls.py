@@ -10,16 +10,17 @@ import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import chain, product
 from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from raftq.errors import InvalidCall
-from raftq.jobs.calls.format import Call, joint_digest
-from raftq.jobs.core.binding import argument_hints, parameters_reached
+from raftq.jobs.calls.format import Call, argument_names, joint_digest
+from raftq.jobs.core.binding import parameters_of
 from raftq.jobs.values.comparing import check_no_field_dropped, check_same, check_without_annotation
-from raftq.jobs.values.hints import TypeHint
+from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.kinds import HINTED, PLAIN, TYPED, kind_of
 from raftq.jobs.values.reading import read, read_unvalidated
 from raftq.jobs.values.refusals import UNDESCRIBED, Misfit, advice_for
@@ -35,6 +36,9 @@ _Functions = Sequence[Callable[..., Any]]
 
 _Slot = int | str
 """The position or the keyword of an argument."""
+
+_Hints = tuple[TypeHint, ...]
+"""The annotations of one argument, one for each of the functions."""
 
 _ShapeJson = dict[str, Any]
 
@@ -63,12 +67,9 @@ class _Argument(NamedTuple):
         call, slot = self.call, self.slot
         if slot not in _by_slot(call):  # Another program has listed it as typed.
             return "missing"
-        classes = class_names(_hints(self.functions, call, slot))
-        if isinstance(slot, str) or not self.functions:
-            return classes
-        shape = len(call.args), tuple(call.kwargs)
-        names = parameters_reached(self.functions[0], *shape, takes_context=False)
-        return f"{names[slot]}: {classes}" if slot < len(names) else classes
+        classes = class_names(_joined(_choices(self.functions, call, slot)))
+        names = argument_names(call)
+        return f"{names[slot]}: {classes}" if isinstance(slot, int) and slot < len(names) else classes
 
 
 def write_arguments(call: Call, functions: _Functions, *, is_remote: bool = False) -> Call:
@@ -87,11 +88,11 @@ def write_arguments(call: Call, functions: _Functions, *, is_remote: bool = Fals
     for slot, value in values.items():
         try:
             kind = kind_of(value)
-            hints = _hints(functions, call, slot)
+            choices = _choices(functions, call, slot)
             if kind == TYPED:  # It needs conversion, and only an annotation restores it.
-                values[slot], typed[slot] = _write_typed(value, hints, is_remote=is_remote)
+                values[slot], typed[slot] = _write_typed(value, choices, is_remote=is_remote)
             # JSON keeps all but its class.
-            elif kind == HINTED and (shape := _hinted_shape(value, hints, is_remote=is_remote)):
+            elif kind == HINTED and (shape := _hinted_shape(value, choices, is_remote=is_remote)):
                 hinted[slot] = shape
         except Exception as error:
             argument = _Argument(call, slot, functions)
@@ -117,15 +118,14 @@ def read_arguments(call: Call, functions: _Functions) -> Call:
     values = _by_slot(call)
     slots = [*typed, *(call.hinted_arguments or [])]
     shapes = dict(zip(slots, call.shapes or [], strict=False))
-    # A call that is too large for its shapes has only their digest, in `types`.
-    if call.types is not None and call.types != _own_digest(functions, call, slots):
+    if call.types is not None and call.types not in _own_digests(functions, call, slots):
         problem = f"the call of {call.task} does not fit: {UNDESCRIBED}"
         raise with_value_free(InvalidCall(problem), problem)
     # An `on_failure` call is `annotated_by` the task that has failed.
     read_one = _read_checked if call.annotated_by is None else _read_for_on_failure
     for slot in slots:
         try:
-            hints = _hints(functions, call, slot)
+            hints = _hints_for(shapes.get(slot), _choices(functions, call, slot))
             values[slot] = read_one(values[slot], shapes.get(slot), hints, is_typed=slot in typed)
         except InvalidValue as error:
             argument = _Argument(call, slot, functions)
@@ -141,7 +141,7 @@ def undescribed_class(call: Call, function: Callable[..., Any]) -> str | None:
     if call.shapes or call.types:
         return None
     for slot in [*(call.typed_arguments or ()), *(call.hinted_arguments or ())]:
-        for node in local_shape(_hints([function], call, slot), is_extended=False).shape.nodes:
+        for node in local_shape(_joined(_choices([function], call, slot)), is_extended=False).shape.nodes:
             has_numbers = any(isinstance(each, int) for each in node.members.values())
             if has_numbers or node.kind == "NamedTuple":
                 return node.name
@@ -151,11 +151,8 @@ def undescribed_class(call: Call, function: Callable[..., Any]) -> str | None:
 @lru_cache(1024)
 def types_digest(function: Callable[..., Any], positional: int, keywords: tuple[str, ...]) -> str:
     """Return a digest of the types that the function gives the arguments of such a call."""
-    labeled = {
-        f"{place} {number}": hint
-        for place, hints in argument_hints(function, positional, keywords).items()
-        for number, hint in enumerate(hints)
-    }
+    readings = _annotations((function,), positional, keywords, ())
+    labeled = {f"{slot} {number}": hint for number, reading in enumerate(readings) for slot, (hint,) in reading.items()}
     return shape_digest(labeled)
 
 
@@ -166,10 +163,12 @@ def fill_template(template: str, numbered: list[Any], named: dict[str, Any], arg
     return template.format(*numbered, **named)
 
 
-def _own_digest(functions: _Functions, call: Call, slots: Sequence[_Slot]) -> str:
-    """Return the `types` that this version of the task would give the call."""
-    shapes = [local_shape(_hints(functions, call, slot), is_extended=False) for slot in slots]
-    return joint_digest(each.shape.digest for each in shapes)
+def _own_digests(functions: _Functions, call: Call, slots: Sequence[_Slot]) -> list[str]:
+    """Return the `types` that this version of the task would give the call, for each of its readings."""
+    return [
+        joint_digest(local_shape(reading.get(slot, ()), is_extended=False).shape.digest for slot in slots)
+        for reading in _annotations_of(functions, call)
+    ]
 
 
 def _is_plain(call: Call) -> bool:
@@ -179,11 +178,15 @@ def _is_plain(call: Call) -> bool:
         return False
 
 
-def _write_typed(value: Any, hints: Sequence[TypeHint], *, is_remote: bool) -> tuple[Any, _ShapeJson]:
+def _write_typed(value: Any, choices: Sequence[_Hints], *, is_remote: bool) -> tuple[Any, _ShapeJson]:
     """Return a value's JSON and shape. The extended format is used only if the basic one does not round-trip."""
-    with suppress(Exception):
-        return _write_checked(value, hints, is_remote=is_remote, is_extended=False)
-    return _write_checked(value, hints, is_remote=is_remote, is_extended=True)
+    errors = []
+    for hints, is_extended in product(choices, (False, True)):
+        try:
+            return _write_checked(value, hints, is_remote=is_remote, is_extended=is_extended)
+        except Exception as error:
+            errors.append(error)
+    raise errors[1]  # That of the first choice, in the format that takes more.
 
 
 def _write_checked(
@@ -204,20 +207,20 @@ def _write_checked(
     return data, shape_to_send(data, hints, is_extended=is_extended)
 
 
-def _hinted_shape(value: Any, hints: Sequence[TypeHint], *, is_remote: bool) -> _ShapeJson | None:
+def _hinted_shape(value: Any, choices: Sequence[_Hints], *, is_remote: bool) -> _ShapeJson | None:
     """Return the shape of a value that JSON keeps but for its class, such as a named tuple or an `IntEnum`.
 
-    Returns None if the annotation cannot restore the class.
+    Returns None if no annotation can restore the class.
     """
-    if not hints:
-        return inferred_shape(value, value, is_extended=False)
-    with suppress(Exception):
-        received = read(json.loads(json.dumps(value)), *hints)
-        if kind_of(received) != PLAIN:
-            check_same(value, received)
-            if is_remote:
-                return remote_shape(value, hints, is_extended=False)
-            return shape_to_send(value, hints, is_extended=False)
+    for hints in choices:
+        if not hints:
+            return inferred_shape(value, value, is_extended=False)
+        with suppress(Exception):
+            received = read(json.loads(json.dumps(value)), *hints)
+            if kind_of(received) != PLAIN:
+                check_same(value, received)
+                describe = remote_shape if is_remote else shape_to_send
+                return describe(value, hints, is_extended=False)
     return None
 
 
@@ -260,9 +263,39 @@ def _read_unchanged(data: Any, sent: Shape, hints: Sequence[TypeHint]) -> Any:
         raise with_value_free(InvalidValue(_problem(error)), value_free_text(error)) from None
 
 
-def _hints(functions: _Functions, call: Call, slot: _Slot) -> Sequence[TypeHint]:
-    shape = len(call.args), tuple(call.kwargs)
-    return [hint for function in functions for hint in argument_hints(function, *shape)[slot]]
+def _hints_for(shape: _ShapeJson | None, choices: Sequence[_Hints]) -> _Hints:
+    """Return the annotations by which the sender has written an argument, or else all that may apply."""
+    if shape is not None and len(choices) > 1:
+        sent = msgspec.convert(shape, Shape)
+        choices = [hints for hints in choices if is_unchanged(sent, hints)][:1] or choices
+    return _joined(choices)
+
+
+def _joined(choices: Sequence[_Hints]) -> _Hints:
+    return tuple(chain(*choices))
+
+
+def _choices(functions: _Functions, call: Call, slot: _Slot) -> list[_Hints]:
+    """Return the annotations that an argument may meet. Only a decorator can make them several."""
+    return list(dict.fromkeys(reading[slot] for reading in _annotations_of(functions, call)))
+
+
+def _annotations_of(functions: _Functions, call: Call) -> list[dict[_Slot, _Hints]]:
+    return _annotations(tuple(functions), len(call.args), tuple(call.kwargs), tuple(argument_names(call)))
+
+
+@lru_cache(4096)
+def _annotations(
+    functions: tuple[Callable[..., Any], ...], count: int, keywords: tuple[str, ...], names: tuple[str, ...]
+) -> list[dict[_Slot, _Hints]]:
+    """Return the annotations of each argument, once for each reading of the call that agrees with its `names`."""
+    by_function = []
+    for own in map(parameters_of, functions):
+        readings = own.readings(count, keywords)
+        named = [each for each in readings if each.names[: len(names)] == names]
+        by_function.append([own.hints(each, keywords) for each in named or readings])
+    slots: list[_Slot] = [*range(count), *keywords]
+    return [{slot: tuple(each.get(slot, ANY) for each in hints) for slot in slots} for hints in product(*by_function)]
 
 
 def _by_slot(call: Call) -> dict[_Slot, Any]:

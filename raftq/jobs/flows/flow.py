@@ -14,7 +14,7 @@ from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.task_options import key_bytes
 from raftq.jobs.core.trace_headers import trace_headers
 from raftq.jobs.definitions import TaskRegistry
-from raftq.jobs.flows.planning import check_queue, check_task, planned, shortest
+from raftq.jobs.flows.planning import check_queue, check_task, planned
 from raftq.jobs.flows.queues import unencrypted
 from raftq.jobs.job import Job, JobBackend
 from raftq.jobs.task import Task
@@ -135,7 +135,7 @@ class Flow:
         if options.get("encrypted") and "encrypted" not in plans:
             raise unencrypted(self._settings.queue(FLOWS_QUEUE), queue)
         call = planned(outgoing)
-        self._reserve_bytes(len(msgspec.json.encode(shortest(call))) + _BYTES_PER_CALL, plans)
+        self._reserve_bytes(len(msgspec.json.encode(call)) + _BYTES_PER_CALL, plans)
         return call
 
     def _options_of(self, queue_name: str) -> Mapping[str, Any]:

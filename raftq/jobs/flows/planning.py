@@ -12,11 +12,10 @@ from raftq.base.env import ambient
 from raftq.base.text.commands import queue_command
 from raftq.base.text.parsing import parse_duration
 from raftq.errors import InvalidArgument
-from raftq.jobs.calls.flows.plan import CALLS_MAX, FlowPlan, PlannedCall, encode_plan
+from raftq.jobs.calls.flows.plan import CALLS_MAX, PlannedCall
 from raftq.jobs.calls.format import Call, InFlow, encode
 from raftq.jobs.core.queues import OutgoingCall, check_delay
 from raftq.jobs.definitions import KEEP_RESULT, TaskDefinition
-from raftq.jobs.on_failure import call_bytes_max
 from raftq.jobs.sizes import check_call_size
 
 _LONGEST_FLOW: Final = InFlow(id="x" * 140, step=CALLS_MAX)
@@ -60,29 +59,14 @@ def planned(outgoing: OutgoingCall) -> PlannedCall:
         call = replace(call, run_after=None)
     return PlannedCall(
         queue=outgoing.queue_name,
-        body=encode(call).decode(),
+        body=encode(replace(call, argument_names=None, other_parameters=None)).decode(),
         key=outgoing.key,
         checks_key=outgoing.checks_key,
         delay=outgoing.delay,
         expires=outgoing.expires,
-        argument_names=outgoing.argument_names,
-        other_parameters=outgoing.other_parameters,
+        argument_names=call.argument_names,
+        other_parameters=call.other_parameters,
     )
-
-
-def shortest(call: PlannedCall) -> PlannedCall:
-    """Return the call without the part that a plan stores only if it has room."""
-    return replace(call, other_parameters=())
-
-
-def plan_body(call: Call, plan: FlowPlan, options: Mapping[str, Any]) -> bytes:
-    """Encode the message of a flow for a queue with these options."""
-    body = encode_plan(call, plan)
-    if len(body) <= call_bytes_max(options):
-        return body
-    on_failure = plan.on_failure and shortest(plan.on_failure)
-    calls = [shortest(each) for each in plan.calls]
-    return encode_plan(call, replace(plan, calls=calls, on_failure=on_failure))
 
 
 def _keeping_result(call: Call) -> Call:
@@ -107,8 +91,6 @@ def outgoing_of(
         delay=planned_call.delay,
         expires=planned_call.expires,
         headers=headers,
-        argument_names=planned_call.argument_names,
-        other_parameters=planned_call.other_parameters,
         acks="quorum",
         is_stored_work=True,
     )

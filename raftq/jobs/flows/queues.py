@@ -28,7 +28,7 @@ from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
-from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan
+from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan, encode_plan
 from raftq.jobs.calls.format import Call
 from raftq.jobs.calls.job_logs import ApplicationInfo, lend_key
 from raftq.jobs.calls.log_encryption import has_encrypted_log, has_encrypted_sibling, must_encrypt
@@ -40,7 +40,7 @@ from raftq.jobs.core.queues import NewLog, TaskQueues, deserves_second_try, prov
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.settings import DEDUP_SECONDS_MIN
 from raftq.jobs.definitions import KEEP_RESULT, TaskRegistry
-from raftq.jobs.flows.planning import lacks_window, plan_body
+from raftq.jobs.flows.planning import lacks_window
 
 _ASK_SECONDS: Final = 2.0
 """An outage must not hold up `Flow.add` for long."""
@@ -126,7 +126,7 @@ class FlowSender:
         elif encrypted:
             raise unencrypted(flows.name, self._application.prefix + encrypted[0])
         plan = replace(plan, encrypted_queues=encrypted, journal_id=self._journal_id)
-        send = partial(self._client.send, flows.name, plan_body(call, plan, flows.config), acks="quorum")
+        send = partial(self._client.send, flows.name, encode_plan(call, plan), acks="quorum")
         if call.dedup_id is None:
             return await send()
         await self._prepare_for_ids(flows)

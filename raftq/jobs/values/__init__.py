@@ -6,5 +6,5 @@ shape, a JSON description of its annotation. A reader whose annotation has anoth
 first translates the JSON by the names of fields and enum members.
 
 There are two formats. The extended one also converts paths, URLs and pydantic's times, and leaves out a model's
-unset defaults. Only a value that needs it gets it, because its shape cannot be left out of a large message.
+unset defaults. Only a value that needs it gets it.
 """

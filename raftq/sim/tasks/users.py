@@ -129,6 +129,8 @@ class Users:
         values = dict(call.values)
         if "action" in values:
             values["action"] = service.action[str(values["action"])]
+        if call.declared.service != call.service and not call.is_flow:  # A remote task takes only keywords.
+            return task, [], {"token": call.token, **values}
         if call.version == FIRST_VERSION:
             return task, [call.token, *values.values()], {}
         return task, [call.token], values

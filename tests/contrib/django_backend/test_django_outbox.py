@@ -798,14 +798,13 @@ def test_the_deploy_check_reads_the_rows_and_leaves_them(with_outbox, capsys):
         assert re.search("unchecked: .* no such table", capsys.readouterr().out)
 
 
-def test_a_row_keeps_the_parameters_of_the_code_that_has_enqueued_it(with_outbox, client, prefix, monkeypatch):
+def test_a_row_keeps_the_parameters_of_the_code_that_has_enqueued_it(with_outbox, client, prefix):
     with with_outbox():
         with outage():
             greet.enqueue("ada")
-        monkeypatch.setattr("raftq.contrib.django.queues.imported_task", lambda _: pack)
         relay_once()
     [message] = client.receive(f"{prefix}default")
-    assert message.body.endswith(b'null,"argument_names":["user"],"other_parameters":["session","template"]}')
+    assert message.body.endswith(b'null,"other_parameters":["session","user","template"]}')
 
 
 CARD = "card-4111"

@@ -37,26 +37,26 @@ class PlannedCall(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     checks_key: bool = False
     delay: _Seconds | None = None
     expires: _Seconds | None = None
-    argument_names: tuple[str, ...] = ()
-    other_parameters: tuple[str, ...] = ()
+    argument_names: tuple[str, ...] | None = None
+    other_parameters: tuple[str, ...] | None = None
+    """These two are as in `Call`, and are not in `body`."""
 
     @property
     def call(self) -> Call:
         """Decode the call. Raises: MalformedTask."""
-        return _with_id(decode(self.body.encode()))
+        return self._completed(decode(self.body.encode()))
 
     @property
     def abridged_call(self) -> Call:
         """Decode the call within the tools' bounds. Raises: MalformedTask."""
-        return _with_id(call_in(self.body.encode()))
+        return self._completed(call_in(self.body.encode()))
 
-
-def _with_id(call: Call | None) -> Call:
-    if call is None:
-        raise MalformedTask("a call of the flow is not a call of a task")
-    if not call.id:
-        raise MalformedTask("a call of the flow has no id")
-    return call
+    def _completed(self, call: Call | None) -> Call:
+        if call is None:
+            raise MalformedTask("a call of the flow is not a call of a task")
+        if not call.id:
+            raise MalformedTask("a call of the flow has no id")
+        return msgspec.structs.replace(call, argument_names=self.argument_names, other_parameters=self.other_parameters)
 
 
 class FlowPlan(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
