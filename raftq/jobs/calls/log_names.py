@@ -27,7 +27,7 @@ CREATE_FLAGS: Final = {
     PROGRESS_LOG: f"{_ONE_RECORD_PER_JOB} --retain-seconds 7d",
     FAILURES_LOG: "--retain-seconds 7d --retain-bytes 16MiB",
     JOURNAL_LOG: "--retain log --index-keys --forget-keys --max-message-bytes 16MiB",
-    FLOWS_QUEUE: "--delivery-limit 0 --max-message-bytes 4MiB",
+    FLOWS_QUEUE: "--delivery-limit 0 --dedup-window 1d --max-message-bytes 4MiB",
 }
 
 
