@@ -9,6 +9,7 @@ import math
 import re
 import sys
 import uuid
+import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -59,6 +60,8 @@ class Channel(base.StdChannel):
         self._on_close = on_close
         self._prefetch = MAX_RECEIVE_MESSAGES
         self._subscriptions: dict[str, BasicConsumer] = {}
+        self._callbacks: dict[str, tuple[object, ...]] = {}
+        """By consumer tag, the functions to which its subscription refers weakly."""
         self._unacked: dict[int, _UnackedMessage] = {}
         self._is_delivering = False
         self._mailboxes: dict[str, str] = {}
@@ -279,9 +282,12 @@ class Channel(base.StdChannel):
             raise PreconditionFailed(f"consumer tag {consumer_tag!r} is in use")
         settings = broker.run(broker.open_queue(queue, is_consumer=True))
         own = worker.main()
+        deliver = partial(self._deliver, callback, consumer_tag, no_ack, settings)
+        stop = partial(self._stop, on_cancel, consumer_tag)
+        self._callbacks[consumer_tag] = deliver, stop
         subscription = BasicConsumer(
-            deliver=partial(self._deliver, callback, consumer_tag, no_ack, settings),
-            stop=partial(self._stop, on_cancel, consumer_tag),
+            deliver=weakref.proxy(deliver),
+            stop=weakref.proxy(stop),
             no_ack=no_ack,
             pool=own if own and own.runs_tasks_of(queue) else None,
         )
@@ -378,6 +384,7 @@ class Channel(base.StdChannel):
             finally:
                 broker.deliveries.requeue(subscription.waiting)
                 subscription.waiting.clear()
+                self._callbacks.pop(consumer_tag, None)
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         deliveries = self._broker.deliveries
@@ -417,6 +424,7 @@ class Channel(base.StdChannel):
     def forget_deliveries(self) -> None:
         """Drop the consumers and unacknowledged messages, which after a fork stay with the parent."""
         self._subscriptions.clear()
+        self._callbacks.clear()
         self._unacked.clear()
         self._mailboxes.clear()
 

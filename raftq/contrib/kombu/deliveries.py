@@ -77,6 +77,8 @@ class ReadyConsumers:
         self._reader.close()
         self._writer.close()
 
+    __del__ = close
+
 
 class UnackedDeliveries:
     """One connection's unacknowledged messages.

@@ -10,7 +10,11 @@ from raftq.contrib.kombu.worker import CeleryWorker
 
 @dataclass(eq=False)
 class BasicConsumer:
-    """One `basic_consume`. `deliver` and `stop` are called on the application's thread."""
+    """One `basic_consume`. `deliver` and `stop` are called on the application's thread.
+
+    Both are weak references. Otherwise the private thread would keep alive a connection that the application has
+    dropped, as each finished thread does with `rpc://`, and with it the reply queue.
+    """
 
     deliver: Callable[[Message], None]
     stop: Callable[[Exception], None]

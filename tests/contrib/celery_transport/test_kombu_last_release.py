@@ -245,7 +245,7 @@ def test_the_rise_replaces_leases_with_the_expiry_of_the_cluster(tmp_path, monke
             gone.Consumer([Queue("consumed", auto_delete=True)], on_message=print).consume()
         declare(owner, "owned", exclusive=True)
         assert not any(expiry(node, name) for name in expected)
-        client.raise_level()
+        client.cluster.raise_level()
         with Connection(node.url) as other:
             if trigger == "sweep":
                 broker = owner.default_channel._broker

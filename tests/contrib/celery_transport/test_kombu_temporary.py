@@ -1,10 +1,14 @@
 """Temporary queues, which the cluster deletes."""
 
+import gc
+import threading
+import time
 import uuid
 
 import pytest
 from amqp.exceptions import ResourceLocked
-from kombu import Exchange, Queue
+from celery import Celery
+from kombu import Exchange, Queue, pools
 from kombu_site import declare, drain, exists, expiry
 from support.waiting import until
 
@@ -107,6 +111,35 @@ def test_the_bindings_of_expired_queues_do_not_pile_up(connect, node, prefix, mo
     monkeypatch.setattr(topology, "CHECKPOINT_RECORDS", 1)
     Exchange("other")(connection).declare()
     assert connect().default_channel._tables().route("x", "") == {live.name}
+
+
+@pytest.mark.usefixtures("short_floor")
+def test_the_reply_queue_of_a_thread_lasts_as_long_as_the_thread(node, prefix, connect):
+    def call():
+        for _ in range(2):
+            result = app.send_task("add")
+            reply = {"task_id": result.id, "status": "SUCCESS", "result": 3, "traceback": None, "children": []}
+            replier.publish(reply, routing_key=app.thread_oid, correlation_id=result.id)
+            answers.append(result.get(timeout=60))
+        names.append(prefix + app.thread_oid)
+
+    def have_expired():
+        gc.collect()
+        return not exists(node, names[1])
+
+    answers, names, replier = [], [], connect().Producer()
+    with Celery(broker=node.url, backend="rpc://", set_as_current=False) as app:
+        app.conf.broker_transport_options = {"queue_name_prefix": prefix}
+        call()
+        thread = threading.Thread(target=call)
+        thread.start()
+        thread.join()
+        assert answers == [3] * 4
+        until(have_expired)
+        time.sleep(1)
+        assert exists(node, names[0])
+        app.backend.result_consumer.stop()
+        pools.reset()
 
 
 def test_an_exclusive_queue_is_new_for_its_next_owner(connect, node, prefix):
