@@ -61,6 +61,7 @@ def producer(partitions: int) -> Producer:
         return info
 
     router.open_to = lambda _group: connection
+    router.is_checked = lambda _connection, _queue: True
     router.queue = look_up
     router.refresh_soon = lambda _queue: None
     router._queues["q"] = info  # noqa: SLF001 - as above.
