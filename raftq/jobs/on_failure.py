@@ -48,7 +48,7 @@ _GROWTH_BYTES: Final = 64 + OVERHEAD_BYTES
 
 
 def check_signatures(task: TaskDefinition) -> None:
-    """Refuse an `on_failure` that accepts none of the task's usual calls. Raises: InvalidArgument."""
+    """Refuse an `on_failure` that accepts none of the task's usual calls, or swaps them. Raises: InvalidArgument."""
     if task.on_failure is None:
         return
     calls = [Call(task=task.name)] if task.timing else _usual_calls(task)
@@ -57,6 +57,12 @@ def check_signatures(task: TaskDefinition) -> None:
     problems = [misfit_before_call(other, call, may_lack_arguments=False) for call in calls]
     if problems and all(problems):
         raise InvalidArgument(f"on_failure gets the same arguments, but {problems[0]}")
+    own, theirs = task.parameters, other.parameters
+    if not own.is_decorated and not theirs.is_decorated:
+        for meant, reached in zip(own.positional, theirs.positional, strict=False):
+            is_moved = meant in theirs.by_name or reached in own.by_name
+            if meant != reached and is_moved:
+                raise InvalidArgument(f"on_failure gets the same arguments, but {meant!r} would reach {reached!r}")
 
 
 def _usual_calls(task: TaskDefinition) -> list[Call]:

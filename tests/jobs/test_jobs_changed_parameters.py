@@ -210,6 +210,14 @@ def test_a_unique_job_that_would_wait_absorbs_no_call(create, cluster, prefix, k
         assert "purge" not in str(tokens[0].headers)
 
 
+def test_an_on_failure_whose_parameters_have_another_order_is_refused(jobs):
+    for number, signature in enumerate(["user, purge=0, notify=0", "user, purge=0, *, notify=0"]):
+        undo = jobs.task(name=f"undo{number}")(taking(signature))
+        with pytest.raises(raftq.InvalidArgument, match="'notify' would reach 'purge'"):
+            clean(jobs, "user, notify=0", on_failure=undo)
+    clean(jobs, on_failure=jobs.task(name="alert")(taking("*args, **kwargs")))
+
+
 def test_a_call_without_names_runs_by_position(create, client, prefix):
     jobs, ran = create(), []
     clean(jobs, note=ran.append).enqueue("bob")

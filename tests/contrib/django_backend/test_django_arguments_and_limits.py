@@ -8,6 +8,7 @@ from functools import wraps
 
 import django_in_process as here
 import pytest
+from django.db.models import IntegerChoices
 from django_in_process import called, calls, working
 from support.waiting import until
 
@@ -129,6 +130,22 @@ def test_a_call_with_reordered_parameters_waits_and_then_fails(configured, clien
             until(lambda: worker.stats.succeeded + worker.stats.failed >= 2)
     assert (worker.stats.succeeded, worker.stats.failed) == (1, 1)
     assert [each.offset for each in client.dead_letters(queue)] == [2]
+
+
+def test_a_call_near_its_limit_keeps_its_names_or_is_refused(configured, client, queue):
+    with configured(queue_options={"max_message_bytes": 1_024}), pytest.raises(raftq.MessageTooLarge):  # noqa: PT012
+        for size in range(760, 1_024, 20):
+            pay.enqueue("x" * size, "b")
+    names = [json.loads(each.body)["argument_names"] for each in client.receive(queue, max_messages=20)]
+    assert names == [["payee", "payer"]] * max(len(names), 1)
+
+
+def test_a_choice_in_an_id_needs_its_name_or_value(configured):
+    member = IntegerChoices("Payee", "SHOP BANK").BANK
+    with configured(tasks={pay.module_path: {"dedup_id": "{payee}"}}), pytest.raises(InvalidTask, match=r"\.name"):
+        pay.enqueue(member, "b")
+    with configured(tasks={pay.module_path: {"dedup_id": "{payee.name}"}}):
+        pay.enqueue(member, "b")
 
 
 def test_a_call_that_only_lacks_an_argument_fails_at_once(configured, client, queue, caplog):

@@ -42,8 +42,6 @@ class Allowance(Enum):
     MIRROR_IGNORES_RUN_NOW = _TASKS, "keep a scheduled job's original time"
 
     # Dedup ids and unique jobs.
-    DECORATOR_SPLITS_ID = _TASKS, "so a duplicate can run"
-    RENUMBERED_ID_DROPS_CALL = _TASKS, "an original that is still stored"
     CANCEL_TAKES_ABSORBED_CALLS = _TASKS, "also cancels the calls that it has absorbed"
     ABSORPTION_PASSES_UNKNOWN_KEY = _TASKS, "It can miss other tasks"
     EXTRA_JOB_BEYOND_TOKENS = _TASKS, "the latest 16 tokens"
@@ -57,12 +55,9 @@ class Allowance(Enum):
 
     # Deploys.
     UNFIT_JOB_FAILS_IN_THE_END = _TASKS, "Then it fails like any other"
-    NEW_PARAMETER_TAKES_ARGUMENT = _TASKS, "because that looks like a new name"
-    REMOVAL_UNSEEN_WITHOUT_LIST = _TASKS, "names, but no list | the third and fourth jobs run"
     UNNAMED_ARGUMENTS_GO_BY_POSITION = _TASKS, "its arguments go by position"
-    DECORATED_ARGUMENTS_GO_BY_POSITION = _TASKS, "that a decorator keeps for itself"
+    ID_FUNCTION_HIDES_NUMBER = _TASKS, "cannot see into the text that a function returns"
     CHANGED_VALIDATOR_FAILS_JOB = _TASKS, "After a changed validator, it fails"
-    REMOTE_MEMBER_READ_BY_VALUE = _TASKS, "do not give a removed member's number"
     DIGEST_IS_UNREADABLE = _TASKS, "A reader whose classes have changed then cannot read it"
     LARGE_CALL_READ_BY_POSITION = _TASKS, "reads it by values and positions"
     FOREIGN_CALL_READ_BY_VALUE = _TASKS, "do not renumber an enum that it uses"
