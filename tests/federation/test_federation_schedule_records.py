@@ -14,6 +14,10 @@ from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import ControlRequests
 from raftq.client.internal.schedules import find_record, list_records, put_record
+from raftq.copies.backup.create import create
+from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.restore import restore
+from raftq.sim.backups.store import MemoryStore
 from raftq.worker.recurring import _TickSender
 from raftq.worker.schedule_records import TickLedger
 
@@ -268,3 +272,19 @@ def test_a_federation_remembers_in_its_home_cluster_and_sends_while_that_is_down
         assert await stored(client) == ticks(20, began + 20, began + 90)
 
     simulate(scenario, members="ab")
+
+
+def test_a_restored_queue_runs_the_tick_that_it_has_missed():
+    async def scenario(world, connect):
+        await run_briefly(world, daily())
+        repository = BackupRepository(MemoryStore())
+        async with connect() as client:
+            manifest = await create(client, repository)
+            await client.delete_queue("q", force=True)
+        await stand_still(world, DAY, phase=5 * HOUR)
+        async with connect() as client:
+            await restore(client, repository, manifest, names={"q": "q"})
+        await run_briefly(world, daily())
+        assert await received(connect) == [midnight(world)]
+
+    on_one_cluster(scenario)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
+from raftq.base.schedules import ScheduleRecord
 from raftq.jobs import cluster
 from raftq.jobs.calls import aborts, finding, returns
 from raftq.jobs.calls.finding import JobFinder
@@ -26,6 +27,7 @@ from raftq.jobs.unique import UniqueSender
 from raftq.sim.task_scenario import TaskRun
 from raftq.worker import dispatch
 from raftq.worker.control import JobControl
+from raftq.worker.schedule_records import TickLedger
 
 
 class PlantedBug(NamedTuple):
@@ -99,6 +101,15 @@ async def resume_a_step_ahead(flow, step, members, work_on=runner.FlowRunner._wo
 
 
 RELEASED_BUGS = {
+    "a new schedule catches up": PlantedBug(
+        TickLedger, "_may_have_record", resolving_to(False), "no tick is older than its schedule"
+    ),
+    "a tick is lost in a long outage": PlantedBug(
+        TickLedger, "_may_have_record", resolving_to(False), "the latest missed tick runs", TaskRun.gap
+    ),
+    "a schedule is new in another queue": PlantedBug(
+        ScheduleRecord, "is_same_schedule", returning(False), "a tick has one job", TaskRun.deploy
+    ),
     "a suspect holds all slots": PlantedBug(
         dispatch, "ISOLATION_SECONDS", 1e6, "a free slot is used", TaskRun.repeated_crashes, seed=7
     ),

@@ -23,6 +23,7 @@ BUGS_IN_CI = (
     "a superseded attempt runs on",
     "on_failure is not sent",
     "a key is dropped",
+    "a new schedule catches up",
     "a tool finds a job by its position",
 )
 FURTHER_SEEDS = 100

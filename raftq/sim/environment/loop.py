@@ -46,6 +46,8 @@ COLLECT_ALL_EVERY = 4
 YOUNG = 1
 ALL = 2
 
+_CLOSES_MAX = 10
+"""A coroutine must be closed again for each `await` in its cleanup."""
 CALLBACKS_PER_INSTANT_MAX = 2_000_000
 """More callbacks than this at one instant indicate a livelock."""
 
@@ -395,9 +397,11 @@ class SimLoop(asyncio.AbstractEventLoop):
             task.silence()
             coroutine = task.get_coro()
             # The run is over, so errors from closing a coroutine do not matter.
-            with contextlib.suppress(Exception):
-                if isinstance(coroutine, Coroutine):
-                    coroutine.close()
+            for _ in range(_CLOSES_MAX):
+                with contextlib.suppress(Exception):
+                    if isinstance(coroutine, Coroutine):
+                        coroutine.close()
+                    break
         # The loop was frozen when the run began, so whatever it still refers to would outlive the run.
         self._retained.clear()
         self._generators.clear()

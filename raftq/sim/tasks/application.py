@@ -13,6 +13,7 @@ from raftq.jobs import Context, Jobs, Retry, Task, current
 from raftq.sim.tasks.model import catalog
 from raftq.sim.tasks.model.catalog import CHANGED_VERSION, FIRST_VERSION, SHOP, TASKS
 from raftq.sim.tasks.model.history import Alarm, Call, Fate, History, RecordedRun, Report
+from raftq.sim.tasks.schedules import declare_schedules
 
 DEAD_LETTER_QUEUE: Final = "dead"
 ROW_SECONDS: Final = 0.25
@@ -173,6 +174,8 @@ def build_service(recorder: Recorder, url: str, *, process: str, service: str, v
             )(functions.get(name, work))
         elif service == SHOP and declared.service != SHOP:
             tasks[name] = jobs.remote(name, queue=declared.queue, keep_result=True)
+    if service == SHOP:
+        declare_schedules(jobs, lambda: recorder.history, version)
     return Service(jobs, tasks, alarm_task, action_class)
 
 

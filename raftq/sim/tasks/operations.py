@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftq.base.ids import Micros
 from raftq.client.client import AsyncClient
 from raftq.copies.backup.create import create
 from raftq.copies.backup.manifest import Manifest
@@ -15,8 +16,8 @@ from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.backup.restore import restore
 from raftq.log.host.tuning import DEFAULT_TUNING
 from raftq.sim.backups.store import MemoryStore
-from raftq.sim.environment.clock import RATE_ONE
-from raftq.sim.environment.hardware import Hardware
+from raftq.sim.environment.clock import EPOCH, RATE_ONE
+from raftq.sim.environment.hardware import WALL_ERROR_MICROS_MAX, Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.process import Process
 from raftq.sim.operators.site import SimSite
@@ -69,12 +70,12 @@ class Operations:
         site = SimSite(self._loop, next(self._site_seeds), DEFAULT_TUNING)
         site.bootstrap(self._nodes, groups=2)
         for node in self._nodes:
-            _with_true_rate(site.machine(node))
+            _with_true_time(site.machine(node), self._loop)
         site.start(*self._nodes)
         return site
 
     def start_process(self, host: str) -> Process:
-        process, _ = _with_true_rate(self.site.machine(host)).start()
+        process, _ = _with_true_time(self.site.machine(host), self._loop).start()
         return process
 
     async def create_queues(self) -> None:
@@ -197,7 +198,8 @@ class Operations:
             fault.began = backup.made_at
             self.site = self._start_site()
             await self.site.until("a settled cluster", self.site.is_settled)
-            await self.site.call("a restore", partial(restore, repository=backup.repository, manifest=backup.manifest))
+            restoring = partial(restore, repository=backup.repository, manifest=backup.manifest, if_expired="expire")
+            await self.site.call("a restore", restoring)
 
     @contextmanager
     def _fault(self, kind: FaultKind, host: str = "") -> Iterator[Fault]:
@@ -209,9 +211,14 @@ class Operations:
         fault.ended = self._loop.time()
 
 
-def _with_true_rate(machine: Hardware) -> Hardware:
-    """Remove the clock's drift, which would put the machines a minute apart after a gap of days."""
+def _with_true_time(machine: Hardware, loop: SimLoop) -> Hardware:
+    """Remove the clock's drift, which would put the machines a minute apart after a gap of days.
+
+    The wall clock of a new machine starts at `EPOCH`. After a restore, schedules would repeat the times since then.
+    """
     machine.clock.set_rate(RATE_ONE)
+    if (behind := EPOCH + loop.now - machine.clock.wall()) > WALL_ERROR_MICROS_MAX:
+        machine.clock.jump_wall(Micros(behind))
     return machine
 
 

@@ -24,14 +24,14 @@ VERDICTS = {
         update_policy update_subscription unsubscribe purge_leases purge_queue purge_dead redrive skip redeliver""",
     ("receive", "any"): "dead_letter_sources release_imported",
     ("manage", "any"): "holds_batch",
-    ("either", "any"): """metadata status node_memory node_usage federation federation_names
+    ("either", "any"): """metadata status node_memory node_usage federation federation_names list_schedules
         queue_departure list_queues queue_names queue_stats describe_queue open_session attach close_session
         subscription_filter subscription_policy standby_queues whoami create_token list_tokens revoke_token""",
     ("neither", "any"): """put_federation_queue close_queue unsettled undelivered set_hold remove_hold
         subscribe_partition create_queue update_queue update_labels delete_queue message_details
         find_original trim cancel message_status await_messages read_key delete_key skipped_offsets
         removed_offsets offsets_at cursors commit_cursor drop_cursor open_producer wait_for_room
-        member_encryption set_password wake read_keys""",
+        find_schedule put_schedule member_encryption set_password wake read_keys""",
 }
 """By the permission that allows an operation, and the subscription that it may name."""
 

@@ -13,6 +13,7 @@ from support.standby_world import Site, sync
 from raftq import AsyncClient
 from raftq.base import batch
 from raftq.base.limits import FEATURE_LEVEL
+from raftq.base.schedules import ScheduleRecord
 from raftq.base.wire import cbor, transactions
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
@@ -21,6 +22,7 @@ from raftq.broker.server.routing.dispatcher import OperationDispatcher
 from raftq.broker.server.routing.request import Request
 from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.schedules import find_record, list_records, put_record
 from raftq.client.internal.serving import change_policy
 from raftq.client.internal.waking import MessageWaker
 from raftq.copies.backup.cluster import ClusterRequests
@@ -177,6 +179,11 @@ async def use_users(client):
     await client.grant("bob", ["send"], "*")
     await change_policy(client, "add", queue="shared", user="bob", permission="send")
     await ControlRequests(client).call(ops.MEMBER_ENCRYPTION(name="raftq-flows", member="shared"))
+    await client.create_queue("ticks", exist_ok=True)
+    schedule = ScheduleRecord("ticks sweep")
+    await put_record(ControlRequests(client), schedule, schedule)
+    await find_record(ControlRequests(client), schedule)
+    await list_records(client)
     await client.list_users()
     await client.revoke("bob", ["send"])
     token, key = (await client.create_token("bob", expires_in=60), await client.create_access_key("bob"))

@@ -4,6 +4,7 @@
     flows.py       rules for the steps, endings and aborts of flows
     views.py       rules for what `Job` and the tools say
     sharing.py     rules for calls with a common key, dedup id or `unique` value
+    schedules.py   the shop's schedules, and rules for their ticks
     progress.py    rules for reports
     stops.py       rules for cancellations and aborts
     attempts.py    rules for when a task runs and with which values, and for its `on_failure`

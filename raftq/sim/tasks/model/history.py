@@ -177,6 +177,14 @@ class WorkerLife:
     ended: float = math.inf
 
 
+class RecordedTick(NamedTuple):
+    """A run of a scheduled task, for the tick at the time `due`."""
+
+    schedule: str
+    due: int
+    job_id: str
+
+
 @dataclass(slots=True)
 class History:
     """All that the model knows. Each list is in the order in which its items began, but looks as they ended."""
@@ -185,6 +193,7 @@ class History:
     calls: dict[int, Call] = field(default_factory=dict)
     runs: list[RecordedRun] = field(default_factory=list)
     alarms: list[Alarm] = field(default_factory=list)
+    ticks: list[RecordedTick] = field(default_factory=list)
     commands: list[Command] = field(default_factory=list)
     looks: list[Look] = field(default_factory=list)
     faults: list[Fault] = field(default_factory=list)

@@ -4,6 +4,7 @@ from raftq.sim.tasks.model.attempts import check_attempts
 from raftq.sim.tasks.model.flows import check_flows
 from raftq.sim.tasks.model.history import History
 from raftq.sim.tasks.model.progress import check_progress
+from raftq.sim.tasks.model.schedules import check_schedules
 from raftq.sim.tasks.model.sharing import check_sharing
 from raftq.sim.tasks.model.stops import check_stops
 from raftq.sim.tasks.model.verdict import Verdict
@@ -12,7 +13,15 @@ from raftq.sim.tasks.model.views import check_views
 
 def judge(history: History) -> Verdict:
     verdict = Verdict()
-    for check in (check_attempts, check_stops, check_progress, check_sharing, check_views, check_flows):
+    for check in (
+        check_attempts,
+        check_stops,
+        check_progress,
+        check_sharing,
+        check_views,
+        check_flows,
+        check_schedules,
+    ):
         check(history, verdict)
     has_success = any(look.outcome == "succeeded" for look in history.looks)
     verdict.require("something happens", has_success, "no job was seen to succeed")
