@@ -51,6 +51,7 @@ from raftq.sim.environment.loop import MICROS
 from raftq.sim.workloads.appending import CRASH_IN_BURSTS, CRASHES, AppendLoad
 from raftq.sim.workloads.choosing import ChosenLoad
 from raftq.sim.workloads.deep import DeepLoad
+from raftq.sim.workloads.expiring import ExpiryLoad
 from raftq.sim.workloads.filtering import FilteredSampleLoad
 from raftq.sim.workloads.pipeline import PACE, PipelineLoad
 from raftq.sim.workloads.plain import PlainLoad
@@ -245,6 +246,8 @@ class FeatureMixRunner:
             self._loads.append(PlainLoad(cluster, generator(seed, "plain")))
         if mix.has_seeks:
             self._loads.append(SeekLoad(cluster, generator(seed, "seeks"), has_filter=mix.has_filters))
+        if ExpiryLoad.can_run(cluster):
+            self._loads.append(ExpiryLoad(cluster, generator(seed, "expiring")))
         key_logs = KeyLogs()
         cluster.monitor.on_commit.append(key_logs.committed)
         pipeline_model = None

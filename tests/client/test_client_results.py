@@ -23,6 +23,7 @@ EXAMPLES = [
     {"semantics": "sqs"},
     {"index_keys": True, "keep_last": 2, "forget_keys": True},
     {"fair": True, "paused": True, "max_in_flight": 5, "max_in_flight_per_key": 1},
+    {"expires_after": 300},
     {"delivery_rate": "30/m", "delivery_burst": 3},
     {"backoff": 0.5, "max_backoff": 60, "implicit_limit": True},
     {"delivery_rate_per_key": "999999999999/1000001s", "delivery_burst_per_key": 3},

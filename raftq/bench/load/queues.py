@@ -88,8 +88,10 @@ def _expires_seconds(workload: Workload) -> float:
 async def _create(client: AsyncClient, name: str, workload: Workload) -> None:
     """Create a queue that expires, unless the cluster is too old for that."""
     options = workload.create_options()
+    expiring = options.copy()
+    expiring["expires_after"] = _expires_seconds(workload)
     try:
-        await client.create_queue(name, **options | {"expires_after": _expires_seconds(workload)})
+        await client.create_queue(name, **expiring)
     except (UnsupportedVersion, InvalidArgument) as error:
         if "expires_after" not in str(error):
             raise

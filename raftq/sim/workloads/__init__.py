@@ -13,6 +13,7 @@ side_load.py  their base class, used by appending.py, deep.py, pipeline.py, remo
 plain.py      programs with default options, through outages and absences
 choosing.py   skips and redelivers messages of the sample queues
 seeking.py    moves a subscription of a log back and forth
+expiring.py   queues that are used about when they expire
 hogs.py       clients that stall or read slowly, over a `raw_connection.py`
 probes.py     calls that must end in time during faults
 """

@@ -86,6 +86,8 @@ COMMANDS = {
     "partitions_added": commands.PartitionsAdded(queue=1, version=2),
     "delete_queue": DeleteQueue(name="orders", force=True),
     "delete_queue_only": DeleteQueue(name="orders", force=True, queue=7),
+    "renew_queues": commands.RenewQueues(queues=(7, 9), at=2**50),
+    "expire_queue": commands.ExpireQueue(queue=7, version=2, used_at=2**50),
     "partition_ready": PartitionReady(queue=2**32 - 1, partition=1023, version=2),
     "partition_refused": PartitionRefused(queue=1, partition=0, version=2, reason="5 are ready"),
     "partition_dropped": PartitionDropped(queue=1, partition=0),

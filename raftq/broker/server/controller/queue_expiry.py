@@ -61,7 +61,8 @@ class QueueExpiry:
         self._schedule: list[tuple[int, QueueId]] = []
         """A heap of the timers by their due time. An entry that no longer matches its timer is ignored."""
         self._running = 0
-        context.events.led.listen(self._led)
+        self._is_started = False
+        context.events.deposed.listen(self._deposed)
         context.events.metadata_changed.listen(self._follow_changes)
         context.events.tick.listen(self._tick)
 
@@ -79,13 +80,17 @@ class QueueExpiry:
 
     # --- Timers ---------------------------------------------------------------------------------
 
-    def _led(self, group: Group) -> None:
+    def _deposed(self, group: Group) -> None:
         if group.group == METADATA_GROUP:
-            self._start_all(group)
+            self._stop_all()
 
-    def _start_all(self, leader: Group) -> None:
+    def _stop_all(self) -> None:
+        self._is_started = False
         self._timers.clear()
         self._schedule.clear()
+
+    def _start_all(self, leader: Group) -> None:
+        self._is_started = True
         now, log_time = self._context.now(), leader.raft.log_time()
         for queue in self._context.metadata.expiring.values():
             age = max(log_time - queue.used_at, 0)
@@ -93,11 +98,9 @@ class QueueExpiry:
             self._start(queue, recorded_at=now - age, time_left=time_left)
 
     def _follow_changes(self) -> None:
-        view, leader = self._context.metadata, self._router.leading(METADATA_GROUP)
-        if leader is None:
-            return
-        if view.changed is None:
-            self._start_all(leader)
+        view = self._context.metadata
+        if view.changed is None or not self._is_started:
+            self._stop_all()  # A leader starts them again at its next tick.
             return
         for number in view.changed:
             queue, timer = view.expiring.get(number), self._timers.get(number)
@@ -120,11 +123,10 @@ class QueueExpiry:
         return queue in self._timers and self._timers[queue].due_at == due_at
 
     def _tick(self, now: Micros) -> None:
-        if self._router.leading(METADATA_GROUP) is None:
-            self._timers.clear()
-            self._schedule.clear()
-            return
-        self._run_due(now)
+        if (leader := self._router.leading(METADATA_GROUP)) is not None:
+            if not self._is_started:
+                self._start_all(leader)
+            self._run_due(now)
 
     def _run_due(self, now: int) -> None:
         while self._schedule and self._schedule[0][0] <= now and self._running < _RUNNING_MAX:
