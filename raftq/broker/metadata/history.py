@@ -29,6 +29,9 @@ MOVES_KEPT: Final = 16
 
 Rows = dict[QueueId, QueueHistory]
 
+_DEFINITION_FIELDS: Final = Queue.__struct_fields__.index("used_at")
+"""A deleted queue keeps its fields up to here. With more, released logs would replay to another state."""
+
 
 class KnownQueue(NamedTuple):
     """A queue, deleted or not, with its latest definition."""
@@ -71,7 +74,7 @@ def note(rows: Rows, change: QueueChange, log_time: Micros) -> None:
         assert after is not None
         merge(rows, QueueHistory(after.queue, created_at=log_time))
     elif after is None:
-        definition = plain.encode(msgspec.to_builtins(before, builtin_types=(bytes,)))
+        definition = plain.encode(msgspec.to_builtins(before, builtin_types=(bytes,))[:_DEFINITION_FIELDS])
         moves = rows[before.queue].moves if before.queue in rows else ()
         groups = (*before.groups, *(each.source for each in moves if each.source))
         ends = tuple((group, Index(0)) for group in dict.fromkeys(groups))

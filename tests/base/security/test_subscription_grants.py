@@ -26,7 +26,8 @@ VERDICTS = {
     ("manage", "any"): "holds_batch",
     ("either", "any"): """metadata status node_memory node_usage federation federation_names list_schedules
         queue_departure list_queues queue_names queue_stats describe_queue open_session attach close_session
-        subscription_filter subscription_policy standby_queues whoami create_token list_tokens revoke_token""",
+        subscription_filter subscription_policy standby_queues renew_queue
+        whoami create_token list_tokens revoke_token""",
     ("neither", "any"): """put_federation_queue close_queue unsettled undelivered set_hold remove_hold
         subscribe_partition create_queue update_queue update_labels delete_queue message_details
         find_original trim cancel message_status await_messages read_key delete_key skipped_offsets

@@ -1,5 +1,6 @@
 """The history of queues, and drafts that tell whether a command would change anything."""
 
+import cbor2
 import pytest
 from metadata_driver import apply, create_groups, create_queue, do_group_work, new_machine
 
@@ -80,3 +81,10 @@ def test_a_draft_follows_its_own_commands_and_leaves_the_state_alone():
     assert draft.attempt(encode(PartitionDropped(1, 0, 5))).is_change
     assert list(machine.snapshot()) == before
     assert machine.draft().attempt(create).is_change
+
+
+def test_a_deleted_queue_is_recorded_with_the_fields_of_the_last_release():
+    machine = machine_at(9)
+    create_queue(machine)
+    delete(machine, "orders")
+    assert len(cbor2.loads(machine.queue_history[1].definition)) == 16

@@ -184,6 +184,7 @@ async def use_users(client):
     await put_record(ControlRequests(client), schedule, schedule)
     await find_record(ControlRequests(client), schedule)
     await list_records(client)
+    await ControlRequests(client).call(ops.RENEW_QUEUE(name="shared"))
     await client.list_users()
     await client.revoke("bob", ["send"])
     token, key = (await client.create_token("bob", expires_in=60), await client.create_access_key("bob"))
@@ -233,6 +234,8 @@ def use_groups(world, wire, queue):
         ops.OPEN_NODE_PRODUCER(**of, producer=6, opener=1, epoch=0),
         ops.MEMBERS(),
         ops.DROP_MARKERS(group=group, queue=queue.id, partitions=[0]),
+        ops.RENEW_QUEUES(queues=[queue.id]),
+        ops.SURVEY_QUEUE_USE(group=group, queue=queue.id, partitions=[0]),
         ops.HAS_ROOM(),
         ops.ERASURE_REPORT(
             group=group,
