@@ -238,14 +238,14 @@ def test_a_key_that_is_missing_among_others_stops_the_check_and_the_worker(creat
         jobs.worker().run()
 
 
-def test_what_keeps_a_worker_from_starting_is_a_problem_and_options_are_notes(create, client, prefix):
+def test_what_keeps_a_worker_from_starting_is_a_problem_and_so_is_another_option(create, client, prefix):
     client.create_queue(f"{prefix}default", priorities=10, max_messages=5)
     client.create_queue(f"{prefix}raftq-results")
     jobs = create(queue_options={"backoff": 7})
     told = declare(jobs, "shop.told")
-    assert [(each.kind, each.name) for each in jobs.check().findings] == [("note", "options")]
+    assert [(each.kind, each.name) for each in jobs.check().findings] == [("problem", "options")]
     declare(jobs, every="1h", keep_result=True, on_failure=told)
-    assert names(jobs.check()) == ["unfit_queue"] * 3
+    assert names(jobs.check()) == ["options", "unfit_queue", "unfit_queue"]  # The worker adds the dedup window.
 
 
 def test_a_deep_backlog_is_read_to_its_end_and_the_report_stays_short(jobs, client, prefix):

@@ -162,10 +162,11 @@ def test_an_on_failure_whose_key_has_failed_does_not_run_with_swapped_arguments(
     assert payers == []
 
 
-def test_a_worker_warns_of_a_queue_that_refuses_a_unique_task(jobs, client, prefix, caplog):
+def test_a_worker_gives_a_unique_task_its_dedup_window(jobs, client, prefix, caplog):
     client.create_queue(f"{prefix}default", priorities=10)
-    declare(jobs, unique="{account}")
-    assert "--dedup-window 86400s`" in start_worker(jobs, caplog)
+    task = declare(jobs, unique="{account}")
+    assert not start_worker(jobs, caplog)
+    assert task.enqueue("acme").id == task.enqueue("acme").id
 
 
 @pytest.mark.parametrize("ordering", [{}, {"ordering": "key"}])
