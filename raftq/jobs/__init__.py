@@ -21,7 +21,6 @@ A *task* is a declared function, and a *job* is one call of it that has been enq
     tokens       stores the deduplication tokens of unique tasks
     sizes        refuses a call that is too large for its queue
     abandoned    finds queues that still store jobs, although no task names them
-    dev_cluster  finds the cluster of `raftq dev`
     testing      records and runs jobs without a cluster
     handler      runs jobs in a worker
     worker_plan  what a worker consumes and sends

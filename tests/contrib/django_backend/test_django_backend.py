@@ -385,6 +385,11 @@ def test_tasks_go_through_a_federation(configured, prefix, tmp_path):
             with working():
                 assert sorted(called()[0][0] for _ in range(4)) == [0, 1, 2, 3]
         assert client.get_queue(f"{prefix}default").clusters == ("east", "west")
+        with configured(["default"], url=east.url, federation=True, tasks={ECHO: {"delivery_limit": 99}}), working():
+            pass
+        for node in east, west:
+            with raftq.Client(node.url) as part:
+                assert part.get_queue(f"{prefix}default").options["delivery_limit"] == 99
 
 
 @pytest.mark.cluster
