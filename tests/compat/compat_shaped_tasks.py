@@ -10,6 +10,7 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pydantic
+from compat_readings import id_with_numbers
 
 from raftq.jobs import Jobs
 
@@ -49,7 +50,7 @@ CASES = [
 
 
 def declare(jobs, name, annotation):
-    @jobs.task(name=name, keep_result=True, key="{value}", dedup_id="{value}", delivery_limit=1)
+    @jobs.task(name=name, keep_result=True, key="{value}", dedup_id=id_with_numbers, delivery_limit=1)
     def echo(value: annotation) -> annotation:
         return value
 

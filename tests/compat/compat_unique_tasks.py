@@ -19,7 +19,7 @@ class Application:
         @with_session
         def mail(session, user, action: Action, language=None): ...
 
-        self.mail = jobs.task(name="mail", dedup_id="{user}-{action.value}-{language}")(mail)
+        self.mail = jobs.task(name="mail", dedup_id=lambda user, action: f"{user}-{action.value}-None")(mail)
         self.sync = jobs.task(name="sync", unique="{user}")(lambda user: None)
         self.total = jobs.task(name="total", key="user-{user}", unique="{user}")(lambda user: None)
 

@@ -6,7 +6,7 @@ import random
 import re
 import shlex
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import make_dataclass
 from functools import wraps
 from types import SimpleNamespace
@@ -18,6 +18,7 @@ from typer.testing import CliRunner
 import raftq
 from raftq.cli.main import app as command_line
 from raftq.embedded.launcher.processes import Processes
+from raftq.errors import InvalidCall
 from raftq.jobs import Jobs
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
@@ -104,8 +105,10 @@ def test_a_worker_warns_of_a_key_as_the_check_does(create, client, prefix, caplo
     [
         (lambda target, source: None, ["arguments"]),
         (lambda source, memo="", target="": None, ["arguments"]),
-        (lambda payer, payee, memo="": None, []),
-        (with_session(lambda session, source, target: None), []),
+        (lambda payer, payee, memo="": None, ["arguments"]),
+        (lambda source, target, memo="": None, []),
+        (passing_on(lambda source, target, memo="": None), []),
+        (passing_on(lambda memo, source, target="": None), ["arguments"]),
     ],
 )
 def test_an_argument_that_would_reach_another_parameter_is_a_problem(create, function, problems):
@@ -115,31 +118,33 @@ def test_an_argument_that_would_reach_another_parameter_is_a_problem(create, fun
     assert names(jobs.check()) == problems
 
 
-def test_a_removed_parameter_does_not_pass_for_a_renamed_one(create):
-    declare(create(), function=lambda user, notify, force=False: None).enqueue(7, "yes")
-    jobs = create()
-    declare(jobs, function=lambda user, force=False: None)
-    assert names(jobs.check()) == ["arguments"]
-    jobs = create()
-    declare(jobs, function=lambda user, tell, force=False: None)
-    assert names(jobs.check(), "unchecked") == ["arguments"]
-
-
 def test_the_check_names_just_the_tasks_whose_jobs_a_worker_fails(create):
     draw = random.Random(1)
     jobs = create(unknown_task_timeout=0, queue_options={"delivery_limit": 1, "partitions": 3})
-    functions = [lambda: 0, lambda a: 0, lambda a, b=0: 0, lambda a, *, b: 0, lambda *a, **b: 0]
-    sent = {}
-    for number in range(60):
+    functions = [lambda: 0, lambda a: 0, lambda a, b=0: 0, lambda a, *, c: 0, lambda *a, b=0: 0]
+    sender, sent = create(queue_options={"delivery_limit": 1, "partitions": 3}), {}
+    for number in range(200):
         name = f"task{number}"
-        decorate = draw.choice([lambda function: function, passing_on, with_session])
+        decorate = draw.choice([lambda function: function, passing_on])
         declare(jobs, name, decorate(draw.choice(functions)))
-        keywords = dict.fromkeys(draw.sample("ab", draw.randrange(2)))
-        sent[name] = jobs.remote(name).enqueue(*range(draw.randrange(3)), **keywords)
+        old = declare(sender, name, draw.choice(functions))
+        with suppress(InvalidCall):
+            sent[name] = old.enqueue(
+                *range(draw.randrange(1, 3)), **dict.fromkeys(draw.sample("abc", draw.randrange(2)))
+            )
     named = {re.search(r"task\d+", each.text)[0] for each in jobs.check().problems}
     jobs.worker(burst=True).run()
     assert named == {name for name, job in sent.items() if job.status().state == "dead"}
     assert 0 < len(named) < len(sent)
+
+
+@pytest.mark.parametrize("decorate", [lambda function: function, passing_on])
+@pytest.mark.parametrize("args", [(), ("ada",)])
+def test_a_keyword_that_a_decorated_function_has_lost_is_a_problem(create, decorate, args):
+    declare(create(), function=decorate(lambda user="", to="", *, notify: None)).enqueue(*args, notify=True)
+    jobs = create()
+    declare(jobs, function=passing_on(lambda user="", to="", *, purge=False: None))
+    assert names(jobs.check()) == ["arguments"]
 
 
 def test_a_decorator_that_takes_a_keyword_for_itself_fails_no_deploy(jobs):
@@ -177,7 +182,7 @@ def test_another_service_may_share_a_queue_or_the_prefix(create):
     assert "jobs.remote" in problem.remedy
     shop.remote("billing.charge")
     assert not shop.check().problems
-    shop.remote("billing.refund", queue="refunds", key="{0}")
+    shop.remote("billing.refund", queue="refunds", key="{order}")
     assert names(shop.check()) == ["key_without_order"]
 
 

@@ -297,8 +297,8 @@ def test_add_refuses_what_cannot_work(create, client, prefix):
     jobs = create(queues={"off": {"dedup_window": "0s"}, "timed": {"ordering": "timestamp"}})
     album = Album(jobs)
     refused = {
-        "with unique": jobs.remote("a", unique="{number}"),
-        "with dedup_id": jobs.remote("b", dedup_id="{number}"),
+        "with unique": jobs.remote("a", unique="{photo}"),
+        "with dedup_id": jobs.remote("b", dedup_id="{photo}"),
         "windowless' has no dedup_window": jobs.remote("c", queue="windowless"),
         "off' has no dedup_window": album.resize.using(queue="off"),
         "ordered by timestamp": album.resize.using(queue="timed", delay=1),
@@ -308,7 +308,7 @@ def test_add_refuses_what_cannot_work(create, client, prefix):
         for text, task in refused.items():
             for method in flow.add, flow.then, flow.on_failure:
                 with pytest.raises(InvalidArgument, match=text):
-                    method(task, number=1)
+                    method(task, photo=1)
         with pytest.raises(InvalidCall):
             flow.add(album.resize)
         with pytest.raises(MessageTooLarge):

@@ -152,7 +152,7 @@ def on_failure(site, **options):
     def charge(order):
         raise ValueError
 
-    site.jobs().remote("charge", queue="source").enqueue(content=CONTENT)
+    site.jobs().remote("charge", queue="source").enqueue(order=CONTENT)
     return Move(jobs.worker("source", burst=True).run, site.depth)
 
 
