@@ -55,7 +55,7 @@ class Broker:
         given = {name: options[name] for name in supported.CLIENT_OPTIONS if name in options}
         self._client = AsyncClient(url, **given)
         self._cluster = parse_url(url).public_url
-        self.queue_options: QueueOptions = options.get("queue_options") or {}
+        self.queue_options: QueueOptions = options.get("queue_options") or QueueOptions()
         self.forget_declarations = forget_declarations
         self.queues = DeclaredQueues(self._client, options.get("queue_name_prefix", ""), forget_declarations)
         # Celery's revoked task ids, kept in a log for workers that missed the broadcast.

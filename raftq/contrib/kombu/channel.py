@@ -145,8 +145,6 @@ class Channel(base.StdChannel):
     ) -> Any:
         broker = self._broker
         broker.run(broker.deliveries.flush())
-        if queue == "amq.rabbitmq.reply-to":
-            raise supported.Unsupported(supported.problem("queue", queue))
         queue = queue or ("" if passive else f"amq.gen-{uuid.uuid4()}")
         if passive:
             broker.run(broker.relay.start())  # It routes dead letters to their exchanges.
@@ -163,6 +161,8 @@ class Channel(base.StdChannel):
         return queue_declare_ok_t(queue, found.ready, broker.run(broker.queues.consumer_count(found)))
 
     def _own(self, queue: str) -> str:
+        if queue == "amq.rabbitmq.reply-to":
+            raise supported.Unsupported(supported.problem("queue", queue))
         return self._mailboxes.get(queue, queue)
 
     def queue_bind(

@@ -82,6 +82,10 @@ def test_calls_end_in_time_and_work_again_afterwards(site, cluster, outage, monk
             with pytest.raises(OperationalError):
                 call()
             assert time.monotonic() - begun < 15
+        begun = time.monotonic()
+        with pytest.raises((OperationalError, RuntimeError)):  # The latter, if Celery has tried to reconnect.
+            app.ResultSet([result]).get(timeout=0.3)
+        assert time.monotonic() - begun < 15
     cluster.resume("n1") if outage == "pause" else cluster.start_node("n1")
     asyncio.run(cluster.ready())
     site.send("record", "after")

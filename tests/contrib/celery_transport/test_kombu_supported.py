@@ -57,7 +57,7 @@ REFUSED = {
     "headers": declaring(exchange=Exchange("x", "headers")),
     "x-delayed-type": declaring(exchange=Exchange("x", arguments={"x-delayed-type": "direct"})),
     "auto_delete": declaring(exchange=Exchange("x", auto_delete=True)),
-    "amq.rabbitmq.reply-to": lambda channel: channel.queue_declare("amq.rabbitmq.reply-to"),
+    "amq.rabbitmq.reply-to": lambda channel: channel.basic_consume("amq.rabbitmq.reply-to", True, print, ""),
     "x-match": lambda channel: channel.queue_bind("q", "amq.topic", arguments={"x-match": "all"}),
     "exchange_bind": lambda channel: Exchange("amq.topic")(channel).bind_to("amq.direct"),
     "x-priority": consuming(arguments={"x-priority": 1}),
