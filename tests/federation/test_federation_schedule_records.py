@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 
 import msgspec
 import pytest
+from federation_schedules import kill, now, run_briefly, start, stored, ticks, until_phase
 from federation_world import simulate, take_all
-from test_federation_schedules import kill, now, run_briefly, start, stored, ticks, until_phase
 
 from raftq import AccessDenied, InvalidArgument, Schedule
 from raftq.base.limits import SECOND

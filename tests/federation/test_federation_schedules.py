@@ -2,71 +2,20 @@
 
 import asyncio
 import logging
-import math
 from datetime import datetime
 
 import pytest
+from federation_schedules import clock, kill, now, run_briefly, sender, start, stored, ticks, until_phase
 from federation_world import simulate, take_all
 
 from raftq import AccessDenied, InvalidArgument, QueueNotFound, Schedule
 from raftq.base.limits import SECOND
-from raftq.worker.recurring import ScheduleSender
 
 HOUR = 3_600 * SECOND
 
 
 def every(seconds, **options):
     return Schedule("tick", queue="q", every=seconds, **options)
-
-
-def sender(world, host, schedule, cluster="a", **options):
-    options["outside"] = world._environment(host)[1]
-    is_federated = cluster == "federation"
-    url = world.url("home" if is_federated else cluster)
-    return ScheduleSender([schedule], url, options, {} if is_federated else None)
-
-
-def start(world, host, schedule, cluster="a", **options):
-    """Send from a process of its own, until it is killed."""
-
-    async def work():
-        sending = sender(world, host, schedule, cluster, **options)
-        await sending.open()
-        await sending.run()
-
-    world._outside_processes(lambda: world._environment(host)[0].spawn(work()))
-
-
-def kill(world, host):
-    world._outside_processes(world._environment(host)[0].kill)
-
-
-async def run_briefly(world, schedule, cluster="a", seconds=1, **options):
-    host = f"brief{len(world.outside)}"
-    world._environment(host)
-    start(world, host, schedule, cluster, **options)
-    await asyncio.sleep(seconds)
-    kill(world, host)
-
-
-def clock(world, host):
-    return world._environment(host)[1].clock
-
-
-def now(world):
-    return world.machines["a"].clock.wall() / SECOND
-
-
-def ticks(period, first, last):
-    return list(range(math.ceil(first / period) * period, math.floor(last) + 1, period))
-
-
-async def stored(client):
-    return sorted(message.timestamp for message in await take_all(client))
-
-
-async def until_phase(world, period, phase):
-    await asyncio.sleep((phase - now(world)) % period)
 
 
 def test_one_message_per_tick_through_failovers_and_a_deploy():

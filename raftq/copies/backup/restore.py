@@ -189,7 +189,6 @@ async def restore(
     new_names = {each.saved.name: each.name for each in targets}
     if with_users is not False and is_secured:
         await users.restore_quotas(cluster, saved_users, new_names)
-    await copy_schedules(client, manifest.schedules or [], new_names)
     await run.fill(targets, accounts, keeps_dead_letter_queue=keeps_dead_letter_queue)
     if is_whole:
         result.settings = await users.restore_settings(cluster, manifest, catalog)
@@ -464,6 +463,8 @@ class _RestoreRun:
     async def fill(
         self, targets: list[_RestoredQueue], accounts: users.UserRestore, *, keeps_dead_letter_queue: bool
     ) -> None:
+        names = {each.saved.name: each.name for each in targets}
+        await copy_schedules(self._cluster.client, self._manifest.schedules or [], names)
         self._total = sum(each.saved.size for each in targets)
         for first in range(0, len(targets), _QUEUES_AT_ONCE):
             some = targets[first : first + _QUEUES_AT_ONCE]

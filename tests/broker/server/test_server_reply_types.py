@@ -184,7 +184,7 @@ async def use_users(client):
     await put_record(ControlRequests(client), schedule, schedule)
     await find_record(ControlRequests(client), schedule)
     await list_records(client)
-    await ControlRequests(client).call(ops.RENEW_QUEUE(name="shared"))
+    await ControlRequests(client).call(ops.RENEW_QUEUE(name="ticks"))
     await client.list_users()
     await client.revoke("bob", ["send"])
     token, key = (await client.create_token("bob", expires_in=60), await client.create_access_key("bob"))

@@ -179,6 +179,7 @@ def test_run_after_defers_a_task(configured, cluster, client, prefix, use_tz):
             assert called()[1].task.run_after == due
 
 
+@pytest.mark.usefixtures("known_schedules")
 def test_workers_make_one_task_of_a_tick_in_the_projects_time_zone(configured, client, prefix):
     tick = datetime.now(ZoneInfo("Asia/Tokyo")).replace(second=0, microsecond=0) - timedelta(days=2)
     schedule = {"task": FLAKY, "args": (1,), "cron": f"{tick.minute} {tick.hour} {tick.day} * *"}
