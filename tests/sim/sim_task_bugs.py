@@ -138,6 +138,9 @@ INVENTED_BUGS = {
     "on_failure is not sent": PlantedBug(
         FailureSender, "send_until_stored", resolving_to(None), "a death has its on_failure"
     ),
+    "an expired job has no on_failure": PlantedBug(
+        JobHandler, "_report_dead_letter", resolving_to(True), "a death has its on_failure", TaskRun.absence
+    ),
     "a key is dropped": PlantedBug(TaskDefinition, "key", returning(None), "a key's jobs run in turn"),
     "a dedup id is dropped": PlantedBug(TaskDefinition, "dedup_id", returning(None), "a dedup id has one job", seed=2),
     "a cancelled job keeps its dedup id": PlantedBug(

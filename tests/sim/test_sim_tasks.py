@@ -22,6 +22,7 @@ BUGS_IN_CI = (
     "an argument moves to another parameter",
     "a superseded attempt runs on",
     "on_failure is not sent",
+    "an expired job has no on_failure",
     "a key is dropped",
     "a new schedule catches up",
     "a tool finds a job by its position",
