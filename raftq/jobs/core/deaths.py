@@ -48,7 +48,7 @@ def error_of(letter: DeadLetter) -> str:
 
 
 async def announce_death(reports: DeathReports, message: BaseMessage) -> None:
-    """Apply rule 2. If that fails, the `on_failure` runs twice."""
+    """Tell the cluster that the job has had its `on_failure`. If that fails, its dead letter gets a second."""
     with suppress(RaftqError):
         await reports.announce(message)
 
