@@ -1,7 +1,7 @@
 """Fixtures that run a test on raftq and on RabbitMQ 4, the reference for the kombu transport.
 
-The RabbitMQ cases are soak tests, unless RAFTQ_TEST_PEERS is set. They start the release that
-`raftq bench compare --peers rabbitmq-new --install` installs, or use RAFTQ_TEST_RABBITMQ_URL.
+They start the release that `.ci/run` or `raftq bench compare --peers rabbitmq-new --install` installs,
+or use RAFTQ_TEST_RABBITMQ_URL.
 """
 
 import asyncio
@@ -16,9 +16,9 @@ import raftq.contrib.kombu  # noqa: F401
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ
 from raftq.embedded import Node
 
-NEEDS_RABBITMQ = [pytest.mark.rabbitmq]
-if not os.environ.get("RAFTQ_TEST_PEERS"):
-    NEEDS_RABBITMQ.append(pytest.mark.soak)
+
+class OneRabbitMQ(NewRabbitMQ):
+    nodes = ("rabbit1",)
 
 
 class Broker(NamedTuple):
@@ -55,8 +55,8 @@ def rabbitmq_url(tmp_path_factory):
         yield url
         return
     if missing := NewRabbitMQ.missing():
-        pytest.skip(f"not installed: {', '.join(missing)}")
-    rabbitmq = NewRabbitMQ()
+        pytest.skip(f"needs {missing[0]}; .ci/run shows how to install it")
+    rabbitmq = OneRabbitMQ()
     try:
         asyncio.run(rabbitmq.start(tmp_path_factory.mktemp("rabbitmq")))
         yield rabbitmq.url
@@ -64,6 +64,6 @@ def rabbitmq_url(tmp_path_factory):
         asyncio.run(rabbitmq.stop())
 
 
-@pytest.fixture(params=["raftq", pytest.param("rabbitmq", marks=NEEDS_RABBITMQ)])
+@pytest.fixture(params=["raftq", pytest.param("rabbitmq", marks=pytest.mark.rabbitmq)])
 def broker(request):
     return Broker(request.getfixturevalue(f"{request.param}_url"), new_prefix())

@@ -1,19 +1,26 @@
 """Celery's workers do the same on raftq and on RabbitMQ, except where a test says otherwise."""
 
+import re
 import time
+from functools import partial
 
 import pytest
 from celery import chain, chord, group, signals
 from celery.exceptions import TaskRevokedError
 from celery.worker.consumer import Consumer
-from celery_pools import CONCURRENT, PROCESSES, on_pools
+from celery_brokers import Broker, new_prefix
+from celery_comparison import FEATURES, Play
+from celery_pools import CONCURRENT, POOLS, PROCESSES, on_pools
 from celery_site import Site
+from comparisons import Difference, at_any_pace, check_leftovers, table
 from support.contrib_processes import kill
 from support.waiting import until
 
 import raftq
+from raftq.embedded import Node
 
 soak = pytest.mark.soak
+only_on_raftq = pytest.mark.parametrize("broker", ["raftq"], indirect=True)
 LIMITED = {"x-queue-type": "quorum", "x-dead-letter-exchange": ""}
 
 
@@ -23,18 +30,49 @@ def site(broker, tmp_path, pool):
         yield site
 
 
-def only_on_raftq(site, reason):
-    if not site.broker.is_raftq:
-        pytest.skip(f"with RabbitMQ, {reason}")
-
-
 def stop(worker):
     worker.terminate()
     assert worker.wait(60) == 0
 
 
+def compare(rabbitmq_url, directories, steps, seed, pool, pace):
+    """Even seeds use `rpc://` and Celery's early acks, and odd ones a backend with chords and late acks."""
+    prefix, transcripts = new_prefix(), []
+    options = {"solo": (), "threads": ("-c", 2), "gevent": ("-c", 2)}.get(pool, ("--autoscale=2,1",))
+    with Node(data=directories.mktemp("node")) as node, node.client() as client:
+        for url in (rabbitmq_url, node.url):
+            directory = directories.mktemp("site")
+            backend = f"file://{directories.mktemp('results')}" if seed % 2 else "rpc://"
+            settings = {"result_backend": backend, "task_acks_late": bool(seed % 2)}
+            with Site(Broker(url, prefix), directory, pool) as site:
+                transcripts.append(list(Play(site, seed, pace, options, settings).run(steps)))
+                reply_queue = site.app.thread_oid
+        if differences := [(ours, theirs) for theirs, ours in zip(*transcripts, strict=True) if ours != theirs]:
+            raise Difference("\n".join(f"raftq: {ours}\nRabbitMQ: {theirs}" for ours, theirs in differences))
+        check_leftovers(client, rabbitmq_url, permanent=[f"{prefix}jobs"], ended=[reply_queue], stored_prefix=prefix)
+
+
+def test_every_feature_and_pool_of_the_table_is_compared():
+    rows = table("What is supported")
+    *features, last = rows["Celery"].split(", ")
+    assert {*features, *last.split(" and ")} == FEATURES.keys()
+    assert set(re.findall(r"\w+", rows["Pools"].replace("spawned", "spawn"))) - {"forked", "or", "and"} == POOLS.keys()
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.campaign("seed")
+@pytest.mark.parametrize("seed", range(4))
+@on_pools(default=["prefork"])
+def test_random_steps_with_two_workers(rabbitmq_url, tmp_path_factory, pool, seed):
+    steps = [step for steps in FEATURES.values() for step in steps]
+    if pool == "solo":
+        steps.remove(Play.scale_up)
+    at_any_pace(partial(compare, rabbitmq_url, tmp_path_factory, steps, seed, pool))
+
+
+@only_on_raftq
 def test_two_workers_of_one_name_do_not_disturb_each_other(site):
-    only_on_raftq(site, "they need the same exclusive mailbox")
+    """With RabbitMQ, they need the same exclusive mailbox."""
     app = site.configure()
     old, new = site.worker("-Q", "other"), site.worker()
     assert len(app.control.ping(timeout=60, limit=2)) == 2
@@ -58,8 +96,9 @@ def test_mingle_passes_revocations_to_a_new_worker(site):
 
 
 @on_pools(default=["prefork"])
+@only_on_raftq
 def test_revocations_outlive_all_workers(site):
-    only_on_raftq(site, "the revoked task runs")
+    """With RabbitMQ, the revoked task runs."""
     app = site.configure()
     app.control.revoke([site.send("record", "revoked", countdown=0.1).id, "reused"], timeout=60)
     site.send("record", "reused", task_id="reused", countdown=0.2)
@@ -78,8 +117,9 @@ def test_a_task_that_kills_its_process_stops_at_the_delivery_limit(site):
 
 
 @soak
+@only_on_raftq
 def test_a_task_that_kills_its_worker_takes_no_other_task_with_it(site):
-    only_on_raftq(site, "the prefetched tasks reach the limit too")
+    """With RabbitMQ, the prefetched tasks reach the limit too."""
     site.configure(LIMITED | {"x-delivery-limit": 1})
     dead_letter = site.dead_letters()
     site.send("poison", True)

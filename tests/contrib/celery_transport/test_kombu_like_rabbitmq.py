@@ -1,15 +1,21 @@
 """kombu's operations have the same outcome on raftq and on RabbitMQ."""
 
-import random
+import re
 import time
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import datetime
+from functools import partial
 
 import pytest
 from amqp.exceptions import MessageNacked, PreconditionFailed, ResourceLocked
-from celery_brokers import NEEDS_RABBITMQ, Broker, new_prefix
-from kombu import Exchange, Queue
+from comparisons import EXPIRY_FLOOR_SECONDS, SLOW, at_any_pace, exists, table
+from kombu import Connection, Exchange, Queue
+from kombu_clients import Client, ClientProcess
+from kombu_comparison import DELIBERATE, Comparison
+from kombu_rows import EVERYDAY, ROWS, UNLISTED, mixture, open_site
 from support.waiting import until
+
+from raftq import InvalidArgument
 
 
 class Session:
@@ -40,9 +46,6 @@ class Session:
     def bind(self, queue, exchange, key):
         self.channel.queue_bind(self.prefix + queue, self.prefix + exchange, key)
 
-    def unbind(self, queue, exchange, key):
-        self.channel.queue_unbind(self.prefix + queue, self.prefix + exchange, key)
-
     def publish(self, body, key, exchange=None, **options):
         exchange, key = (self.prefix + exchange, key) if exchange else ("", self.prefix + key)
         self.channel.Producer().publish(body, exchange=exchange, routing_key=key, **options)
@@ -56,20 +59,8 @@ class Session:
     def drain(self, queue):
         return [message.payload for message in iter(lambda: self.get(queue), None)]
 
-    def count(self, queue):
-        return self.channel.queue_declare(self.prefix + queue, passive=True).message_count
-
     def purge(self, queue):
         return self.channel.queue_purge(self.prefix + queue)
-
-    def seen(self, message):
-        """What a consumer sees, without the prefix and the times."""
-        headers = {name: value for name, value in message.headers.items() if name != "x-death"}
-        deaths = [dict(death) for death in message.headers.get("x-death", [])]
-        assert all(isinstance(death.pop("time"), datetime) for death in deaths)
-        route = [message.delivery_info[name] for name in ("exchange", "routing_key", "redelivered")]
-        shown = [message.payload, route, sorted(headers.items()), message.properties.get("expiration")]
-        return repr([*shown, *(sorted(death.items()) for death in deaths)]).replace(self.prefix, "")
 
 
 @pytest.fixture
@@ -239,119 +230,84 @@ def test_an_exclusive_queue_is_locked_without_a_consumer(session, broker):
         queue(session.channel).declare()
 
 
-KINDS = {"direct": "direct", "topic": "topic", "fanout": "fanout"}
-KEYS = ("a", "b", "a.b", "b.a.b", "")
-PATTERNS = (*KEYS, "#", "*", "a.*", "#.b", "*.#")
+@pytest.fixture(scope="module")
+def processes():
+    with ExitStack() as stack:
+        yield [ClientProcess(stack), ClientProcess(stack)]
 
 
-class RandomRun:
-    """Applies each random operation to both brokers, and compares what they return."""
+@pytest.fixture
+def compare(rabbitmq_url, processes, tmp_path_factory):
+    """A function that runs a comparison on a new node, and returns its calls."""
 
-    def __init__(self, seed, ours, theirs):
-        self.random = random.Random(seed)
-        self.ours, self.theirs = ours, theirs
-        self.queues = {}
-        self.held = []
-        self.sent = 0
-        self.both("exchange", "dlx")
-        for name, kind in KINDS.items():
-            self.both("exchange", name, kind)
-        for queue, pattern in (("dead-all", "#"), ("dead-a", "a.#")):
-            self.queues[queue] = {}
-            self.both("declare", queue)
-            self.both("bind", queue, "dlx", pattern)
-
-    def both(self, operation, *arguments, **options):
-        results = []
-        for session in (self.ours, self.theirs):
+    def run(row, seed, pace):
+        with row.site(tmp_path_factory.mktemp("node")) as site:
+            comparison = Comparison(site.logins, rabbitmq_url, processes, seed, pace)
             try:
-                results.append(getattr(session, operation)(*arguments, **options))
-            except MessageNacked:
-                results.append("refused")
-        return results
+                comparison.run(row.kinds, [*row.steps, *EVERYDAY])
+                comparison.finish(site.client, site.stored_prefix)
+            except BaseException:
+                for process in processes:
+                    process.kill()
+                raise
+        return "\n".join(comparison.trace)
 
-    def declare(self):
-        choice = self.random.choice
-        arguments = choice([{}, {"max_length": choice([1, 3])}, {"message_ttl": 30}])
-        if "max_length" in arguments:
-            arguments["overflow"] = choice(["drop-head", "reject-publish", "reject-publish-dlx"])
-        arguments |= choice(
-            [
-                {},
-                {"dead_letter_exchange": "dlx"},
-                {"dead_letter_exchange": "dlx", "dead_letter_routing_key": choice(KEYS[:-1])},
-                {"dead_letter_exchange": "", "dead_letter_routing_key": "dead-a"},
-            ]
-        )
-        queue = f"q{len(self.queues)}"
-        self.queues[queue] = arguments
-        self.both("declare", queue, **arguments)
-
-    def bind(self, operation="bind"):
-        choice = self.random.choice
-        queue, exchange, pattern = choice([*self.queues][2:]), choice([*KINDS]), choice(PATTERNS)
-        # Several queues that dead-letter one message do so in no particular order.
-        if not (self.queues[queue].keys() > {"max_length", "overflow"} or self.expires(queue)):
-            self.both(operation, queue, exchange, pattern)
-
-    def unbind(self):
-        self.bind("unbind")
-
-    def expires(self, queue):
-        return "message_ttl" in self.queues[queue]
-
-    def publish(self):
-        choice = self.random.choice
-        self.sent += 1
-        route = choice([(choice([*self.queues]),), (choice(KEYS), choice([*KINDS]))])
-        ours, theirs = self.both("publish", self.sent, *route, expiration=choice([None, 600]))
-        assert ours == theirs
-
-    def get(self, queue=None):
-        queue = queue or self.random.choice([*self.queues])
-        ours, theirs = self.both("get", queue)
-        assert (ours and self.ours.seen(ours)) == (theirs and self.theirs.seen(theirs))
-        if ours:
-            self.held.append((queue, ours, theirs))
-        return ours
-
-    def settle(self):
-        if self.held:
-            queue, *messages = self.held.pop(self.random.randrange(len(self.held)))
-            outcome = self.random.choice(["ack", "reject", "requeue"])
-            is_full = self.theirs.count(queue) >= self.queues[queue].get("max_length", 1_000)
-            if outcome == "requeue" and is_full:
-                outcome = "ack"  # RabbitMQ would drop the oldest message, and raftq keeps it.
-            for message in messages:
-                getattr(message, outcome)()
-
-    def purge(self):
-        ours, theirs = self.both("purge", self.random.choice([*self.queues]))
-        assert ours == theirs
-
-    def agree(self):
-        """Whether expiry and dead-lettering have finished, with equal counts."""
-        for queue in reversed(self.queues):
-            ours, theirs = self.both("count", queue)
-            if ours != theirs or (ours and self.expires(queue)):
-                return False
-        return True
-
-    def run(self, steps):
-        operations = {self.bind: 4, self.unbind: 1, self.publish: 10, self.get: 8}
-        operations |= {self.settle: 6, self.purge: 0.5, self.declare: 0.3}
-        for _ in range(4):
-            self.declare()
-        for operation in self.random.choices([*operations], [*operations.values()], k=steps):
-            operation()
-            until(lambda: self.agree() and self.agree(), seconds=20)
-        for queue in self.queues:
-            while self.get(queue):
-                pass
+    return lambda row, seed: at_any_pace(partial(run, row, seed))
 
 
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=NEEDS_RABBITMQ) for seed in range(8)])
-def test_random_operations(seed, raftq_url, rabbitmq_url):
-    prefix = new_prefix()
-    with Session(Broker(raftq_url, prefix)) as ours, Session(Broker(rabbitmq_url, prefix)) as theirs:
-        RandomRun(seed, ours, theirs).run(250)
+def test_every_row_of_the_table_is_compared():
+    with_workers = {"Celery", "Pools"}  # In test_celery_like_rabbitmq.py.
+    assert table("What is supported").keys() == {*", ".join(ROWS).split(", "), *with_workers}
+
+
+def test_every_deliberate_difference_is_in_the_manual():
+    assert set(DELIBERATE) <= table("Differences from RabbitMQ").keys()
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.campaign("seed")
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("area", ROWS)
+def test_a_row_of_the_table(compare, area, seed):
+    words = set(re.findall(r"[\w-]+", compare(ROWS[area], seed)))
+    promised = " ".join(table("What is supported")[each] for each in area.split(", "))
+    assert set(re.findall(r"`(.+?)`", promised)) - words == set()
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.campaign("seed")
+@pytest.mark.parametrize("seed", range(100))
+def test_all_rows_together_with_crashes(compare, seed):
+    compare(mixture(seed), seed)
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_after_the_floor_of_their_expiry_the_same_temporary_queues_remain(rabbitmq_url, processes, tmp_path):
+    """One connection idles, and the other is killed."""
+    with open_site(tmp_path) as site:
+        run = Comparison(site.logins, rabbitmq_url, processes, 0, SLOW)
+        names = []
+        for connection in (0, 1):
+            run.connect(connection)
+            for options in ({"exclusive": True}, {"auto_delete": True}, {"expires": 60}):
+                for is_consumed in (True, False):
+                    names.append(run.both(connection, "declare", run.name("q"), **options))
+                    if is_consumed:
+                        run.both(connection, "consume", names[-1])
+        processes[1].kill()
+        time.sleep(EXPIRY_FLOOR_SECONDS + 60)
+        with Connection(rabbitmq_url) as connection:
+            theirs = {name for name in names if exists(connection.default_channel, name)}
+        until(lambda: {queue.name for queue in site.client.list_queues()} & {*names}, holds=theirs.__eq__, seconds=120)
+        run.both(0, "close")
+
+
+@pytest.mark.parametrize("name", UNLISTED)
+def test_what_the_table_does_not_list_is_refused_by_name(raftq_url, name):
+    with closing(Client(raftq_url)) as client:
+        client.declare("q")
+        client.call("exchange_declare", "x", "direct", auto_delete=False)
+        with pytest.raises((PreconditionFailed, InvalidArgument), match=re.escape(name)):
+            UNLISTED[name](client, raftq_url)
