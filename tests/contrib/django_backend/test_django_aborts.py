@@ -73,14 +73,14 @@ def test_a_running_task_is_cancelled(configured, cluster, client, prefix, monkey
     monkeypatch.setattr(declared, "_validated", dict(declared._validated))
     sleep = base.task()(sleep_function)
 
-    client.create_queue(f"{prefix}default")
+    client.create_queue(f"{prefix}default", dedup_window="1d")
     with configured(**options):
         result = sleep.enqueue()
         with working():
             assert calls.get(timeout=60) == "started"
             assert asyncio.run(abort(cluster.url, prefix, result.id)) == "cancelled"
             assert calls.get_nowait() == "cancelled"
-        client.create_queue(f"{prefix}default")  # The worker has left its options alone.
+        client.create_queue(f"{prefix}default", dedup_window="1d")  # The worker has left its options alone.
         if options:
             result.refresh()
             assert result.status == "FAILED"
