@@ -135,7 +135,7 @@ class TaskDefinition(DeclaredTask):
         return error_class not in _names_with_subclasses(self.reject_on)
 
     def call_with(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Call:
-        """Raises: InvalidCall for a remote task's positional argument, whose parameter only its worker knows."""
+        """Refuse a positional argument of a remote task, which would have no name. Raises: InvalidCall."""
         if self.is_remote and args:
             problem = f"{self.name} is remote, so pass its arguments by keyword, as in enqueue(order=7)"
             raise with_value_free(InvalidCall(problem), problem)

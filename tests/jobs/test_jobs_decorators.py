@@ -17,7 +17,7 @@ from prometheus_client import Summary
 
 from raftq.errors import InvalidCall
 from raftq.jobs import Jobs
-from raftq.jobs.calls.format import decode, encode
+from raftq.jobs.calls.format import Call, decode, encode
 from raftq.jobs.core.arguments import judge_call
 from raftq.jobs.core.task_options import DeclaredTask, TaskOptions
 
@@ -164,11 +164,33 @@ def test_a_decorator_may_name_its_own_parameters():
     declaring = with_session(session_first)
     declaring.__signature__ = inspect.signature(plain)
     assert key_of(taking, "{user}", ("acme", 7, "welcome", "de"), {}) == "7"
+    assert key_of(wraps(lambda user: None)(lambda user, _tenant: None), "{user}", (7, "acme"), {}) == "7"
     assert key_of(reordering, "{user}", ("welcome", 7), {}) == "7"
     assert key_of(supplying, "{user}", (7, "welcome"), {}) == "7"
     assert key_of(declaring, "{user}", (7, "welcome"), {}) == "7"
     with pytest.raises(InvalidCall, match="by keyword"):
         key_of(taking, "{user}", ("acme", 7), {})
+
+
+def test_a_decorator_may_supply_an_argument_after_one_that_it_names():
+    def send(user, session, language="en", template=""): ...
+
+    function = wraps(send)(lambda user, *args, **kwargs: send(user, "session", *args, **kwargs))
+    with pytest.raises(InvalidCall, match="by keyword"):
+        key_of(function, "{user}-{language}", (7, "de"), {})
+    assert key_of(function, "{user}-{language}", (7,), {"language": "de"}) == "7-de"
+    stored = Call(task="task", args=[7, "de"], argument_names=["user", "language"], other_parameters=["session"])
+    assert judge_call(declaration(function), stored).wait_reason is None
+
+
+def test_an_earlier_release_may_have_listed_the_context():
+    def many(context, *users): ...
+    def send(context, session, user): ...
+
+    supplying = wraps(send)(lambda context, *args: send(context, "session", *args))
+    for function, names, others in (many, None, ["context", "*users"]), (supplying, ["user"], ["context", "session"]):
+        stored = Call(task="task", args=[7], argument_names=names, other_parameters=others)
+        assert judge_call(declaration(function, takes_context=True), stored).wait_reason is None
 
 
 def test_a_context_is_no_argument_of_the_call():

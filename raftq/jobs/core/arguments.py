@@ -82,7 +82,7 @@ def misfit_of_names(task: DeclaredTask, call: Call) -> str | None:
 
 
 def _other_name(own: TaskParameters, call: Call) -> str | None:
-    meant, others = tuple(argument_names(call)), other_parameters(call)
+    meant, others = tuple(argument_names(call)), _listed(own, call)
     if not meant and others and not is_collector(others[0]):
         return _other_order(own, call)
     meant += tuple(filter(is_collector, others))[:1] * (len(call.args) - len(meant))
@@ -96,20 +96,26 @@ def _other_name(own: TaskParameters, call: Call) -> str | None:
     return None
 
 
+def _listed(own: TaskParameters, call: Call) -> tuple[str, ...]:
+    """Return the sender's parameters. Earlier releases also list that of the context."""
+    names = other_parameters(call)
+    return names[1:] if names[:1] == (own.context_name,) else names
+
+
 def _other_order(own: TaskParameters, call: Call) -> str | None:
     """Judge a call that lists all parameters that its arguments may reach, since a decorator has hidden which."""
-    listed = tuple(takewhile(lambda name: name not in call.kwargs, other_parameters(call)))
+    listed = tuple(takewhile(lambda name: name not in call.kwargs, _listed(own, call)))
     if own.positional[: len(listed)] == listed:
         return None
     return f"its arguments are for the parameters {listed!r:.200}, and would reach {own.positional!r}"
 
 
 def _was_supplied(own: TaskParameters, reading: Reading, call: Call) -> bool:
-    """Whether a decorator is known to fill the first parameters. Otherwise a deploy has put them there.
+    """Whether a decorator is known to fill those that a reading skips. Otherwise a deploy has put them there.
 
     Only earlier releases name the arguments behind such a decorator. If they list parameters, they list these first.
     """
-    listed = other_parameters(call)[: len(reading.supplied)]
+    listed = _listed(own, call)[: len(reading.supplied)]
     is_listed = call.other_parameters is None or listed == reading.supplied
     # If a decorator fills only the first of several, Python must refuse the call for lack of the last argument.
     last = reading.names[-1:] if len(reading.supplied) > 1 else ()

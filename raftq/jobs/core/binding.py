@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from inspect import Parameter, Signature, isroutine, unwrap
+from itertools import takewhile
+from operator import eq
 from typing import Any, Final, NamedTuple
 
 from raftq.jobs.values.hints import ANY, TypeHint
@@ -26,7 +28,7 @@ class Reading(NamedTuple):
     names: tuple[str, ...]
     """The parameter of each argument, such as "user" or "*rest". It ends early if there are too many arguments."""
     supplied: tuple[str, ...] = ()
-    """The parameters before those, which a decorator would then fill."""
+    """The parameters that a decorator would then fill."""
 
 
 class SentNames(NamedTuple):
@@ -50,6 +52,7 @@ class TaskParameters:
         self._function = function
         self.is_decorated = _is_decorated(function)
         self.by_name = _parameters(function, follow_wrapped=True, takes_context=takes_context)
+        self.context_name = next(iter(_signature(function, follow_wrapped=True).parameters.keys() - self.by_name), None)
         self.positional = _positional_names(self.by_name)
         # A signature that a decorator has copied from the function says nothing about the decorator.
         has_own = self.is_decorated and not hasattr(function, "__signature__")
@@ -68,11 +71,14 @@ class TaskParameters:
         if 0 < count <= len(outer) and all(name in self.by_name for name in outer[:count]):
             return (Reading(outer[:count]),)
         own_count = sum(name not in self.by_name for name in outer)
+        # A decorator adds its arguments after those that it names as the function does.
+        start = len(list(takewhile(bool, map(eq, outer, self.positional))))
         candidates = [
-            Reading(_reached(self.positional[added:], count), self.positional[:added])
-            for added in range(len(self.positional))
+            Reading(_reached(self.positional[:start] + self.positional[end:], count), self.positional[start:end])
+            for end in range(start, len(self.positional))
         ]
-        candidates += [Reading(_reached(outer[:kept] + self.positional, count)) for kept in range(1, own_count + 1)]
+        for kept in range(1, own_count + 1):
+            candidates.append(Reading(_reached(outer[: start + kept] + self.positional[start:], count)))
         by_keyword = {name for name in keywords if self._has_kind(name, Parameter.POSITIONAL_OR_KEYWORD)}
         complete = [each for each in candidates if len(each.names) == count]
         possible = [each for each in complete if by_keyword.isdisjoint(each.supplied + each.names)]
