@@ -126,7 +126,7 @@ RELEASED_BUGS = {
         ResultLogs, "state_of", state_in_queue, "a job has one state", seed=3
     ),
     "an argument moves to another parameter": PlantedBug(
-        arguments, "misfit_of_order", returning(None), "values arrive", TaskRun.deploy, seed=2
+        arguments, "misfit_of_names", returning(None), "values arrive", TaskRun.deploy, seed=2
     ),
 }
 """What release 0.8.0 did."""

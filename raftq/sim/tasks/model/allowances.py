@@ -71,7 +71,6 @@ class Allowance(Enum):
     JOBS_PAGE_COUNTS_FAILURE = _JOB_VIEWS, "counted by their acks alone"
     FORWARDING_LOSES_ERROR = _TASKS, "only `keep_result` preserves its error"
     OLD_JOB_MISSES_COPY = _TASKS, "stays dead unless the copy has succeeded"
-    RECOVERY_REUSES_POSITION = _GUARANTEES, "a forced recovery can give a lost job's position"
 
     # on_failure.
     SUCCESS_AFTER_ON_FAILURE = _FAILURES_GUIDE, "and may even succeed"
