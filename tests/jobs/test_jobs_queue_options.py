@@ -10,7 +10,7 @@ from support.server_world import CLIENT_PORT, ServerCluster
 from support.waiting import until
 
 import raftq
-from raftq.client.internal.raising import raise_options
+from raftq.client.internal.requests import ControlRequests
 from raftq.embedded.launcher.processes import Processes
 from raftq.jobs import Jobs
 
@@ -107,11 +107,12 @@ def test_workers_that_raise_at_once_leave_the_highest_limit():
             for jobs, limit in zip(applications, limits, strict=True):
                 declare(jobs, function=nothing, queue=f"q{number}", delivery_limit=limit)
             await asyncio.gather(*(jobs.worker(burst=True).serve() for jobs in applications))
-            await raise_options(client, f"q{number}", {"delivery_limit": 6})  # It had looked before the others.
+            # A late worker, which had looked before the others.
+            await ControlRequests(client).raise_options(f"q{number}", {"delivery_limit": 6})
             assert (await client.get_queue(f"q{number}")).options["delivery_limit"] == 30
         for refused in {"max_messages": 5}, {"delivery_limit": "many"}:
             with pytest.raises(raftq.InvalidArgument):
-                await raise_options(client, "q0", refused)
+                await ControlRequests(client).raise_options("q0", refused)
 
     async def nothing():
         pass

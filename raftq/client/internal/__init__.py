@@ -9,7 +9,7 @@ The interface is the names in each module's `__all__`:
 - `state`: share the client's time, keys and timeouts.
 - `sending`: check, size and identify messages as the producer does.
 - `results`: interpret what the public calls return.
-- `requests`, `raising`: send a request for which there is no public call.
+- `requests`: send a request for which there is no public call.
 - `stored`, `logs`, `message_walk`: read messages by position, in pages or by state, without delivering them.
 - `waiting`, `waking`: wait until messages are finished, and end their delays.
 - `deaths`: list the dead letters that no worker has reported, and record the reports.

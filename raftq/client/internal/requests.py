@@ -15,7 +15,7 @@ from raftq.client.lifetime import announce_outages
 from raftq.client.results import Listing, QueueSummary
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.routing import Router
-from raftq.errors import Busy, RaftqError
+from raftq.errors import Busy, InvalidArgument, RaftqError
 
 __all__ = ["BaseClient", "ControlRequests", "announce_outages"]
 
@@ -57,6 +57,17 @@ class ControlRequests:
     async def current_queue_id(self, name: str) -> int:
         """Look a queue up with a quorum, and never in the cache."""
         return (await self._router.current_queue(name, self._seconds)).id
+
+    async def raise_options(self, name: str, options: dict[str, Any]) -> None:
+        """Apply those of the `RAISABLE_OPTIONS` that exceed the queue's, also if another process raises them too."""
+        try:
+            await self.call(ops.UPDATE_QUEUE(name=name, config=options, only_raise=True))
+        except InvalidArgument as error:
+            if "has no field 'only_raise'" not in str(error):
+                raise
+            # A node of the last release cannot compare, so only the caller's look at the queue protects it.
+            await self.call(ops.UPDATE_QUEUE(name=name, config=options))
+        self._router.forget(name)
 
     async def known_queues(self) -> Listing[QueueSummary]:
         """Return the queues that a node knows of. Unlike `list_queues`, it marks a list that may not be complete."""

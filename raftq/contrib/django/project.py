@@ -8,7 +8,6 @@ from django.apps import apps
 from raftq import QueueSummary
 from raftq.contrib.django.declared import UnknownTask, find_task, import_tasks, imported_task, tasks_on
 from raftq.contrib.django.options import BackendOptions, outbox_obstacle
-from raftq.contrib.django.outbox.apps import OutboxConfig
 from raftq.errors import InvalidArgument
 from raftq.jobs.core.queues import application_of
 from raftq.jobs.core.wanted import QueueUse, new_queue
@@ -57,7 +56,7 @@ class ProjectTasks:
                 if entry.key:
                     keyed.add(task.module_path)
         keyed.update(path for path, task in tasks.items() if task.options.key)
-        has_outbox = apps.is_installed(OutboxConfig.name) and not outbox_obstacle(options)
+        has_outbox = apps.is_installed("raftq.contrib.django.outbox") and not outbox_obstacle(options)
         return QueueUse(list(tasks.values()), sorted(keyed), max(windows), sends_dedup_ids=has_outbox)
 
     def new_queue(self, queue_name: str) -> dict[str, Any]:

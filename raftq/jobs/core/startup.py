@@ -8,15 +8,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from raftq import QueueClient, QueueSummary
 from raftq.base.backoff import Backoff
-from raftq.client.internal.raising import raise_options
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
-from raftq.federation.internal.requests import on_available_parts
-from raftq.federation.internal.workers import BaseFederatedClient
 from raftq.jobs.core.findings import warn_of
 from raftq.jobs.core.log_access import is_granted
 from raftq.jobs.core.queue_rules import queue_findings, result_log_findings
@@ -109,15 +106,17 @@ async def _raised(client: QueueClient[Any], queue: QueueSummary, raises: _Raises
     async def raise_in(cluster: BaseClient[Any]) -> None:
         changes = raises((await cluster.get_queue(queue.name)).config)
         if changes and await is_granted(cluster, "manage", queue.name):
-            await raise_options(cluster, queue.name, changes)
+            await ControlRequests(cluster).raise_options(queue.name, changes)
             log.info("raised the options of %r to %r", queue.name, changes)
 
     async def raise_all() -> QueueSummary:
         if isinstance(client, BaseClient):
             await raise_in(client)
         else:
-            assert isinstance(client, BaseFederatedClient)
-            await on_available_parts(client, queue.name, raise_in)
+            # Senders load this module too, and most have no federation.
+            from raftq.federation.internal.requests import on_available_parts  # noqa: PLC0415
+
+            await on_available_parts(cast("Any", client), queue.name, raise_in)
         return await client.get_queue(queue.name)
 
     if not raises(queue.config):
