@@ -10,8 +10,8 @@ import compat_aged
 import pytest
 from compat_eighth_services import EIGHTH_SERVICES
 from compat_load import check_healthy, restart, under_load, wait_for_level, with_backlog
-from compat_moves import with_pipeline
 from compat_ninth_services import NINTH_SERVICES
+from compat_pipeline import with_pipeline
 from compat_processes import CURRENT, LAST_LEVEL, WAIT_SECONDS, Nodes, spawn, wait_for
 from compat_site import PASSWORD, drain, numbered, settle, sqs, take
 
