@@ -174,6 +174,7 @@ def with_jobs(client, url, suffix):
     """Jobs, flows and queues with the newest rules wait through the block."""
     services = EIGHTH_SERVICES | NINTH_SERVICES
     del services["resent"]  # It needs a second cluster.
+    del services["schedules"]  # Below feature level 10, a schedule is unknown until its first tick.
     site = SimpleNamespace(east=client, east_url=url)
     kept = {name: fill(site, f"{name}-{suffix}") for name, (fill, _) in services.items()}
     yield
