@@ -24,7 +24,7 @@ class Lifetimes:
         self._renewed: set[str] = set()
 
     async def create(self, queue: str, options: QueueOptions, expiry: float | None) -> None:
-        """Raises: QueueExists."""
+        """Create a queue, which is permanent without an `expiry`. Raises: QueueExists."""
         expiring: QueueOptions = {} if expiry is None else {"expires_after": expiry}
         await self._client.create_queue(self._stored_name(queue), **options | expiring)
 

@@ -170,7 +170,7 @@ class Transport(base.Transport):
 
 
 def _check_settings(connection: Any) -> None:
-    """Raises: InvalidArgument for a setting of a `kombu.Connection` that is not supported."""
+    """Refuse the settings of a `kombu.Connection` that are not supported. Raises: InvalidArgument."""
     options = connection.transport_options
     supported.check("transport option", options, supported.TRANSPORT_OPTIONS, InvalidArgument)
     for_queues = options.get("queue_options") or {}
