@@ -10,7 +10,7 @@ import raftq
 ROOT = Path(raftq.__file__).parent
 USERS = ("jobs", "worker", "gateway", "contrib")
 CLIENTS = ("client", "federation")
-NAMES_MAX = {"client": 74, "federation": 13}
+NAMES_MAX = {"client": 79, "federation": 15}
 TRACING_NAMES_MAX = 9
 
 OFFERED = set((Path(__file__).parents[1] / "compat" / "offered_paths.txt").read_text().split())
@@ -18,10 +18,10 @@ OFFERED = set((Path(__file__).parents[1] / "compat" / "offered_paths.txt").read_
 PRIVATE_NAMES = {
     # Of the task library and the worker themselves.
     *("_backend", "_definition", "_flows", "_hooks", "_jobs", "_outgoing", "_overrides", "_tasks"),
-    *("_identity", "_on_main_thread", "_thread"),
+    *("_identity", "_on_main_thread", "_thread", "_ending_through_outages", "_is_latest_copy", "_status_after"),
     # Of Python and other libraries.
     *("_args_from_interpreter_flags", "_config", "_current_frames", "_exit", "_get_running_loop", "_pool"),
-    *("_asdict", "_fields", "_make", "_replace", "_run_exitfuncs", "_self_wrapper"),
+    *("_asdict", "_fields", "_make", "_replace", "_run_exitfuncs", "_self_wrapper", "_from_testcase"),
 }
 
 

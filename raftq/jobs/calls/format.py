@@ -16,6 +16,8 @@ from raftq.base.reserved_names import SCHEDULE_HEADER
 from raftq.client.internal.messages import BaseMessage
 from raftq.jobs.calls import legacy
 
+FLOW_TASK: Final = "raftq.flow"
+"""The task in the message of a flow."""
 PRIORITY_MAX: Final = 100
 _Timestamp = Annotated[float, msgspec.Meta(ge=0, le=2**37)]
 

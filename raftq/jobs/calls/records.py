@@ -16,7 +16,7 @@ from raftq.base.task_groups import together
 from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.errors import InvalidArgument, JobNotFound, QueueNotFound, RaftqError
 from raftq.jobs.calls.decoding import abridged, decode_record
-from raftq.jobs.calls.flows.plan import FLOW_TASK
+from raftq.jobs.calls.format import FLOW_TASK
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_state import JobState, Status, job_state
 from raftq.jobs.calls.log_names import RESULTS_LOG

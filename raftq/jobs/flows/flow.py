@@ -7,8 +7,8 @@ import msgspec
 
 from raftq.base.text.parsing import parse_size, shown
 from raftq.errors import InvalidArgument, MessageTooLarge
-from raftq.jobs.calls.flows.plan import CALLS_MAX, FLOW_TASK, FORMAT, PLAN_BYTES_MAX, FlowPlan, PlannedCall
-from raftq.jobs.calls.format import scoped_dedup_id
+from raftq.jobs.calls.flows.plan import CALLS_MAX, FORMAT, PLAN_BYTES_MAX, FlowPlan, PlannedCall
+from raftq.jobs.calls.format import FLOW_TASK, scoped_dedup_id
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.task_options import key_bytes

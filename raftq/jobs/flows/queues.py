@@ -28,8 +28,8 @@ from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
 from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
-from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan, encode_plan
-from raftq.jobs.calls.format import Call
+from raftq.jobs.calls.flows.plan import FlowPlan, encode_plan
+from raftq.jobs.calls.format import FLOW_TASK, Call
 from raftq.jobs.calls.job_logs import ApplicationInfo, lend_key
 from raftq.jobs.calls.log_encryption import has_encrypted_log, has_encrypted_sibling, must_encrypt
 from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG, create_command

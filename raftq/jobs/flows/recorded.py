@@ -11,9 +11,9 @@ from msgspec.structs import replace
 from raftq import MessageStatus
 from raftq.base.endings import CANCELLED, REJECTED
 from raftq.errors import Timeout
-from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan
+from raftq.jobs.calls.flows.plan import FlowPlan
 from raftq.jobs.calls.flows.state import FailedMember
-from raftq.jobs.calls.format import InFlow
+from raftq.jobs.calls.format import FLOW_TASK, InFlow
 from raftq.jobs.calls.progress import Progress
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.failure import Failure

@@ -34,8 +34,9 @@ from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
 from raftq.jobs.calls.flows.abort import stop_members, stop_members_in_doubt, unfinished_among
 from raftq.jobs.calls.flows.journal import FlowJournal, now, read_results
 from raftq.jobs.calls.flows.members import FlowMember, find_in_doubt, record_found
-from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan
+from raftq.jobs.calls.flows.plan import FlowPlan
 from raftq.jobs.calls.flows.state import Blocked, Died, Reported, Retried, Unrecorded, Waiting
+from raftq.jobs.calls.format import FLOW_TASK
 from raftq.jobs.core.deaths import announce_death
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.flows.endings import NO_RECORD, describe_failures, without_outcome

@@ -41,9 +41,9 @@ from raftq.errors import (
 from raftq.jobs.calls.borrowed_keys import check_key
 from raftq.jobs.calls.flows.journal import FlowJournal, now
 from raftq.jobs.calls.flows.members import FlowMember, by_queue, members_of
-from raftq.jobs.calls.flows.plan import FLOW_TASK, FlowPlan, PlannedCall
+from raftq.jobs.calls.flows.plan import FlowPlan, PlannedCall
 from raftq.jobs.calls.flows.state import Intent, MemberReceipts, Sent, seconds_to_resend
-from raftq.jobs.calls.format import InFlow
+from raftq.jobs.calls.format import FLOW_TASK, InFlow
 from raftq.jobs.calls.member_errors import MemberErrors
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, takes_delays
 from raftq.jobs.definitions import TaskRegistry

@@ -10,11 +10,10 @@ from typing import Annotated, Final
 import msgspec
 
 from raftq.base.limits import DELAY_MICROS_MAX, MIB, SECOND
-from raftq.jobs.calls.format import Call, MalformedTask, decode, encode
+from raftq.jobs.calls.format import FLOW_TASK, Call, MalformedTask, decode, encode
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.calls.reading import call_in
 
-FLOW_TASK: Final = "raftq.flow"
 FORMAT: Final = 1
 
 CALLS_MAX: Final = 10_000
