@@ -2,12 +2,13 @@
 
 import math
 import re
-import time
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from amqp.exceptions import NotFound, ResourceLocked
 from kombu import Connection
+from support.waiting import until
 
 MANUAL = Path(__file__).resolve().parents[3] / "docs/reference/celery.md"
 EXPIRY_FLOOR_SECONDS = 300
@@ -88,8 +89,6 @@ def check_leftovers(client, rabbitmq_url, *, permanent, ended, stored_prefix="")
 
 
 def wait_until(condition, pace):
-    """Return whether the condition came to hold within the pace's patience."""
-    deadline = time.monotonic() + pace.patience
-    while not (holds := condition()) and time.monotonic() < deadline:
-        time.sleep(0.02)
-    return holds
+    """Give the condition time to hold. If it does not, the comparison shows that."""
+    with suppress(AssertionError):
+        until(condition, seconds=pace.patience)

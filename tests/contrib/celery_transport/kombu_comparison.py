@@ -117,17 +117,25 @@ class Comparison:
         assert not isinstance(theirs, Raised) or theirs.kind in AMQP_ERRORS, theirs
         return theirs
 
+    def observe(self, broker, connection, method, *arguments):
+        found = self.call(broker, connection, method, *arguments)
+        if isinstance(found, Raised):
+            raise Difference("\n".join([*self.trace, f"{method}{arguments} failed on {broker}: {found}"]))
+        return found
+
     def state(self, broker):
         state = {}
         for connection in (0, 1):
-            state[connection] = self.call(broker, connection, "held")
+            state[connection] = self.observe(broker, connection, "held")
         for queue in self.queues:
             observer = queue.declarer if queue.is_exclusive else self.serial % 2
-            state[queue.name] = self.call(broker, observer, "counts", queue.name)
-            if broker == THEIRS:
-                # Counts: raftq also counts a connection that only holds messages, after a get or a cancel.
-                holders = {each for each in (0, 1) if queue.name in state[each]}
-                state[queue.name]["consumers"] += len(holders - queue.prefetches.keys())
+            state[queue.name] = self.observe(broker, observer, "counts", queue.name)
+            # Counts: raftq also counts a connection that only holds messages. A quorum queue sometimes does.
+            holders = {each for each in (0, 1) if queue.name in state[each]} - queue.prefetches.keys()
+            if holders and queue.is_quorum:
+                del state[queue.name]["consumers"]
+            elif holders and broker == THEIRS:
+                state[queue.name]["consumers"] += len(holders)
         return state
 
     def is_at_rest(self, state):

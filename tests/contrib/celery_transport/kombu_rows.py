@@ -342,7 +342,7 @@ UNLISTED = {
     "x-match": _calling("call", "queue_bind", "q", "x", "a", arguments={"x-match": "all"}),
     "x-priority": _calling("consume", "q", arguments={"x-priority": 1}),
     "exclusive": _calling("consume", "q", exclusive=True),
-    "amq.rabbitmq.reply-to": _calling("declare", "amq.rabbitmq.reply-to"),
+    "amq.rabbitmq.reply-to": _calling("consume", "amq.rabbitmq.reply-to", no_ack=True),
     "prefetch_size": _calling("call", "basic_qos", 1000, 1, False),
     "global": _calling("call", "basic_qos", 0, 1, True),
     "BCC": _calling("publish", "m", exchange="x", headers={"BCC": ["a"]}),

@@ -67,6 +67,7 @@ def test_random_steps_with_two_workers(rabbitmq_url, tmp_path_factory, pool, see
     steps = [step for steps in FEATURES.values() for step in steps]
     if pool == "solo":
         steps.remove(Play.scale_up)
+        steps.remove(Play.kill_after_an_early_ack)  # With RabbitMQ, this pool runs the task before it sends the ack.
     at_any_pace(partial(compare, rabbitmq_url, tmp_path_factory, steps, seed, pool))
 
 
