@@ -41,7 +41,7 @@ def check_results(options: BackendOptions, where: str) -> Iterator[Any]:
 
 
 def cache_problem(name: str | None) -> str | None:
-    """Return why a cache would lose results, and what to do. A worker in a process of its own refuses such a cache."""
+    """Return why a cache would lose results, and what to do."""
     if name not in caches.settings:
         return None
     if isinstance(caches[name], LocMemCache | DummyCache):

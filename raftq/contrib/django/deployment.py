@@ -13,6 +13,7 @@ from django.apps import apps
 
 from raftq import QueueDescription, QueueSummary
 from raftq.client.internal.requests import BaseClient
+from raftq.contrib.django.checks import cache_problem
 from raftq.contrib.django.declared import UnknownTask, find_task
 from raftq.contrib.django.encryption import opened
 from raftq.contrib.django.options import BackendOptions
@@ -112,6 +113,8 @@ class DjangoDeployment(Deployment):
                 yield WorkerPermission("send", self.settings.queue(name), "relay the outbox")
 
     def findings(self, queues: Mapping[str, QueueSummary]) -> Iterator[Finding]:
+        if problem := cache_problem(self.settings.results_cache):
+            yield Finding("problem", "options", "", f"the cache {self.settings.results!r} {problem}")
         if not possible_outboxes(self.alias, self.settings):
             return
         for name in map(self.settings.queue, self.work.queue_names):

@@ -90,12 +90,12 @@ def test_the_result_of_a_handler_process_is_cached_before_the_ack(site, tmp_path
     ("kind", "problem"), [("locmem.LocMemCache", "local to a process"), ("filebased.FileBasedCache", "MAX_ENTRIES")]
 )
 @pytest.mark.usefixtures("site")
-def test_a_worker_refuses_a_cache_that_would_lose_results(tmp_path, kind, problem):
+def test_the_check_fails_for_a_cache_that_would_lose_results(tmp_path, kind, problem):
     cache = {"BACKEND": f"django.core.cache.backends.{kind}", "LOCATION": str(tmp_path / "cache")}
     with (tmp_path / "settings.py").open("a") as settings:
         settings.write(f"\nCACHES = dict(default={cache})")
-    with running("django", "raftq_worker", "--skip-checks", env=ENV, cwd=tmp_path, stderr=subprocess.PIPE) as worker:
-        assert problem in str(worker.communicate(timeout=60)[1])
+    with running("django", "raftq_worker", "--check", env=ENV, cwd=tmp_path, stdout=subprocess.PIPE) as worker:
+        assert problem in str(worker.communicate(timeout=60)[0])
         assert worker.returncode == 1
 
 

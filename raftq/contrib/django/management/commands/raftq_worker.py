@@ -27,7 +27,6 @@ from raftq.base.journal import is_journal, prioritize_unhandled, with_priority
 from raftq.base.platforms import is_posix, require_posix
 from raftq.base.text.parsing import parse_duration
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
-from raftq.contrib.django.checks import cache_problem
 from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.deployment import DjangoDeployment
 from raftq.contrib.django.project import ProjectTasks
@@ -223,8 +222,6 @@ def _plan(flags: dict[str, Any], *, owns_process: bool) -> _WorkerSetup:
     )
     if not _runs_tasks_on_main_thread(flags, owns_process=owns_process):
         require_main_thread(work.tasks_on(*names))
-    if owns_process and (problem := cache_problem(options.results_cache)):
-        raise InvalidArgument(f'OPTIONS["results"] names the cache {options.results!r}, which {problem}')
     handler.work = work
     handler.is_burst = bool(flags["burst"])
     deployment = DjangoDeployment(
