@@ -18,8 +18,10 @@ from unittest.mock import patch
 from raftq.base.task_groups import together
 from raftq.jobs import handler
 from raftq.sim.checks.replication import ViolationError
+from raftq.sim.deployment.encryption import KEYS
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.loop import SimLoop
+from raftq.sim.environment.threads import simulated_threads
 from raftq.sim.run import SimResult, simulation, violations_of, wait_until
 from raftq.sim.tasks.application import ROW_SECONDS, Recorder
 from raftq.sim.tasks.model.catalog import (
@@ -28,6 +30,8 @@ from raftq.sim.tasks.model.catalog import (
     FIRST_VERSION,
     MAIL,
     SHOP,
+    TASKS,
+    TIME_LIMIT,
     TOLERANT_VERSION,
     VISIBILITY_TIMEOUT,
     Configuration,
@@ -62,7 +66,10 @@ class TaskRun:
         self._loop = loop
         self._choose = choose = generator(seed, "tasks")
         configuration = Configuration(
-            has_dead_letter_queue=choose.random() < 0.5, unknown_task_timeout=choose.choice(_UNKNOWN_TASK_TIMEOUTS)
+            has_dead_letter_queue=choose.random() < 0.5,
+            unknown_task_timeout=choose.choice(_UNKNOWN_TASK_TIMEOUTS),
+            has_plain_tasks=seed % 2 == 0,
+            is_encrypted=seed % 3 == 0 and bool(KEYS),
         )
         self.nodes = 3 if choose.random() < _REPLICATED_SHARE else 1
         self.recorder = Recorder(History(configuration), loop.time, generator(seed, "scripts"))
@@ -83,7 +90,9 @@ class TaskRun:
         for episode in episodes:
             self._loop.record(f"an episode begins: {episode.__name__}")
             await episode(self)
+            self._operations.search_disks()
         await self._repair()
+        self._operations.search_disks()
 
     # --- Users ---------------------------------------------------------------------------------
 
@@ -207,11 +216,15 @@ class TaskRun:
         self._sender_versions = [version]
 
     async def absence(self) -> None:
-        """Only the mail's worker runs, for longer than the shorter `unknown_task_timeout`."""
+        """Only the mail's worker runs, for longer than the shorter `unknown_task_timeout`. A reminder expires."""
         for host in self._operations.shop_hosts:
             await self._end_worker(host)
         await self._work(3)
-        await asyncio.sleep(2 * min(_UNKNOWN_TASK_TIMEOUTS))
+        values = self._users.draw_call("reminder", self._version()).values
+        for seconds in 2, 2 * min(_UNKNOWN_TASK_TIMEOUTS):
+            await asyncio.sleep(seconds)
+            call = self._users.draw_call("reminder", self._version())
+            await self._process.spawn(self._users.enqueue(replace(call, values=values)))
         self._operations.start_workers()
         await self._work(1)
 
@@ -253,6 +266,18 @@ class TaskRun:
         await self._host_running(call)
         await self._work(2)
         await asyncio.sleep(50)
+
+    async def overrun(self) -> None:
+        """A job exceeds its queue's time limit while another with its key waits. Only an async one can be stopped."""
+        await self._operations.limit_time(TASKS["keyed"].queue)
+        for host in self._operations.shop_hosts:
+            await self._operations.stop(host)
+        self._operations.start_workers()
+        first = replace(self._users.draw_call("keyed", self._version()), fates=(), overrun=3 * TIME_LIMIT)
+        second = replace(self._users.draw_call("keyed", self._version()), values=first.values)
+        for call in first, second:
+            await self._process.spawn(self._users.enqueue(call))
+        await self._process.spawn(self._users.wait_for(first, _ENDING_SECONDS))
 
     async def gap(self) -> None:
         """Workers end in the middle of their work, and everything stands still for hours or days."""
@@ -335,6 +360,7 @@ EPISODES: Final[dict[Episode, int]] = {
     TaskRun.takeover: 1,
     TaskRun.repeated_crashes: 1,
     TaskRun.aimed_crashes: 2,
+    TaskRun.overrun: 1,
 }
 """Each episode and its weight."""
 
@@ -363,8 +389,8 @@ def run_tasks(seed: int, episodes: tuple[Episode, ...] | None = None, *, table: 
     # Closing the loop ends the tasks of killed workers, each of which would log an error.
     silence = patch.object(logging.getLogger("raftq"), "handlers", [logging.NullHandler()])
     # Jobs store their tracebacks. With paths and line numbers, a seed would run differently in each checkout.
-    short_tracebacks = patch.object(handler, "trace_of", lambda error: type(error).__name__)
-    with silence, short_tracebacks, simulation(seed, table=table) as loop:
+    short_tracebacks = patch.object(handler, "trace_of", repr)
+    with silence, short_tracebacks, simulation(seed, table=table) as loop, simulated_threads():
         run = TaskRun(loop, seed)
         playing = watched(loop.create_task(run.play(episodes)))
         seconds = int(max(_GAPS_SECONDS) + 1_000) * (len(episodes) + 1)

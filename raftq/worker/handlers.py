@@ -93,11 +93,9 @@ class HandlerRunner:
         self._thread_spans: dict[BaseMessage, Any] = {}
         """The spans of running plain functions, which cannot be cancelled."""
         self._is_async = is_async(handler)
-        self._is_simulated = ambient.is_simulated()
-        """The simulator has no threads, so there every job runs on the loop."""
         self._threads: HandlerThreads | None = None
         # `is_patched` means that gevent has replaced threads with greenlets.
-        if not (submit or self._is_async or is_patched() or self._is_simulated):
+        if not (submit or self._is_async or is_patched()):
             self._threads = HandlerThreads(concurrency)
             self._submit = self._threads.submit
 
@@ -127,8 +125,6 @@ class HandlerRunner:
         return outcome
 
     def _runs_on_loop(self, job: DispatchedJob) -> bool:
-        if self._is_simulated:
-            return True
         if self._supervised is None or self._middleware_may_block:
             return self._is_async
         return self._supervised.is_async_job(job.options.name)

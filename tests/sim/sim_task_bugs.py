@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftq.base.schedules import ScheduleRecord
+from raftq.client.encryption import Keyring
 from raftq.jobs import cluster
 from raftq.jobs.calls import aborts, finding, returns
 from raftq.jobs.calls.finding import JobFinder
@@ -27,6 +28,7 @@ from raftq.jobs.unique import UniqueSender
 from raftq.sim.task_scenario import TaskRun
 from raftq.worker import dispatch
 from raftq.worker.control import JobControl
+from raftq.worker.handlers import HandlerRunner
 from raftq.worker.schedule_records import TickLedger
 
 
@@ -100,7 +102,27 @@ async def resume_a_step_ahead(flow, step, members, work_on=runner.FlowRunner._wo
     await work_on(flow, step, members)
 
 
+async def is_cancelled(_call, _cluster, status, _dedup_id):
+    return status.reason == "cancelled"
+
+
+async def nack_when_stuck(runner, job, outcome, is_stuck=HandlerRunner.is_stuck):
+    if await is_stuck(runner, job, outcome):
+        job.supervised = None  # Only the job of a task keeps its key.
+        return True
+    return False
+
+
 RELEASED_BUGS = {
+    "a stuck thread's job is retried beside it": PlantedBug(
+        HandlerRunner, "is_stuck", nack_when_stuck, "a key's jobs run in turn", TaskRun.overrun, seed=2
+    ),
+    "an error is stored in the clear": PlantedBug(
+        Keyring, "seal_error", lambda _keyring, _key_id, error: error, "secrets are encrypted", seed=3
+    ),
+    "an expired job keeps its dedup id": PlantedBug(
+        DeduplicatedCall, "_is_unhandled", is_cancelled, "an expired job swallows no call", TaskRun.absence
+    ),
     "a new schedule catches up": PlantedBug(
         TickLedger, "_may_have_record", resolving_to(False), "no tick is older than its schedule"
     ),
@@ -129,7 +151,7 @@ RELEASED_BUGS = {
         arguments, "misfit_of_names", returning(None), "values arrive", TaskRun.deploy, seed=2
     ),
 }
-"""What release 0.8.0 did."""
+"""What release 0.8.0 or 0.9.0 did."""
 
 INVENTED_BUGS = {
     "a job is acknowledged without its result": PlantedBug(
@@ -154,6 +176,9 @@ INVENTED_BUGS = {
         UniqueSender, "_serves", resolving_to(False), "a waiting job absorbs a call", seed=11
     ),
     "workers ignore aborts": PlantedBug(AbortWatch, "is_aborted", returning(False), "an abort stands", seed=19),
+    "a plain task's report ignores an abort": PlantedBug(
+        JobControl, "raise_if_aborted", returning(None), "an abort stands", seed=2
+    ),
     "an abort is confirmed at once": PlantedBug(
         aborts, "_wait_for_end", resolving_to("cancelled"), "nothing runs after a stop", seed=6
     ),

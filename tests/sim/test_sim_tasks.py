@@ -1,17 +1,19 @@
 """The task layer keeps its guarantees in the simulator, and the model finds the planted bugs that break them."""
 
 import re
+import threading
 import traceback
 from collections import Counter
 from pathlib import Path
 
 import pytest
 from sim_task_bugs import INVENTED_BUGS, RELEASED_BUGS
+from support.waiting import until
 
 from raftq.sim.task_scenario import TaskRun, run_tasks
 from raftq.sim.tasks import model
 from raftq.sim.tasks.model.allowances import Allowance
-from raftq.sim.tasks.model.catalog import Configuration
+from raftq.sim.tasks.model.catalog import PRIVATE_ARGUMENT, PRIVATE_ERROR, PRIVATE_RESULT, Configuration
 from raftq.sim.tasks.model.history import History
 from raftq.sim.tasks.model.judge import judge
 
@@ -24,6 +26,8 @@ BUGS_IN_CI = (
     "on_failure is not sent",
     "an expired job has no on_failure",
     "a key is dropped",
+    "a stuck thread's job is retried beside it",
+    "an error is stored in the clear",
     "a new schedule catches up",
     "a tool finds a job by its position",
 )
@@ -51,12 +55,20 @@ def test_a_campaign_is_clean_and_reaches_every_rule():
     assert [rule for rule in rules if not counters[f"checked {rule}"]] == []
 
 
-def test_a_seed_repeats_its_run(monkeypatch):
+def test_the_search_finds_each_secret_of_a_plain_run():
+    counters = run_tasks(2, (TaskRun.faults,)).counters
+    assert all(f"found {secret}" in counters for secret in (PRIVATE_ARGUMENT, PRIVATE_RESULT, PRIVATE_ERROR))
+
+
+@pytest.mark.parametrize("seed", [1, 6], ids=["async", "threads and encryption"])
+def test_a_seed_repeats_its_run(seed, monkeypatch):
     episodes = (TaskRun.faults,)
-    first = run_tasks(1, episodes)
+    threads = set(threading.enumerate())
+    first = run_tasks(seed, episodes)
     monkeypatch.setattr(traceback, "format_exception", lambda *_: ['File "/another/checkout.py", line 1'])
-    second = run_tasks(1, episodes, table=True)
+    second = run_tasks(seed, episodes, table=True)
     assert (first.trace_hash, first.counters) == (second.trace_hash, second.counters)
+    until(lambda: set(threading.enumerate()) <= threads)
 
 
 def test_a_run_in_which_nothing_happens_fails():

@@ -100,7 +100,7 @@ class Bridge:
 
     @staticmethod
     def for_this_process(client: ManagedClient | None = None) -> "Bridge":
-        """Return a bridge that suits the calling process: a simulated one has no threads."""
+        """Return a bridge that suits the calling process: a simulated one starts no thread."""
         return _SimulatedBridge(client) if ambient.is_simulated() else Bridge(client)
 
     def __del__(self) -> None:
@@ -234,7 +234,7 @@ class Bridge:
 
 
 class _SimulatedBridge(Bridge):
-    """A bridge to the simulator's only loop, on which its callers run too. It refuses the calls that would block."""
+    """A bridge to the simulator's only loop, with which a simulated thread takes turns."""
 
     def __init__(self, client: ManagedClient | None) -> None:
         self.resources = None if client is None else take_over(client)
@@ -258,11 +258,6 @@ class _SimulatedBridge(Bridge):
     @property
     def takes_calls(self) -> bool:
         return self.is_running
-
-    def run_unchecked(self, work: Coroutine[Any, Any, Result], undo: Undo[Result] | None = None) -> Result:
-        del undo
-        work.close()
-        raise InvalidArgument("a simulated process cannot block; await the call's async form")
 
     def call(self, work: Callable[[], Result]) -> Result:
         return work()

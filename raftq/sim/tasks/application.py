@@ -1,17 +1,21 @@
 """Builds each version of the two simulated services. Their tasks do what the call's script says, and record it."""
 
 import asyncio
+import inspect
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from raftq.client.blocking.bridge import BridgedSettler
 from raftq.client.blocking.message import BlockingMessage, note_acked
-from raftq.jobs import Context, Jobs, Retry, Task, current
+from raftq.client.encryption import Keys
+from raftq.jobs import Context, Jobs, Progress, Retry, Task, current
+from raftq.sim.deployment.encryption import KEYS
+from raftq.sim.environment import threads
 from raftq.sim.tasks.model import catalog
-from raftq.sim.tasks.model.catalog import CHANGED_VERSION, FIRST_VERSION, SHOP, TASKS
+from raftq.sim.tasks.model.catalog import CHANGED_VERSION, FIRST_VERSION, PRIVATE_ERROR, SHOP, TASKS
 from raftq.sim.tasks.model.history import Alarm, Call, Fate, History, RecordedRun, Report
 from raftq.sim.tasks.schedules import declare_schedules
 
@@ -22,13 +26,13 @@ ACTIONS: Final = ("REMIND", "DELETE")
 _WORK_SECONDS_MAX: Final = 0.8
 _CLIENT_TIMEOUT_SECONDS: Final = 60
 _ERRORS: Final[dict[Fate, Callable[[], Exception]]] = {
-    "failed": ConnectionError,
+    "failed": lambda: ConnectionError(PRIVATE_ERROR),
     "failed for long": lambda: Retry(6),
-    "rejected": PermissionError,
+    "rejected": lambda: PermissionError(PRIVATE_ERROR),
     "snoozed": lambda: Retry(0.3, count=False),
 }
 
-Body = Callable[..., Awaitable[Any]]
+Body = Callable[..., Coroutine[Any, Any, Any]]
 
 
 @dataclass(slots=True)
@@ -40,6 +44,10 @@ class Recorder:
     choose: random.Random
     has_run_ended: asyncio.Event = field(default_factory=asyncio.Event)
 
+    @property
+    def keys(self) -> Keys:
+        return KEYS if self.history.configuration.is_encrypted else {}
+
 
 class Service(NamedTuple):
     """One version of one service, in one process."""
@@ -50,11 +58,63 @@ class Service(NamedTuple):
     action: type[IntEnum]
 
 
+class _AsyncWaits:
+    """All that a task waits for, as an async one does it."""
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def ack(self, message: BlockingMessage) -> None:
+        """Acknowledge as `message.ack` does, which would block the simulator's loop."""
+        settler = message.source.settler
+        assert isinstance(settler, BridgedSettler)
+        await settler.bridge.run_async(settler.settle_ack([message]))
+        note_acked(message)
+
+    async def previous(self, job: Context) -> list[object]:
+        return [await each.aresult(0) for each in await job.aprevious()]
+
+    async def progress(self, job: Context) -> Progress | None:
+        return await job.aprogress()
+
+
+class _BlockingWaits(_AsyncWaits):
+    """The same by the blocking API. These coroutines never suspend, so both kinds of tasks can share a body."""
+
+    async def sleep(self, seconds: float) -> None:
+        threads.sleep(seconds)
+
+    async def ack(self, message: BlockingMessage) -> None:
+        message.ack()
+
+    async def previous(self, job: Context) -> list[object]:
+        return [each.result(0) for each in job.previous]
+
+    async def progress(self, job: Context) -> Progress | None:
+        return job.progress
+
+
+def _as_plain(body: Body) -> Callable[..., Any]:
+    """Return a `def` function with the parameters of `body`, which must not suspend."""
+
+    def plain(*args: object, **kwargs: object) -> object:
+        try:
+            body(*args, **kwargs).send(None)
+        except StopIteration as end:
+            return end.value
+        raise AssertionError("a plain task has suspended")
+
+    plain.__signature__ = inspect.signature(body)  # type: ignore[attr-defined]
+    plain.__annotations__ = body.__annotations__
+    return plain
+
+
 class _Bodies:
     """The code of all tasks in one process."""
 
-    def __init__(self, recorder: Recorder, process: str) -> None:
+    def __init__(self, recorder: Recorder, process: str, waits: _AsyncWaits) -> None:
         self._recorder = recorder
+        self._waits = waits
         self._process = process
 
     def raise_alarm(self, token: int, **values: object) -> None:
@@ -93,21 +153,22 @@ class _Bodies:
         if call.declared.acks_early:
             assert job.message is not None
             run.may_have_acked = True
-            await _ack(job.message)
+            await self._waits.ack(job.message)
         if call.flow is not None:
-            run.previous = [await each.aresult(0) for each in await job.aprevious()]
+            run.previous = await self._waits.previous(job)
         if call.rows:
             await self._report_rows(call, run, job)
-        await asyncio.sleep(self._recorder.choose.uniform(0, _WORK_SECONDS_MAX))
+        overrun = call.overrun if run is self._recorder.history.runs_of(call.token)[0] else 0
+        await self._waits.sleep(overrun + self._recorder.choose.uniform(0, _WORK_SECONDS_MAX))
 
     async def _report_rows(self, call: Call, run: RecordedRun, job: Context) -> None:
         """Go on from the stored progress. A run that is to fail does only half of the rows that are left."""
-        if (progress := await job.aprogress()) is not None:
+        if (progress := await self._waits.progress(job)) is not None:
             run.resumed = Report(progress.done, progress.cursor)
         first = int(run.resumed.done) if run.resumed else 0
         last = call.rows if self._next_fate(call) == "succeeded" else (first + call.rows) // 2
         for done in range(first + 1, last + 1):
-            await asyncio.sleep(ROW_SECONDS)
+            await self._waits.sleep(ROW_SECONDS)
             # A report that raises may be stored all the same.
             run.reports.append((self._recorder.now(), Report(done, run.number)))
             job.report(done, of=call.rows, cursor=run.number)
@@ -117,14 +178,6 @@ class _Bodies:
         ended = sum(run.ending != "interrupted" for run in history.runs_of(call.token))
         is_repaired = self._recorder.now() >= history.repaired_at
         return "succeeded" if is_repaired or ended >= len(call.fates) else call.fates[ended]
-
-
-async def _ack(message: BlockingMessage) -> None:
-    """Acknowledge as `message.ack` does, which would block the simulator's only thread."""
-    settler = message.source.settler
-    assert isinstance(settler, BridgedSettler)
-    await settler.bridge.run_async(settler.settle_ack([message]))
-    note_acked(message)
 
 
 def build_service(recorder: Recorder, url: str, *, process: str, service: str, version: int) -> Service:
@@ -141,25 +194,27 @@ def build_service(recorder: Recorder, url: str, *, process: str, service: str, v
         queue_options=options,
         unknown_task_timeout=configuration.unknown_task_timeout,
         timeout=_CLIENT_TIMEOUT_SECONDS,
+        encryption_keys=recorder.keys,
     )
-    bodies = _Bodies(recorder, process)
+    bodies = _Bodies(recorder, process, _BlockingWaits() if configuration.has_plain_tasks else _AsyncWaits())
     is_renumbered = service == SHOP and version != FIRST_VERSION
     action_class: Any = IntEnum("Action", ("ARCHIVE",) * is_renumbered + ACTIONS)  # type: ignore[misc]
 
-    async def alarm(token: int, action: action_class, group: str) -> None:
-        bodies.raise_alarm(token, action=action.name, group=group)
+    async def alarm(token: int, action: action_class, group: str, note: str) -> None:
+        bodies.raise_alarm(token, action=action.name, group=group, note=note)
 
-    async def work(token: int, action: action_class, group: str) -> str:
-        return await bodies.run(token, action=action.name, group=group)
+    async def work(token: int, action: action_class, group: str, note: str) -> str:
+        return await bodies.run(token, action=action.name, group=group, note=note)
 
-    async def bare(token: int, action: action_class, group: str) -> None:
-        await work(token, action, group)
+    async def bare(token: int, action: action_class, group: str, note: str) -> None:
+        await work(token, action, group, note)
 
     alarm_task = jobs.task(name=f"{service}.alarm", queue=f"{service}-alarms")(alarm)
     functions = {"bare": bare, **_changing_functions(bodies, version)}
     tasks: dict[str, Task[..., Any]] = {}
     for name, declared in TASKS.items():
         if declared.service == service and version in declared.versions:
+            body = functions.get(name, work)
             tasks[name] = jobs.task(
                 name=name,
                 queue=declared.queue,
@@ -171,7 +226,7 @@ def build_service(recorder: Recorder, url: str, *, process: str, service: str, v
                 reject_on=PermissionError,
                 on_failure=alarm_task if declared.has_on_failure else None,
                 keep_result=declared.keeps_result,
-            )(functions.get(name, work))
+            )(_as_plain(body) if configuration.has_plain_tasks else body)
         elif service == SHOP and declared.service != SHOP:
             tasks[name] = jobs.remote(name, queue=declared.queue, keep_result=True)
     if service == SHOP:

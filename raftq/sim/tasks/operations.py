@@ -22,9 +22,10 @@ from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.process import Process
 from raftq.sim.operators.site import SimSite
 from raftq.sim.tasks.application import DEAD_LETTER_QUEUE, Recorder, build_service
-from raftq.sim.tasks.model.catalog import FIRST_VERSION, MAIL, SHOP, SLOTS, VISIBILITY_TIMEOUT
+from raftq.sim.tasks.model.catalog import FIRST_VERSION, MAIL, SHOP, SLOTS, TIME_LIMIT, VISIBILITY_TIMEOUT
 from raftq.sim.tasks.model.causes import SETTLING_SECONDS
 from raftq.sim.tasks.model.history import Fault, FaultKind, History, WorkerLife
+from raftq.sim.tasks.model.secrets import secrets_in
 from raftq.sim.workloads.side_load import watched
 from raftq.worker import Worker
 
@@ -82,11 +83,23 @@ class Operations:
         """Create what needs an administrator. The flows of a frozen worker move on as soon as its jobs do."""
 
         async def create_queues(client: AsyncClient) -> None:
-            await client.create_queue(DEAD_LETTER_QUEUE)
-            await client.create_queue("raftq-flows", delivery_limit=None, visibility_timeout=VISIBILITY_TIMEOUT)
+            create = partial(client.create_queue, encrypted=self._recorder.history.configuration.is_encrypted)
+            await create(DEAD_LETTER_QUEUE)
+            await create("raftq-flows", delivery_limit=None, visibility_timeout=VISIBILITY_TIMEOUT)
 
         await self.site.until("a settled cluster", self.site.is_settled)
         await self.site.call("the queues", create_queues)
+
+    async def limit_time(self, queue: str) -> None:
+        """Set a limit that the code does not declare, so that workers start although they cannot stop a thread."""
+        await self.site.call("a time limit", lambda client: client.update_queue(queue, max_handling_time=TIME_LIMIT))
+
+    def search_disks(self) -> None:
+        """Record the secrets that a thief of the nodes' disks could read."""
+        for node in self._nodes:
+            disk = self.site.machine(node).disk
+            for path in disk.paths():
+                self._recorder.history.stored_secrets |= secrets_in(disk.contents(path))
 
     # --- Workers -------------------------------------------------------------------------------
 
@@ -191,6 +204,8 @@ class Operations:
         for host in list(self._workers):
             self._end_worker(host)
         self.site.kill(*self._nodes)
+        self.search_disks()
+        backup.history.stored_secrets = self._recorder.history.stored_secrets
         self._recorder.history = history = backup.history
         for life in history.workers:
             _end_life(history, life, backup.made_at)

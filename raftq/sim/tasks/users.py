@@ -16,7 +16,7 @@ from raftq.jobs.calls.finding import JobDetails, JobFinder
 from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_actions import RetryOrCancel
 from raftq.sim.tasks.application import ACTIONS, Recorder, Service, build_service
-from raftq.sim.tasks.model.catalog import DELAY, FIRST_VERSION, FLOW, MAIL, SHOP, TASKS
+from raftq.sim.tasks.model.catalog import DELAY, FIRST_VERSION, FLOW, MAIL, PRIVATE_ARGUMENT, SHOP, TASKS
 from raftq.sim.tasks.model.causes import is_retried
 from raftq.sim.tasks.model.history import Call, Command, CommandKind, Fate, Look, Outcome, Report
 
@@ -69,7 +69,7 @@ class Users:
         self._url = url
         self._tokens = tokens
         self._services: dict[tuple[str, int], Service] = {}
-        self._tools = AsyncClient(url, timeout=_TOOL_TIMEOUT_SECONDS)
+        self._tools = AsyncClient(url, timeout=_TOOL_TIMEOUT_SECONDS, encryption_keys=recorder.keys)
         self._handles: dict[int, Job[Any]] = {}
         """By token, what `enqueue` has returned."""
 
@@ -104,7 +104,7 @@ class Users:
             return {"cents": 1999}
         if task == "clean":
             return {"notify": True} if version == FIRST_VERSION else {"hard_delete": True}
-        return {"action": self._choose.choice(ACTIONS), "group": self._choose.choice(_GROUPS)}
+        return {"action": self._choose.choice(ACTIONS), "group": self._choose.choice(_GROUPS), "note": PRIVATE_ARGUMENT}
 
     def draw_task(self, version: int, *, for_flow: bool = False) -> str:
         return self._choose.choice(

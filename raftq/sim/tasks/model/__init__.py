@@ -5,6 +5,7 @@
     views.py       rules for what `Job` and the tools say
     sharing.py     rules for calls with a common key, dedup id or `unique` value
     schedules.py   the shop's schedules, and rules for their ticks
+    secrets.py     the rule for encrypted queues
     progress.py    rules for reports
     stops.py       rules for cancellations and aborts
     attempts.py    rules for when a task runs and with which values, and for its `on_failure`

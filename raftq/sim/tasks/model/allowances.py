@@ -2,8 +2,8 @@
 
 A *caveat* is a documented case in which raftq has accepted a call from an application with all its grants and keys,
 and yet a run is missing, extra or held up, or a value, state, result or progress is missing or misleading.
-A refusal, a cost, the meaning of an option and delivery at least once are none. A case counts once, however many
-pages name it, and each item of a list of cases counts.
+A refusal, a cost and delivery at least once are none. A case that follows from an option is one. A case counts once,
+however many pages name it, and each item of a list of cases counts.
 
 A rule names the allowance through which it excuses a broken promise, and a run counts each use. No rule names the
 others: the workload lacks their cases, or the model makes no demand there.
@@ -42,6 +42,7 @@ class Allowance(Enum):
     MIRROR_IGNORES_RUN_NOW = _TASKS, "keep a scheduled job's original time"
 
     # Dedup ids and unique jobs.
+    REPLACEMENT_KEEPS_OLD_WINDOW = _TASKS, "from the first call that has used it"
     CANCEL_TAKES_ABSORBED_CALLS = _TASKS, "also cancels the calls that it has absorbed"
     ABSORPTION_PASSES_UNKNOWN_KEY = _TASKS, "It can miss other tasks"
     EXTRA_JOB_BEYOND_TOKENS = _TASKS, "the latest 16 tokens"

@@ -30,7 +30,7 @@ def check_attempts(history: History, verdict: Verdict) -> None:
 def _check_run(history: History, verdict: Verdict, run: RecordedRun) -> None:
     call = history.calls[run.token]
     # A parameter that the call does not name has its default, which is 0 or False.
-    is_faithful = all(value == call.values.get(name, 0) for name, value in run.values.items())
+    is_faithful = run.values == dict.fromkeys(run.values, 0) | call.values
     verdict.require("values arrive", is_faithful, run, f"{call.values} ran as {run.values}")
     is_served = not run.error or causes.may_be_lost(history, run)
     verdict.require("a task's own calls succeed", is_served, run, run.error)
@@ -40,6 +40,7 @@ def _check_run(history: History, verdict: Verdict, run: RecordedRun) -> None:
     )
     is_due = run.began >= causes.first_due(history, call)
     verdict.require("no early start", is_due or is_hurried, run)
+    verdict.require("a task follows its commit", run.began >= call.committed, run, f"commit at {call.committed:.3f} s")
 
 
 def _check_repeats(history: History, verdict: Verdict, call: Call) -> None:

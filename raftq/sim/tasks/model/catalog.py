@@ -23,6 +23,12 @@ QUEUE_DELIVERY_LIMIT: Final = 6
 VISIBILITY_TIMEOUT: Final = 3
 DELAY: Final = 2
 """The delay of every call that has one."""
+TIME_LIMIT: Final = 2
+"""The `max_handling_time` that an operator may give the queue of the task with a key."""
+
+PRIVATE_ARGUMENT: Final = "private-argument"
+PRIVATE_RESULT: Final = "private-result"
+PRIVATE_ERROR: Final = "private-error"
 
 
 class DeclaredTask(NamedTuple):
@@ -54,6 +60,7 @@ TASKS: Final = {
     "once": DeclaredTask(has_dedup_id=True),
     "unique": DeclaredTask(is_unique=True),
     "expiring": DeclaredTask(expires=4),
+    "reminder": DeclaredTask(has_dedup_id=True, expires=4),
     "early": DeclaredTask(acks_early=True, has_on_failure=False),
     "added": DeclaredTask(versions=(CHANGED_VERSION, TOLERANT_VERSION)),
     "retired": DeclaredTask(versions=(FIRST_VERSION, TOLERANT_VERSION)),
@@ -68,3 +75,6 @@ class Configuration(NamedTuple):
 
     has_dead_letter_queue: bool
     unknown_task_timeout: int
+    has_plain_tasks: bool = False
+    """Whether the tasks of `TASKS` are `def` functions, which run on threads. Alarms and ticks are always async."""
+    is_encrypted: bool = False

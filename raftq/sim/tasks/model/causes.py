@@ -71,7 +71,11 @@ def is_retried(history: History, call: Call, start: float, end: float) -> bool:
 
 
 def is_asked_to_stop(history: History, call: Call, by: float) -> bool:
-    return any(command.is_stop and command.began <= by for command in commands_for(history, call))
+    """A refused `cancel` does not count, because it has changed nothing. An unconfirmed abort stays pending."""
+    return any(
+        command.is_stop and command.began <= by and (command.is_confirmed or command.kind == "abort")
+        for command in commands_for(history, call)
+    )
 
 
 def has_succeeded(history: History, call: Call, by: float) -> bool:

@@ -7,7 +7,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
-from raftq.sim.tasks.model.catalog import FLOW, TASKS, Configuration, DeclaredTask
+from raftq.sim.tasks.model.catalog import FLOW, PRIVATE_RESULT, TASKS, Configuration, DeclaredTask
 
 Fate = Literal["succeeded", "failed", "failed for long", "rejected", "snoozed"]
 """How a task ends by itself. The third is a `Retry` with a long delay, and the last an uncounted one."""
@@ -30,11 +30,15 @@ class Call:
     """How the task's first runs end. Later ones succeed."""
     rows: int = 0
     """The task reports each of these steps."""
+    overrun: float = 0
+    """The first run takes this much longer, and reports nothing meanwhile."""
     steps: tuple[tuple[int, ...], ...] = ()
     """The tokens of a flow's members."""
     flow: int | None = None
     """The token of a member's flow."""
     began: float
+    committed: float = 0
+    """When the sender began to commit the call's transaction, if it has one. A rollback leaves it at infinity."""
     ended: float = math.inf
     job_id: str | None = None
     """A member has none, because its sender does not learn it."""
@@ -45,6 +49,10 @@ class Call:
     @property
     def is_flow(self) -> bool:
         return self.task == FLOW
+
+    @property
+    def is_rolled_back(self) -> bool:
+        return self.committed == math.inf
 
     @property
     def declared(self) -> DeclaredTask:
@@ -89,7 +97,7 @@ class RecordedRun:
     @property
     def result(self) -> str:
         """What the task returns if it succeeds."""
-        return f"{self.token}/{self.number}"
+        return f"{PRIVATE_RESULT} {self.token}/{self.number}"
 
     @property
     def has_succeeded(self) -> bool:
@@ -200,6 +208,8 @@ class History:
     workers: list[WorkerLife] = field(default_factory=list)
     found_lost_jobs: list[str] = field(default_factory=list)
     """The ids that have led to a job although a restore had lost theirs."""
+    stored_secrets: set[str] = field(default_factory=set)
+    """The secrets that were found in the nodes' files."""
     repaired_at: float = math.inf
     """From then on no task fails, and no fault happens."""
 

@@ -5,6 +5,7 @@ from raftq.sim.tasks.model.flows import check_flows
 from raftq.sim.tasks.model.history import History
 from raftq.sim.tasks.model.progress import check_progress
 from raftq.sim.tasks.model.schedules import check_schedules
+from raftq.sim.tasks.model.secrets import check_secrets
 from raftq.sim.tasks.model.sharing import check_sharing
 from raftq.sim.tasks.model.stops import check_stops
 from raftq.sim.tasks.model.verdict import Verdict
@@ -21,6 +22,7 @@ def judge(history: History) -> Verdict:
         check_views,
         check_flows,
         check_schedules,
+        check_secrets,
     ):
         check(history, verdict)
     has_success = any(look.outcome == "succeeded" for look in history.looks)

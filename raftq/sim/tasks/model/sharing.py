@@ -2,18 +2,26 @@
 
 import itertools
 from collections import defaultdict
+from typing import Final
 
 from raftq.sim.tasks.model import causes
 from raftq.sim.tasks.model.allowances import Allowance
-from raftq.sim.tasks.model.catalog import DAY
-from raftq.sim.tasks.model.history import Call, History
+from raftq.sim.tasks.model.catalog import DAY, DELAY
+from raftq.sim.tasks.model.history import Call, History, RecordedRun
 from raftq.sim.tasks.model.verdict import Verdict
+
+_EXPIRING_SECONDS: Final = 2
+"""A queue notices an expiry within this time."""
 
 
 def check_sharing(history: History, verdict: Verdict) -> None:
     groups: dict[tuple[str, object], list[Call]] = defaultdict(list)
     for call in history.calls.values():
-        groups[call.task, call.group].append(call)
+        if not call.is_rolled_back:
+            groups[call.task, call.group].append(call)
+        if call.declared.has_key:
+            for first, second in itertools.pairwise(history.runs_of(call.token)):
+                _require_turns(history, verdict, first, second, may_swap=False)
         _check_own_job(history, verdict, call)
     for calls in groups.values():
         declared = calls[0].declared
@@ -42,12 +50,19 @@ def _check_key(history: History, verdict: Verdict, earlier: Call, later: Call) -
     is_ordered = earlier.flow is None and earlier.ended < later.began
     for first, second in itertools.product(history.runs_of(earlier.token), history.runs_of(later.token)):
         is_retried = causes.is_retried(history, earlier, earlier.began, first.began)
-        may_be_second = not is_ordered or is_retried
-        is_in_turn = first.ended <= second.began or (may_be_second and second.ended <= first.began)
-        is_in_turn = is_in_turn or verdict.allows(
-            Allowance.LOST_ATTEMPT_RUNS_ON, causes.may_be_lost(history, first) or causes.may_be_lost(history, second)
-        )
-        verdict.require("a key's jobs run in turn", is_in_turn, first, second)
+        _require_turns(history, verdict, first, second, may_swap=not is_ordered or is_retried)
+
+
+def _require_turns(
+    history: History, verdict: Verdict, first: RecordedRun, second: RecordedRun, *, may_swap: bool
+) -> None:
+    is_swapped = second.ended <= first.began
+    is_in_turn = first.ended <= second.began or (may_swap and is_swapped)
+    # A worker knows its own running tasks, so no fault excuses two of them with one key.
+    may_be_unaware = is_swapped or first.worker != second.worker
+    is_lost = causes.may_be_lost(history, first) or causes.may_be_lost(history, second)
+    is_in_turn = is_in_turn or verdict.allows(Allowance.LOST_ATTEMPT_RUNS_ON, is_lost and may_be_unaware)
+    verdict.require("a key's jobs run in turn", is_in_turn, first, second)
 
 
 def _check_dedup_id(history: History, verdict: Verdict, earlier: Call, later: Call, calls: list[Call]) -> None:
@@ -55,18 +70,37 @@ def _check_dedup_id(history: History, verdict: Verdict, earlier: Call, later: Ca
     commands = causes.commands_for(history, earlier)
     if any(each.is_stop and each.is_confirmed and each.ended < later.began for each in commands):
         verdict.require("a cancelled job swallows no call", not is_same_job, earlier, later)
-    if causes.is_asked_to_stop(history, earlier, later.ended) or causes.is_asked_to_stop(history, later, earlier.ended):
+    if _has_expired(history, earlier, later.began):
+        verdict.require("an expired job swallows no call", not is_same_job, earlier, later)
+    if _may_be_unhandled(history, earlier, later.ended) or _may_be_unhandled(history, later, earlier.ended):
         return
     opened = min(each.began for each in history.sharing_job(earlier))
-    # The window of an id begins with its first job, also if that was cancelled.
-    stopped = [each for each in calls if causes.is_asked_to_stop(history, each, earlier.ended)]
-    window_began = min([opened, *(each.began for each in stopped if each.ended > opened - DAY)])
-    if later.ended - window_began < DAY:
-        verdict.require("a dedup id has one job", is_same_job, earlier, later)
+    if later.ended - opened < DAY:
         have_both_run = history.runs_of(earlier.token) and history.runs_of(later.token)
-        verdict.require("a dedup id has one job", not have_both_run, earlier, later)
+        has_old_window = any(
+            _may_be_unhandled(history, each, earlier.ended) and opened - DAY < each.ended
+            for each in calls
+            if later.ended - each.began >= DAY
+        )
+        has_one_job = is_same_job and not have_both_run
+        has_one_job = has_one_job or verdict.allows(Allowance.REPLACEMENT_KEEPS_OLD_WINDOW, has_old_window)
+        verdict.require("a dedup id has one job", has_one_job, earlier, later)
     elif later.began - opened > 2 * DAY:
         verdict.require("a dedup id lapses", not is_same_job, earlier, later)
+
+
+def _may_be_unhandled(history: History, call: Call, by: float) -> bool:
+    return causes.is_asked_to_stop(history, call, by) or causes.may_have_expired(history, call, by)
+
+
+def _has_expired(history: History, call: Call, by: float) -> bool:
+    """Return whether the call's job has surely expired: it has never run, and no worker can have held it since."""
+    expires = call.declared.expires
+    if expires is None or by < call.ended + DELAY + expires + _EXPIRING_SECONDS:
+        return False
+    has_begun = any(run.began <= by for run in causes.runs_for(history, call))
+    is_touched = any(command.began <= by for command in causes.commands_for(history, call))
+    return not (has_begun or is_touched or causes.has_worker(history, call, call.began, by))
 
 
 def _check_unique_runs(history: History, verdict: Verdict, call: Call) -> None:
