@@ -20,6 +20,7 @@ from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import commands, encode
 from raftq.broker.server.routing.dispatcher import OperationDispatcher
 from raftq.broker.server.routing.request import Request
+from raftq.client.internal.deaths import DeathReports
 from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.requests import ControlRequests
 from raftq.client.internal.schedules import find_record, list_records, put_record
@@ -395,6 +396,19 @@ async def use_filters(client):
     await client.delete_queue("topic")
 
 
+async def use_deaths(client):
+    await client.create_queue("mortal")
+    await client.send_many("mortal", [b"announced", b"unseen"])
+    reports = DeathReports(client)
+    announced, unseen = await client.receive("mortal", max_messages=2, wait=5)
+    await reports.announce(announced)
+    for message in announced, unseen:
+        await message.nack(reject=True)
+    async for page in reports.pages("mortal"):
+        await reports.record(page, [0])
+    await client.delete_queue("mortal", force=True)
+
+
 def test_every_operation_matches_its_declaration(monkeypatch):
     answered, found = set(), set()
     handle = OperationDispatcher.handle
@@ -427,6 +441,7 @@ def test_every_operation_matches_its_declaration(monkeypatch):
         use_guests(wire)
         use_standbys(world)
         world.call(use_filters)
+        world.call(use_deaths)
         world.call(use_shards)
         use_cluster(world, wire)
     assert found == set()
