@@ -183,6 +183,19 @@ def test_a_batch_replaces_cancelled_jobs_in_the_order_of_their_key(jobs, client,
     assert orders == [1, 2, 3, 4, 5]
 
 
+def test_a_batch_replaces_a_cancelled_job_once_by_its_first_call(jobs, client, prefix):
+    task = jobs.task(dedup_id="{order}", keep_result=True)(remind)
+    cancelled = task.enqueue(1)
+    assert cancelled.cancel()
+    with jobs.batch() as batch:
+        for number in range(200):
+            batch.add(task, 1, str(number))
+    assert {job.id for job in batch.jobs} == {batch.jobs[0].id} != {cancelled.id}
+    assert client.describe_queue(prefix + "default").partitions[0].next_offset < 210  # Each send takes an offset.
+    jobs.worker(burst=True).run()
+    assert batch.jobs[0].result(timeout=WAIT) == batch.jobs[-1].result(timeout=WAIT) == "0"
+
+
 def start_flow(jobs, task, dedup_id, text):
     with jobs.flow(dedup_id=dedup_id) as flow:
         flow.add(task, 1, "first step")

@@ -10,10 +10,11 @@ wait for the timeouts of all before it. Concurrent callers share one lookup inst
 import asyncio
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import compress
+from itertools import chain, compress
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftq import QueueClient, QueueSummary, Receipt
@@ -171,28 +172,35 @@ class TaskQueues:
     async def _resend_swallowed(
         self, queue_name: str, calls: Sequence[OutgoingCall], results: list[Receipt | RaftqError]
     ) -> None:
-        """Send by itself each call that may duplicate a cancelled or expired job, and update its result."""
-        duplicates = {
-            position: result
-            for position, result in enumerate(results)
-            if isinstance(result, Receipt) and result.duplicate and calls[position].has_task_id
-        }
+        """Send by itself the first call for each job that may be cancelled or expired. The others duplicate it."""
+        originals: dict[tuple[int, int], Receipt] = {}
+        duplicates: dict[tuple[int, int], list[int]] = defaultdict(list)
+        for position, (call, result) in enumerate(zip(calls, results, strict=True)):
+            if isinstance(result, Receipt) and result.duplicate and call.has_task_id:
+                originals[result.partition, result.offset] = result
+                duplicates[result.partition, result.offset].append(position)
         if not duplicates:
             return
 
-        async def resend(position: int) -> None:
+        def settle(positions: list[int], result: Receipt | RaftqError) -> None:
+            for position in positions:
+                results[position] = result
+
+        async def resend(positions: list[int]) -> None:
+            first, *others = positions
             try:
-                results[position] = await self.send(calls[position])
+                results[first] = receipt = await self.send(calls[first])
             except RaftqError as error:
-                results[position] = error
+                settle(positions, error)
+            else:
+                settle(others, receipt._replace(duplicate=True))
 
         try:
-            are_doubtful = await doubtful(self.client, self.settings.queue(queue_name), list(duplicates.values()))
+            are_doubtful = await doubtful(self.client, self.settings.queue(queue_name), list(originals.values()))
         except RaftqError as error:
-            for position in duplicates:
-                results[position] = error
+            settle([*chain(*duplicates.values())], error)
         else:
-            await at_most(_RESENDS_AT_ONCE, map(resend, compress(duplicates, are_doubtful)))
+            await at_most(_RESENDS_AT_ONCE, map(resend, compress(duplicates.values(), are_doubtful)))
 
     async def _send_many_once(self, queue_name: str, calls: Sequence[OutgoingCall]) -> list[Receipt | RaftqError]:
         try:
