@@ -84,6 +84,18 @@ async def find_abandoned_queues(client: BaseClient[Any], application: QueueOwner
     return [queue for queue in found if queue is not None]
 
 
+async def former_queues(
+    client: BaseClient[Any], settings: Settings, tasks: TaskRegistry, consumed: Iterable[str]
+) -> list[str]:
+    """Return the readable queues that the application has created and no task names, also empty ones.
+
+    Raises: RaftqError.
+    """
+    unused = _candidates(await client.list_queues(), jobs_application(settings, tasks, consumed))
+    user = await client.whoami()
+    return [queue.name for queue in unused if application_of(queue) is not None and user.may("receive", queue.name)]
+
+
 def _candidates(queues: list[QueueSummary], application: QueueOwnership) -> list[QueueSummary]:
     """Return the unused queues with the application's label, then the unlabeled ones that may be its own."""
     prefix = application.prefix

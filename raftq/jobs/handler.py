@@ -22,7 +22,7 @@ from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.state import deadlock_check
 from raftq.client.internal.threads import Settlement
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.jobs.abandoned import warn_of_abandoned_queues
+from raftq.jobs.abandoned import former_queues, warn_of_abandoned_queues
 from raftq.jobs.absorbing import advise_own_queue
 from raftq.jobs.calls.format import Call, MalformedTask, UnknownTask, decode
 from raftq.jobs.calls.ids import JobId
@@ -106,6 +106,7 @@ class JobHandler(SupervisedHandler):
         self._on_failure: FailureSender | None = None
         self._reports: DeathReports | None = None
         self._deaths: DeathWatch | None = None
+        self._former_deaths: asyncio.Task[None] | None = None
         self._background: list[asyncio.Task[None]] = []
         self._has_processes = True  # A handler process never calls `open`.
         self._key_names = settings.key_names()
@@ -164,11 +165,14 @@ class JobHandler(SupervisedHandler):
         if any(task.on_failure for task in self._tasks):
             watched = [name for name in map(settings.queue, work.queue_names) if name not in self.left_out]
             self._deaths = DeathWatch(self._reports, watched, self._report_dead_letter)
-            self._background.append(asyncio.create_task(self._deaths.run()))
+            self._former_deaths = asyncio.create_task(self._report_former_queues(client))
+            self._background += [asyncio.create_task(self._deaths.run()), self._former_deaths]
         self._flows = FlowConsumer(client, settings, self._tasks, self._reports)
         self._flows.start()
 
     async def has_other_work(self) -> bool:
+        if self._former_deaths is not None and not self._former_deaths.done():
+            return True
         if self._deaths is not None and await self._deaths.look():
             return True
         return self._flows is not None and await self._flows.has_work()
@@ -218,6 +222,20 @@ class JobHandler(SupervisedHandler):
         failure = Failure(job_id=self.job_id(message), task=call.task, error=error)
         await self._on_failure.send_until_stored(outgoing, failure, message.queue)
         await announce_death(self._reports, message)
+
+    async def _report_former_queues(self, client: BaseClient[Any]) -> None:
+        """Follow the deaths in the queues from which tasks have moved. No worker watches those."""
+        assert self._reports is not None
+
+        async def report(letter: DeadLetter) -> bool:
+            # Another service can have the same prefix, and its dead letters are left to it.
+            call = call_in(letter.body)
+            task = call and self._tasks.get(call.task)
+            return task is not None and task.on_failure is not None and await self._report_dead_letter(letter)
+
+        with suppress(RaftqError):  # The next worker that starts tries again.
+            queues = await former_queues(client, self._settings, self._tasks, self._plan.queue_names)
+            await DeathWatch(self._reports, queues, report).catch_up()
 
     async def _report_dead_letter(self, letter: DeadLetter) -> bool:
         """Enqueue the `on_failure` of a job that no worker has seen die. False leaves it to another worker."""

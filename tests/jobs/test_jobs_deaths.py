@@ -79,6 +79,25 @@ def test_a_job_that_expires_without_a_worker_is_followed_once(create, client, pr
 
 
 @in_both_places
+def test_a_job_that_expires_in_the_queue_from_which_its_task_has_moved_is_followed(create, prefix, is_forwarded):
+    options = {"dead_letter_queue": prefix + "dead"} if is_forwarded else {}
+    old, other = (create(queue_options=options, unknown_task_timeout="1ms") for _ in range(2))
+    charge, _ = declare(old, queue="old", expires="10ms")
+    others_told = []
+    note = other.task(name="other.note", queue="notes")(lambda order: others_told.extend([order]))
+    foreign = other.task(name="other.charge", queue="old", expires="10ms", on_failure=note)(fail)
+    dead = [charge.enqueue(17), foreign.enqueue(18)]
+    until(lambda: all(job.status().reason == ("forwarded" if is_forwarded else "expired") for job in dead))
+    new = create(queue_options=options, unknown_task_timeout="1ms")
+    _, told = declare(new, queue="new")
+    drain(new)
+    drain(new)
+    assert [(order, failure.job_id) for order, failure in told] == [(17, dead[0].id)]
+    drain(other)
+    assert others_told == [18]
+
+
+@in_both_places
 def test_a_job_that_expires_before_its_retry_reports_its_last_error(create, client, prefix, is_forwarded):
     jobs = application(create, client, prefix, is_forwarded)
     charge, told = declare(jobs, expires="3s", backoff="1h")

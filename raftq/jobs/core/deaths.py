@@ -71,6 +71,11 @@ class DeathWatch:
                 await self.look()
             await asyncio.sleep(self._pause)
 
+    async def catch_up(self) -> None:
+        """Make passes until one finds nothing to report. Raises: RaftqError in an outage."""
+        while await self.look():  # noqa: ASYNC110 - another worker's claim ends without notice.
+            await asyncio.sleep(_POLL_SECONDS)
+
     async def look(self) -> bool:
         """Make one pass, and return whether a dead letter was reported or is about to be.
 
