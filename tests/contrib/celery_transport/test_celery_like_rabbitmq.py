@@ -21,6 +21,12 @@ from raftq.embedded import Node
 
 soak = pytest.mark.soak
 only_on_raftq = pytest.mark.parametrize("broker", ["raftq"], indirect=True)
+WITHOUT_REFERENCE = {
+    # It runs one task at a time, and on RabbitMQ sends an early ack only after the task.
+    "solo": (Play.scale_up, Play.kill_after_an_early_ack),
+    # On RabbitMQ, its worker can hang once it sends the events of tasks.
+    "gevent": (Play.watch_events,),
+}
 LIMITED = {"x-queue-type": "quorum", "x-dead-letter-exchange": ""}
 
 
@@ -39,6 +45,8 @@ def compare(rabbitmq_url, directories, steps, seed, pool, pace):
     """Even seeds use `rpc://` and Celery's early acks, and odd ones a backend with chords and late acks."""
     prefix, transcripts = new_prefix(), []
     options = {"solo": (), "threads": ("-c", 2), "gevent": ("-c", 2)}.get(pool, ("--autoscale=2,1",))
+    if Play.watch_events in steps:
+        options += ("-E",)
     with Node(data=directories.mktemp("node")) as node, node.client() as client:
         for url in (rabbitmq_url, node.url):
             directory = directories.mktemp("site")
@@ -64,10 +72,7 @@ def test_every_feature_and_pool_of_the_table_is_compared():
 @pytest.mark.parametrize("seed", range(4))
 @on_pools(default=["prefork"])
 def test_random_steps_with_two_workers(rabbitmq_url, tmp_path_factory, pool, seed):
-    steps = [step for steps in FEATURES.values() for step in steps]
-    if pool == "solo":
-        steps.remove(Play.scale_up)
-        steps.remove(Play.kill_after_an_early_ack)  # With RabbitMQ, this pool runs the task before it sends the ack.
+    steps = [step for steps in FEATURES.values() for step in steps if step not in WITHOUT_REFERENCE.get(pool, ())]
     at_any_pace(partial(compare, rabbitmq_url, tmp_path_factory, steps, seed, pool))
 
 
