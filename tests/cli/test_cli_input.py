@@ -74,6 +74,8 @@ def test_an_ambiguous_timestamp_sends_nothing(client, run, text):
         "queue update q --audit-retention 30",
         "queue update q --dedup-window 1e3",
         "federation create q --message-ttl 7",
+        "queue create q --expires-after 7",
+        "queue update q --expires-after 7",
         "queue subscribe q s --expires-after 7",
         "dev --erase-within 30",
         "node --erase-within 30",

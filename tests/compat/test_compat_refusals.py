@@ -47,6 +47,22 @@ def test_a_node_beside_released_peers_at_a_lower_level_starts_once_that_is_raise
         assert nodes.status("n3")["version"] == raftq.__version__
 
 
+def test_a_released_node_refuses_a_newer_queue_option_and_still_carries_a_load(release, tmp_path):
+    with Nodes(tmp_path, 1) as nodes:
+        nodes.start("n1", release)
+        wait_for_level(nodes, LAST_LEVEL)
+        with raftq.Client(nodes.url, timeout=WAIT_SECONDS) as client:
+            client.create_queue("old")
+            for call, name in ((client.create_queue, "new"), (client.update_queue, "old")):
+                for option in ("expires_after", "max_backoff"):
+                    remedy = f"{option} needs feature level 10; leave it out, or upgrade every node"
+                    with pytest.raises(raftq.UnsupportedVersion, match=remedy):
+                        call(name, **{option: 300})
+        load = ("bench", "load", "--url", nodes.url, "--rate", 5, "--seconds", 1, "--generators", 1)
+        with spawn(CURRENT, "-m", "raftq", *load) as command:
+            assert command.wait(WAIT_SECONDS) == 0
+
+
 def test_a_cluster_of_0_8_0_upgrades_with_a_stop_and_then_refuses_a_peer_of_that_release(tree_of, tmp_path):
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:

@@ -11,7 +11,7 @@ from typing import Final
 from raftq.base.text.parsing import duration_us, normalize_choice, parse_duration, parse_timestamp
 from raftq.errors import InvalidArgument
 
-OPTIONS_NEEDING_UNIT: Final = ("audit_retention", "message_ttl", "delay", "dedup_window")
+OPTIONS_NEEDING_UNIT: Final = ("audit_retention", "message_ttl", "delay", "dedup_window", "expires_after")
 """The queue options at whose end a message is deleted or delivered, and whose names have no unit."""
 
 _OFFSET_PREFIX: Final = "offset:"

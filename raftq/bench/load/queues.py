@@ -16,7 +16,7 @@ from raftq.bench.load.workload import Workload
 from raftq.client.client import AsyncClient
 from raftq.client.internal.requests import ControlRequests
 from raftq.client.results import SubscriptionCounts
-from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError, StorageFull, UnsupportedVersion
+from raftq.errors import AccessDenied, QueueNotFound, RaftqError, StorageFull, UnsupportedVersion
 
 _CONCURRENT_CALLS: Final = 16
 _EXPIRES_SECONDS: Final = 60
@@ -92,7 +92,7 @@ async def _create(client: AsyncClient, name: str, workload: Workload) -> None:
     expiring["expires_after"] = _expires_seconds(workload)
     try:
         await client.create_queue(name, **expiring)
-    except (UnsupportedVersion, InvalidArgument) as error:
+    except UnsupportedVersion as error:
         if "expires_after" not in str(error):
             raise
         await client.create_queue(name, **options)

@@ -1,12 +1,13 @@
 """Sends new options and operations to a cluster that may run the last release, or be at its feature level."""
 
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from raftq.base import last_release, retry_defaults
 from raftq.base.levels import Rule
 from raftq.base.limits import LOWEST_LIVE_LEVEL
+from raftq.base.queue_options import OPTIONS
 from raftq.base.wire import operations as ops
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
@@ -27,6 +28,19 @@ async def with_known_options(
         if len(known) == len(options) or not (is_unknown or isinstance(error, UnsupportedVersion)):
             raise
     return await send(known)
+
+
+@contextmanager
+def explaining_newer_options() -> Iterator[None]:
+    """Say what to do about a queue option that a node of the last release does not know. Raises: UnsupportedVersion."""
+    try:
+        yield
+    except InvalidArgument as error:
+        for name, option in OPTIONS.items():
+            if option.needs and f"a queue has no option {name!r}" in str(error):
+                problem = f"a queue's {name} needs feature level {option.needs.level}"
+                raise UnsupportedVersion(f"{problem}; leave it out, or upgrade every node") from error
+        raise
 
 
 async def call_needing(rule: Rule, router: Router, request: ops.Call[ops.Reply], seconds: float) -> ops.Reply:

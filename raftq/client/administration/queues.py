@@ -134,7 +134,8 @@ class Administration(ChosenMessages):
         deadline = self._router.deadline(self._seconds)
         while True:
             try:
-                reply = await older_clusters.create_queue(self._router, name, config, self._seconds)
+                with older_clusters.explaining_newer_options():
+                    reply = await older_clusters.create_queue(self._router, name, config, self._seconds)
                 return _summary(reply["queue"])
             except (QueueExists, AccessDenied) as refusal:
                 if not exist_ok:
@@ -181,11 +182,12 @@ class Administration(ChosenMessages):
             QueueNotFound: The queue does not exist.
         """
         config = read_queue_options(options)
-        if "labels" not in options or isinstance(options["labels"], OwnLabels):
-            reply = await self._call(ops.UPDATE_QUEUE(name=name, config=config))
-        else:
-            await self._check_label_changes(name, config["labels"])
-            reply = await older_clusters.update_merging_labels(self._router, name, config, self._seconds)
+        with older_clusters.explaining_newer_options():
+            if "labels" not in options or isinstance(options["labels"], OwnLabels):
+                reply = await self._call(ops.UPDATE_QUEUE(name=name, config=config))
+            else:
+                await self._check_label_changes(name, config["labels"])
+                reply = await older_clusters.update_merging_labels(self._router, name, config, self._seconds)
         self._router.forget(name)
         if config.keys() & {"partitions", "max_partitions", "max_message_bytes"}:
             with suppress(RaftqError):  # Lets this client's producers use them at once.
