@@ -50,6 +50,11 @@ def is_overdue(record: ScheduleRecord, now: int) -> bool:
     return False
 
 
+def has_vanished(record: ScheduleRecord, schedules: Sequence[Schedule]) -> bool:
+    """Whether none of the schedules would continue the record."""
+    return not any(each.declared.key == record.key or each.declared.is_same_schedule(record) for each in schedules)
+
+
 async def mark_removed(
     client: BaseClient[Any], application: str, queues: Sequence[str], schedules: Sequence[Schedule]
 ) -> None:
@@ -57,13 +62,12 @@ async def mark_removed(
 
     Only the tools heed the mark, so that a rollback or a second program with this prefix loses no tick.
     """
-    names = {each.name for each in schedules}
     used = {*queues, *(each.queue for each in schedules)}
     requests, now = ControlRequests(client), outside_of(client).clock.wall()
     with suppress(RaftqError):
         for record in await list_records(client):
-            is_lacking = record.application == application and record.queue in used and record.name not in names
-            if is_lacking and (await client.whoami()).may("send", record.queue):
+            is_own = record.application == application and record.queue in used
+            if is_own and has_vanished(record, schedules) and (await client.whoami()).may("send", record.queue):
                 is_stale = 0 < record.removed_at < now - _REMOVED_US and is_overdue(record, now - _REMOVED_US)
                 removed_at = record.removed_at if record.removed_at >= record.done_until else now
                 await put_record(requests, record, replace(record, removed_at=removed_at), forget=is_stale)

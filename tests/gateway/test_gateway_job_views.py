@@ -239,6 +239,26 @@ def test_a_schedule_is_followed_through_deploys(shop):
     assert shop.rows("schedules", token=shop.user(["receive"], f"{shop.prefix}raftq-*")) == []
 
 
+def test_a_schedule_whose_namesake_does_not_continue_it_has_vanished(shop):
+    def deploy(queue, hours_ago):
+        jobs = shop.jobs()
+        jobs.task(name="other")(lambda: None)
+        jobs.task(name="bill", queue=queue, cron=crons[hours_ago])(lambda: None)
+        return jobs
+
+    def vanished(jobs):
+        return [each for each in jobs.check().findings if each.name == "vanished_schedule"]
+
+    crons = {hours_ago: daily(hours_ago)[0] for hours_ago in (3, 9)}
+    deploy("default", 9).worker(burst=True).run()
+    assert vanished(deploy("billing", 9)) == vanished(deploy("default", 3)) == []
+    [finding] = vanished(deploy("billing", 3))
+    assert (finding.queue, finding.kind) == (shop.queue, "note")
+    assert "a deploy of its own" in finding.remedy
+    with working(deploy("billing", 3)):
+        until(lambda: [row["queue"] for row in shop.rows("schedules") if row["state"] == "removed"] == [shop.queue])
+
+
 @pytest.mark.usefixtures("known_schedules")
 def test_a_success_after_a_deploy_outlasts_the_queues_record(shop, monkeypatch):
     def run_worker(function, catch_up):

@@ -28,6 +28,7 @@ from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, RESULTS_LOG, Setti
 from raftq.jobs.core.wanted import new_queue, queue_raises, result_log_raises
 from raftq.jobs.flows.queues import journal_problem
 from raftq.worker.recurring import schedule_problem
+from raftq.worker.schedule_records import has_vanished
 
 _Queues = Mapping[str, QueueSummary]
 """Queues by their names in the cluster: those that exist, and those that the application would create."""
@@ -196,9 +197,11 @@ def _schedules(deployment: Deployment, facts: DeploymentFacts, queues: _Queues) 
         if problem:
             text = f"schedule {schedule.name!r}: the queue {schedule.queue!r} {problem}"
             yield Finding("problem", "unfit_queue", schedule.queue, text)
-    names = {schedule.name for schedule in deployment.schedules}
     for record in facts.schedules:
-        if record.application == deployment.settings.queue_prefix and record.name not in names:
+        if record.application == deployment.settings.queue_prefix and has_vanished(record, deployment.schedules):
             text = f"the schedule {record.name!r} of the queue {record.queue!r} has vanished from the code"
             remedy = "If it was renamed or its task has moved, give it its old name: a new one runs no missed tick"
+            if any(schedule.name == record.name for schedule in deployment.schedules):
+                text += ", because its namesake has both another queue and another task or other times"
+                remedy = "Change the queue in a deploy of its own: a new schedule can miss or repeat a tick"
             yield Finding("note", "vanished_schedule", record.queue, text, remedy)
