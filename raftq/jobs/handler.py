@@ -230,7 +230,7 @@ class JobHandler(SupervisedHandler):
         async def report(letter: DeadLetter) -> bool:
             # Another service can have the same prefix, and its dead letters are left to it.
             call = call_in(letter.body)
-            task = call and self._tasks.get(call.task)
+            task = None if call is None else self._tasks.get(call.task)
             return task is not None and task.on_failure is not None and await self._report_dead_letter(letter)
 
         with suppress(RaftqError):  # The next worker that starts tries again.
