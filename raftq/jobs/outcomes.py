@@ -22,6 +22,7 @@ from raftq.jobs.calls.job_state import job_state, latest_record, state_of
 from raftq.jobs.calls.reading import ATTEMPTS_SPENT
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.values.hints import ANY, TypeHint
+from raftq.jobs.values.keys import with_annotated_keys
 from raftq.jobs.values.results import read_result, write_result
 from raftq.jobs.values.value_free import class_names, describe_without_values
 from raftq.worker.logs import describe, escape, log
@@ -46,7 +47,7 @@ class JobOutcome(msgspec.Struct, kw_only=True):
     """The state that the worker then gives the message: "acked" or "dead"."""
     value: Any = None
     is_typed: bool = False
-    """Whether the reader converts `value` by the task's annotation."""
+    """Whether the reader converts `value` by the task's annotation. Otherwise it converts only keys."""
     reason: str = ""
     """As in `JobFailed`. It is empty if the record has the return value."""
     error: str = ""
@@ -120,7 +121,9 @@ class JobOutcome(msgspec.Struct, kw_only=True):
     def read_value(self, returns: TypeHint) -> Any:
         """Return the value as the annotated type. Raises: JobFailed if it does not fit this version of the task."""
         try:
-            return read_result(self.value, self.shape, returns) if self.is_typed else self.value
+            if not self.is_typed:
+                return with_annotated_keys(self.value, returns)
+            return read_result(self.value, self.shape, returns)
         except Exception as error:
             what = "has succeeded, but its return value does not fit this version of the task"
             failure = _job_failed(self.id, what, _UNREADABLE, self._describe(error, returns), "")

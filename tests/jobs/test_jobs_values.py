@@ -24,6 +24,8 @@ from jobs_world import working
 from support.waiting import until
 
 from raftq.jobs import InvalidCall, JobFailed, Jobs, current
+from raftq.jobs.outcomes import decode_outcome
+from raftq.jobs.values.hints import TypeHint
 
 cluster, create, prefix = world.cluster, world.create, world.prefix
 
@@ -324,6 +326,38 @@ def test_a_result_keeps_its_json_form_where_no_class_is_named(annotation, value,
 )
 def test_the_keys_of_a_result_arrive_like_those_of_an_argument(annotation, value):
     assert repr(echoed(annotation, value)) == repr((value, value))
+
+
+class Basket(TypedDict):
+    counts: dict[int, int]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "stored", "expected"),
+    [
+        (dict[int, int], '{"17":500,"-1":0}', {17: 500, -1: 0}),
+        (dict[int | None, int] | str | None, '{"null":1,"2":3}', {None: 1, 2: 3}),
+        (list[dict[float, UUID]], '[{"0.5":"7"}]', [{0.5: "7"}]),
+        (dict[str, dict[bool, int]], '{"17":{"true":1}}', {"17": {True: 1}}),
+        (tuple[dict[int, int], dict[str, int]], '[{"1":1},{"2":2}]', [{1: 1}, {"2": 2}]),
+        (tuple[Basket, ...], '[{"counts":{"1":2}}]', [{"counts": {1: 2}}]),
+        (dict[int | str, int], '{"1":2}', {"1": 2}),
+        (dict[int, int] | dict[str, int], '{"1":2}', {"1": 2}),
+        (dict[int, int], '{"1":2,"total":2}', {"1": 2, "total": 2}),
+        (dict[float, int], '{"1":2,"1.0":3}', {"1": 2, "1.0": 3}),
+        (dict[float, int], '{"1e3":2}', {"1e3": 2}),
+        (dict, '{"1":2}', {"1": 2}),
+        (Any, '{"1":2}', {"1": 2}),
+        ("Missing", '{"1":2}', {"1": 2}),
+    ],
+)
+def test_a_result_of_the_last_release_gets_the_keys_that_are_annotated(annotation, stored, expected):
+    outcome = decode_outcome(f'{{"task":"t","id":"1","value":{stored},"is_typed":false}}'.encode())
+    assert repr(outcome.read_value(TypeHint(annotation, returned))) == repr(expected)
+
+
+def test_a_result_keeps_its_keys_although_a_value_contradicts_the_annotation():
+    assert returned(dict[int, float], {17: Decimal("1.5")}) == {17: "1.5"}
 
 
 @pytest.mark.parametrize("is_testing", [False, True])
