@@ -30,7 +30,7 @@ class Play:
         self.site, self.pace = site, pace
         self.random = random.Random(seed)
         self.prefix = site.broker.prefix
-        self.worker_options = ("-Q", f"{self.prefix}jobs,{self.prefix}all", *worker_options)
+        self.worker_options = ("-E", "-Q", f"{self.prefix}jobs,{self.prefix}all", *worker_options)
         options = {"visibility_timeout": pace.visibility_timeout, "gossip": True} if site.broker.is_raftq else {}
         routes = {"routed": {"queue": f"{self.prefix}spare"}}
         schedule = {"tick": {"task": "tick", "schedule": 0.2}}
