@@ -1,5 +1,6 @@
 """Permissions and ownership, on every path that a request can take."""
 
+import msgspec
 import pytest
 from support.secured_world import SecuredWorld, verifier
 from support.server_world import NAMES, bodies_of, receive_request
@@ -7,6 +8,7 @@ from support.server_world import NAMES, bodies_of, receive_request
 from raftq import AccessDenied, InvalidArgument, ProtocolError, QueueNotFound
 from raftq.base import batch
 from raftq.base.batch.conditions import AppendCondition
+from raftq.base.schedules import ScheduleRecord, key_of
 from raftq.base.wire import connection, reading, requests, transactions
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
@@ -17,6 +19,7 @@ FOR_EVERY_USER = {
     "attach",
     "close_session",
     "list_queues",
+    "list_schedules",
     "queue_names",
     "federation_names",
     "open_session",
@@ -93,6 +96,15 @@ def test_every_operation_is_denied_without_a_grant(world, name):
     fields = {key: sample(key, field) for key, field in ops.OPERATIONS[name].fields.items()}
     with pytest.raises(AccessDenied):
         world.login("nobody").try_control(do=name, **fields)
+
+
+def test_a_user_sees_only_the_schedules_of_queues_that_it_has_a_grant_on(world):
+    world.login().create("shop-ticks")
+    record = msgspec.json.encode(ScheduleRecord(key_of("shop-ticks", "daily")))
+    world.login().control(do="put_schedule", name="shop-ticks", declared=record, record=record)
+    for user, expected in ("alice", 1), ("nobody", 0):
+        assert len(world.login(user).control(do="list_schedules", after_key="")["records"]) == expected
+    world.login().control(do="delete_queue", name="shop-ticks", force=True)
 
 
 def test_a_user_sees_only_the_standby_queues_that_it_has_a_grant_on(world):
