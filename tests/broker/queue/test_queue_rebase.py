@@ -63,7 +63,7 @@ FIELDS = {
         "polled started",
         ("action counts cursor is_anonymous is_closed is_handed_over ranges reason refusal request room stage stop"),
     ),
-    "DeadLetters": ("_rows", "forwarding messages revision shipment"),
+    "DeadLetters": ("_rows", "announced forwarding messages reported revision shipment"),
     "DeadSpan": ("died_at history", "delivery_count error reason start stop"),
     "Retries": ("_order _spans", ""),
     "Deliveries": ("_expiries _objects _rows stored", "_lease_offsets _leases"),
