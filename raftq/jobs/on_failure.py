@@ -23,6 +23,7 @@ from raftq.base.backoff import Backoff
 from raftq.base.env import ambient
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.text.commands import queue_command
+from raftq.base.text.display import escape
 from raftq.base.text.parsing import parse_size
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.settings import OVERHEAD_BYTES
@@ -39,7 +40,7 @@ from raftq.jobs.unique import SentCall
 from raftq.jobs.values.value_free import describe_without_values
 from raftq.worker.grants import check_may_send
 from raftq.worker.loading import signature_of
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
 _LOG_EVERY_SECONDS: Final = 60.0

@@ -15,6 +15,7 @@ import msgspec
 from raftq import MessageStatus
 from raftq.base.endings import CANCELLED, DELIVERY_LIMIT
 from raftq.base.failures import without_given_up
+from raftq.base.text.display import escape
 from raftq.client.internal.results import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
 from raftq.jobs.calls.ids import not_found
@@ -25,7 +26,7 @@ from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.keys import with_annotated_keys
 from raftq.jobs.values.results import read_result, write_result
 from raftq.jobs.values.value_free import class_names, describe_without_values
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 
 _UNSTORABLE: Final = "unstorable_result"
 _UNREADABLE: Final = "unreadable_result"

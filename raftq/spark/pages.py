@@ -4,6 +4,7 @@ from functools import cache
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
+from raftq.base.text.display import escape
 from raftq.past.accounting import balance
 
 
@@ -23,7 +24,7 @@ def _environment() -> Environment:
         keep_trailing_newline=True,
     )
     environment.filters["grouped"] = _grouped
-    environment.filters["visible"] = _visible
+    environment.filters["visible"] = escape
     environment.filters["balance_rows"] = balance.table_rows
     environment.tests["numeric_in_balance"] = balance.is_numeric
     return environment
@@ -32,8 +33,3 @@ def _environment() -> Environment:
 def _grouped(cell: int | str) -> str:
     """Put thousands separators into a whole number. Other text stays."""
     return f"{int(cell):,}" if str(cell).isdecimal() else str(cell)
-
-
-def _visible(text: str) -> str:
-    """Write control characters, and other invisible ones, as escapes."""
-    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)

@@ -27,6 +27,7 @@ from raftq.base.env.signals import survive_hangup
 from raftq.base.env.stdio import prepare_streams
 from raftq.base.env.threads import RealThread
 from raftq.base.installation import require_own_parent
+from raftq.base.text.display import escape
 from raftq.base.text.parsing import Duration
 from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage, CopiedSource, NackOptions, Settler
@@ -40,7 +41,7 @@ from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, Submit, clean
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import JobOptions, JobReport, allows_async_middleware
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
-from raftq.worker.logs import escape, log_to_stderr, logs_json
+from raftq.worker.logs import log_to_stderr, logs_json
 from raftq.worker.loss_relay import StatusReceiver
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
 from raftq.worker.relay import RelayedControl

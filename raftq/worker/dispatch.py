@@ -18,6 +18,7 @@ from raftq.base.env import ambient
 from raftq.base.failures import OVERDUE
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import cancel_all
+from raftq.base.text.display import escape
 from raftq.base.text.parsing import duration_us
 from raftq.base.worker_errors import WORKER_DIED
 from raftq.client import tracing
@@ -41,7 +42,7 @@ from raftq.worker.jobs import (
     options_of,
     runs_alone,
 )
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 from raftq.worker.monitoring import AbortsAndProgress, queue_of
 from raftq.worker.recurring import ScheduleSender
 from raftq.worker.retries import queue_limit, queue_pause, with_spared_limit, worker_backoff

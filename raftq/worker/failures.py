@@ -9,8 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from raftq.base.text.display import escape, start_of
 from raftq.client.internal.messages import BaseMessage
-from raftq.worker.logs import FIELDS, escape, log
+from raftq.worker.logs import FIELDS, log
 
 _ERROR_LENGTH_MAX: Final = 1_000
 
@@ -165,4 +166,4 @@ def log_isolation(label: JobLabel, seconds: float) -> None:
 
 
 def _shown(error: str) -> str:
-    return escape(error[:_ERROR_LENGTH_MAX])
+    return escape(start_of(error, _ERROR_LENGTH_MAX))

@@ -20,6 +20,7 @@ from raftq import BlockingMessage, Message
 from raftq.base.env import ambient
 from raftq.base.env.process import never_finalize
 from raftq.base.env.threads import is_patched
+from raftq.base.text.display import escape
 from raftq.base.text.parsing import Duration
 from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage, NackOptions, Settler
@@ -32,7 +33,7 @@ from raftq.worker.hooks import Hooks, Lifespan
 from raftq.worker.jobs import Postponed, allows_async_middleware, around_job, as_supervised
 from raftq.worker.loading import Handler, is_async
 from raftq.worker.locations import location_of
-from raftq.worker.logs import describe, enable_loggers, escape, log
+from raftq.worker.logs import describe, enable_loggers, log
 from raftq.worker.monitoring import ABORTED
 from raftq.worker.shutdown import flush_output
 from raftq.worker.threads import HandlerThreads, TrackingExecutor, thread_calls

@@ -12,9 +12,10 @@ from queue import Queue, SimpleQueue
 from typing import Any, Final
 
 from raftq.base.env.threads import is_patched
+from raftq.base.text.display import escape
 from raftq.errors import InvalidArgument
 from raftq.worker.loading import check_call, is_async, loaded
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 
 Middleware = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 Hook = Callable[[], object]

@@ -11,8 +11,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from raftq.base.text.display import escape
 from raftq.errors import InvalidArgument
-from raftq.worker.logs import escape
 
 Handler = Callable[[Any], object]
 

@@ -5,7 +5,7 @@ import traceback
 from types import FrameType
 from typing import Final
 
-from raftq.worker.logs import escape
+from raftq.base.text.display import escape
 
 _LENGTH_MAX: Final = 300
 _STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen ")

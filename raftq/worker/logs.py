@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base.journal import StandardErrorHandler
+from raftq.base.text.display import escape
 
 log: Final = logging.getLogger("raftq.worker")
 
@@ -20,13 +21,6 @@ FIELDS: Final = "_raftq_fields"
 """The key in `extra` for the fields of a record that tells of a job's failure."""
 
 _JSON_VARIABLE: Final = "RAFTQ_WORKER_LOG_JSON"
-
-
-def escape(text: str, *, keep: str = "") -> str:
-    """Replace unprintable characters, other than those in `keep`, with backslash escapes."""
-    if text.isprintable():
-        return text
-    return "".join(each if each.isprintable() or each in keep else ascii(each)[1:-1] for each in text)
 
 
 def describe(error: BaseException) -> str:

@@ -29,6 +29,7 @@ from typing import Any, Final, Protocol
 
 from raftq.base.backoff import Backoff
 from raftq.base.env.service_output import count_dropped_by_child
+from raftq.base.text.display import escape
 from raftq.base.worker_errors import HANDLER_DIED
 from raftq.client.internal.deliveries import DeliveryWatch
 from raftq.client.internal.messages import BaseMessage
@@ -39,7 +40,7 @@ from raftq.worker.dispatch import ISOLATION_SECONDS, NOT_STARTED, DispatchedJob,
 from raftq.worker.failures import log_loss
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.jobs import ProcessDied
-from raftq.worker.logs import FIELDS, escape, log
+from raftq.worker.logs import FIELDS, log
 from raftq.worker.monitoring import ABORTED
 from raftq.worker.process import HandlerProcess, describe_exit
 from raftq.worker.watchdog import ProcessWatchdog

@@ -24,6 +24,7 @@ from raftq.base.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
 from raftq.base.schedules import Tick
 from raftq.base.task_groups import together
 from raftq.base.text.commands import queue_command
+from raftq.base.text.display import escape
 from raftq.base.wire import operations as ops
 from raftq.client.internal.deliveries import Reconnector
 from raftq.client.internal.requests import BaseClient
@@ -33,7 +34,7 @@ from raftq.errors import InvalidArgument, QueueFull, RaftqError, Timeout
 from raftq.federation.internal.requests import call_any_part, key_ranges, on_available_parts
 from raftq.federation.internal.workers import ClusterOptions
 from raftq.worker.grants import check_may_send
-from raftq.worker.logs import escape, log
+from raftq.worker.logs import log
 from raftq.worker.past_ticks import PastTicks
 from raftq.worker.schedule import Schedule
 from raftq.worker.schedule_records import IN_FLIGHT_US, SEND_SECONDS, TickLedger

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from raftq.base.env.threads import RealThread
+from raftq.base.text.display import escape
 from raftq.base.text.plurals import abridged
-from raftq.worker.logs import escape
 
 _PARENT: Final = "RAFTQ_RELOADER_PID"
 _POLL_SECONDS: Final = 0.5

@@ -20,12 +20,13 @@ from raftq import AsyncClient, AsyncFederatedClient, Receipt
 from raftq.base import levels
 from raftq.base.limits import SECOND
 from raftq.base.schedules import ScheduleRecord, Tick
+from raftq.base.text.display import escape
 from raftq.client.internal.requests import BaseClient, ControlRequests
 from raftq.client.internal.schedules import find_record, list_records, put_record
 from raftq.client.internal.state import outside_of
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.federation.internal.workers import home_of
-from raftq.worker.logs import escape, log
+from raftq.worker.logs import log
 from raftq.worker.past_ticks import PastTicks
 from raftq.worker.schedule import TOLERANCE_US, Schedule
 from raftq.worker.timing import Timing

@@ -17,7 +17,8 @@ from types import FrameType
 from typing import Any, Final, TypeVar
 
 from raftq.base.env.threads import is_patched
-from raftq.worker.logs import escape, log
+from raftq.base.text.display import escape
+from raftq.worker.logs import log
 
 Result = TypeVar("Result")
 

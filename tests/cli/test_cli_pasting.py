@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from raftq.base.text.commands import queue_command, quoted, raftq_command, with_options
-from raftq.cli.framework.output import escape_controls
+from raftq.base.text.display import escape
 
 WORDS = [
     *("default:0:1:$(touch x)", "`touch x`", "a'; touch x; '", "a\ntouch x", "a\\", "a\\' ; touch x"),
@@ -30,7 +30,7 @@ def test_a_name_arrives_as_it_is(tmp_path):
 
 def test_printing_does_not_change_a_command():
     command = raftq_command("job show", *WORDS)
-    assert " ".join(escape_controls(command).split()) == command
+    assert " ".join(escape(command).split()) == command
     assert "`" not in command
 
 

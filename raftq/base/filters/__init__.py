@@ -22,6 +22,7 @@ from typing import Any, Final
 
 from raftq.base.limits import KIB
 from raftq.base.reserved_names import SQS_TYPE_HEADER_PREFIX
+from raftq.base.text.display import is_plain
 from raftq.errors import InvalidArgument
 
 FilterValue = str | bytes | int | bool | None
@@ -122,7 +123,7 @@ def describe_filter(text: str) -> str:
     conditions = []
     for name, values in decode_filter(text).items():
         choices = " or ".join(map(_describe_value, values))
-        shown = name if name.isprintable() else json.dumps(name)
+        shown = name if is_plain(name) else json.dumps(name)
         conditions.append(f"{shown}=({choices})" if len(values) > 1 else f"{shown}={choices}")
     return " and ".join(conditions)
 
@@ -130,7 +131,7 @@ def describe_filter(text: str) -> str:
 def _describe_value(value: FilterValue) -> str:
     if isinstance(value, bytes):
         return repr(value)
-    shown = json.dumps(value, ensure_ascii=not str(value).isprintable())
+    shown = json.dumps(value, ensure_ascii=not is_plain(str(value)))
     return f"exactly {shown}" if isinstance(value, Exact) else shown
 
 

@@ -9,6 +9,8 @@ import shlex
 from collections.abc import Iterable
 from typing import Final
 
+from raftq.base.text.display import is_plain
+
 _END_OF_OPTIONS: Final = " -- "
 _FRAGILE: Final = re.compile(r"[`\\]| [ -]")
 """What could end a command in a message, escape a quote in some shells, be folded, or look like an option."""
@@ -18,11 +20,15 @@ _NO_ARGUMENT_HAS: Final = re.compile("[\x00\ud800-\udfff]")
 
 def quoted(word: str) -> str:
     """Return one shell word with this text."""
-    if word.isprintable() and not _FRAGILE.search(word):
+    if _is_shown_as_it_is(word) and not _FRAGILE.search(word):
         return shlex.quote(word)
     # A shell would cut the word at a NUL, and the rest could be the name of something else.
     word = _NO_ARGUMENT_HAS.sub(lambda found: ascii(found[0])[1:-1], word)
     return f"$'{''.join(map(_escaped, word))}'"
+
+
+def _is_shown_as_it_is(word: str) -> bool:
+    return word.isprintable() and is_plain(word)
 
 
 def _escaped(character: str) -> str:
@@ -38,7 +44,7 @@ def joined(words: Iterable[str]) -> str:
 
 def standalone(words: Iterable[str]) -> str:
     """Like `joined`, for a command outside any message. It may keep backticks, so that `dash` runs it too."""
-    return " ".join(shlex.quote(word) if word.isprintable() else quoted(word) for word in words)
+    return " ".join(shlex.quote(word) if _is_shown_as_it_is(word) else quoted(word) for word in words)
 
 
 def raftq_command(command: str, *names: str, options: Iterable[str] = ()) -> str:

@@ -9,7 +9,6 @@ import errno
 import json
 import logging
 import os
-import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ import typer
 
 from raftq.base.journal import with_priority
 from raftq.base.redaction import redact
+from raftq.base.text.display import escape
 from raftq.errors import RaftqError
 
 if TYPE_CHECKING:
@@ -27,9 +27,6 @@ if TYPE_CHECKING:
 
 _JSON: Final = "raftq.json"
 _DIM, _YELLOW, _BOLD_RED = "2", "33", "1;31"
-
-_CONTROLS: Final = re.compile("[\\x00-\\x1f\\x7f-\\x9f\\u2028-\\u202e\\u2066-\\u2069\\ud800-\\udfff]")
-"""Line breaks, terminal control codes, bidirectional overrides and lone surrogates."""
 
 
 def note_json(context: typer.Context, value: bool) -> bool:
@@ -43,15 +40,10 @@ def wants_json(context: typer.Context) -> bool:
     return bool(context.meta.get(_JSON))
 
 
-def escape_controls(text: str, *, keep: str = "") -> str:
-    """Replace control characters, other than those in `keep`, with backslash escapes."""
-    return _CONTROLS.sub(lambda found: found[0] if found[0] in keep else ascii(found[0])[1:-1], text)
-
-
 def print_body(body: bytes) -> None:
     """Print a message body and a newline: unchanged in a pipe, with control codes escaped on a terminal."""
     if sys.stdout.isatty():
-        text = escape_controls(body.decode("utf-8", "backslashreplace"), keep="\n\t")
+        text = escape(body.decode("utf-8", "backslashreplace"), keep="\n\t")
         body = text.encode(sys.stdout.encoding, "backslashreplace")
     sys.stdout.buffer.write(body + b"\n")
 
@@ -67,7 +59,7 @@ def _print_line(stream: TextIO, text: str, style: str = "") -> None:
     """Print one line. Control characters are escaped, so that a label or a key cannot control the terminal."""
     # A progress bar replaces both streams with proxies that write to standard error.
     file: TextIO = getattr(stream, "rich_proxied_file", stream)
-    text = escape_controls(text)
+    text = escape(text)
     is_plain = os.environ.get("NO_COLOR") or os.environ.get("TERM") in {"dumb", "unknown"}
     if style and not is_plain and is_terminal(file):
         text = f"\x1b[{style}m{text}\x1b[0m"
@@ -104,7 +96,7 @@ def print_warning(text: str, *, as_json: bool) -> None:
     if as_json:
         sys.stderr.write(json.dumps({"warning": text}) + "\n")
     else:
-        _print_line(sys.stderr, with_priority(f"warning: {escape_controls(text)}", logging.WARNING), _YELLOW)
+        _print_line(sys.stderr, with_priority(f"warning: {escape(text)}", logging.WARNING), _YELLOW)
 
 
 @contextmanager

@@ -7,7 +7,8 @@ from typing import Self
 from rich.progress import BarColumn, MofNCompleteColumn, ProgressColumn, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.progress import Progress as Bars
 
-from raftq.cli.framework.output import escape_controls, print_note
+from raftq.base.text.display import escape
+from raftq.cli.framework.output import print_note
 from raftq.cli.framework.tables import error_console
 
 
@@ -60,7 +61,7 @@ class ProgressBar:
         if self._bars is None:
             print_note(text)
         else:
-            self._bars.console.print(escape_controls(text), style="dim", highlight=False, markup=False)
+            self._bars.console.print(escape(text), style="dim", highlight=False, markup=False)
 
     def stop(self) -> None:
         if self._bars is not None:

@@ -7,7 +7,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from raftq.cli.framework.output import escape_controls, print_text
+from raftq.base.text.display import escape
+from raftq.cli.framework.output import print_text
 
 PIPE_WIDTH = 1_000
 _FOLDED_ROWS_MAX = 2_000
@@ -35,14 +36,14 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
     for name, numeric in zip(columns, numbers, strict=True):
         table.add_column(name, justify="right" if numeric else "left", overflow="fold")
     for row in body:
-        table.add_row(*(Text(escape_controls(cell)) for cell in row))
+        table.add_row(*(Text(escape(cell)) for cell in row))
     console().print(table)
 
 
 def _print_unfolded(rows: list[list[str]], numbers: list[bool]) -> None:
     columns = []
     for cells, numeric in zip(zip(*rows, strict=True), numbers, strict=True):
-        texts = list(map(escape_controls, cells))
+        texts = list(map(escape, cells))
         width = max(map(len, texts))
         columns.append([text.rjust(width) if numeric else text.ljust(width) for text in texts])
     for row in zip(*columns, strict=True):

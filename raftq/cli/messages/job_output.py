@@ -3,6 +3,7 @@
 import json
 from typing import Any, Final
 
+from raftq.base.text import display
 from raftq.jobs.calls.decoding import TOO_LARGE
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.format import argument_names
@@ -14,7 +15,7 @@ _CELL_LENGTH: Final = 100
 
 
 def shortened(text: str) -> str:
-    return text if len(text) <= _CELL_LENGTH else f"{text[:_CELL_LENGTH]}..."
+    return display.shortened(text, _CELL_LENGTH)
 
 
 def no_worker_text(queue: str) -> str:

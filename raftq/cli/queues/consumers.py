@@ -2,6 +2,7 @@
 
 from typing import Any, Final
 
+from raftq.base.text.display import shortened
 from raftq.base.text.durations import rounded_duration
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
@@ -64,7 +65,7 @@ def _row(consumer: ConsumerInfo) -> tuple[str | int, ...]:
         consumer.name,
         consumer.in_flight,
         "/".join(map(str, position)) if position else "-",
-        key if len(key) <= _KEY_SHOWN_MAX else f"{key[:_KEY_SHOWN_MAX]}...",
+        shortened(key, _KEY_SHOWN_MAX),
         _duration(consumer.oldest_age),
         _duration(consumer.oldest_held_for),
         "yes" if consumer.is_waiting else "no",

@@ -7,6 +7,7 @@ import typer
 
 from raftq.base.limits import MAX_LISTED_KEYS
 from raftq.base.text.commands import queue_command
+from raftq.base.text.display import shortened
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -124,4 +125,4 @@ def _text(backlog: KeyBacklog) -> str | None:
 def _label(backlog: KeyBacklog) -> str:
     if (text := _text(backlog)) is None:
         return f"(hash {backlog.key_hash:016x})" if backlog.key_hash else "(no key)"
-    return text if len(text) <= _SHOWN_MAX else f"{text[:_SHOWN_MAX]}..."
+    return shortened(text, _SHOWN_MAX)

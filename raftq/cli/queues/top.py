@@ -16,11 +16,12 @@ from rich.table import Table
 from rich.text import Text
 
 from raftq.base.filters.text import filter_as_json
+from raftq.base.text.display import escape
 from raftq.base.text.durations import rounded_duration
 from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
-from raftq.cli.framework.output import escape_controls, iso, print_json
+from raftq.cli.framework.output import iso, print_json
 from raftq.cli.framework.tables import console
 from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
@@ -148,7 +149,7 @@ def render(snapshot: ClusterSnapshot, problem: str = "", height: int | None = No
             rows, footer = (rows[:rows_max], f"{len(rows) - rows_max} more; give a pattern, or use --once")
     return Group(
         Text(title, style="bold"),
-        Text(escape_controls(problem), style="bold red", no_wrap=True),
+        Text(escape(problem), style="bold red", no_wrap=True),
         _table("NODE,STATE,LEADS,CLIENTS,IN/S,ACK/S,DISK FREE", list(map(_node_row, nodes))),
         Text(),
         _table(headers, rows),
@@ -163,7 +164,7 @@ def _table(headers: str, rows: list[list[str]]) -> Table:
     for name in others:
         table.add_column(name, justify="right", no_wrap=True)
     for row in rows:
-        table.add_row(*(Text(escape_controls(cell)) for cell in row))
+        table.add_row(*(Text(escape(cell)) for cell in row))
     return table
 
 

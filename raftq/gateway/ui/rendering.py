@@ -1,5 +1,6 @@
 """Renders the dashboard's Jinja templates with every value escaped, and has their filters and URL helpers."""
 
+import html
 import re
 import time
 from datetime import UTC, datetime
@@ -13,6 +14,7 @@ from raftq.base.filters.text import filter_as_text
 from raftq.base.limits import KIB
 from raftq.base.redaction import redact
 from raftq.base.security.permissions import User, names_subscription
+from raftq.base.text.display import RIGHT_TO_LEFT, escape, start_of
 from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import counted
 from raftq.gateway.ui.queue_settings import grouped
@@ -35,6 +37,22 @@ SECURITY_HEADERS: Final = {
 _PREVIEW_LENGTH: Final = 8 * KIB
 _PARAMETER_LENGTH: Final = 16 * KIB
 """Few servers take a longer URL, and a record's writer must not choose the size of a page."""
+_SYNTAX: Final = r"""\n\t"'<>\[\]{}|="""
+_RIGHT_TO_LEFT_RUN: Final = re.compile(
+    rf"(^[^A-Za-z{_SYNTAX}{RIGHT_TO_LEFT}]*[{RIGHT_TO_LEFT}].*"
+    rf"|[{RIGHT_TO_LEFT}](?:[^{_SYNTAX}]*[{RIGHT_TO_LEFT}])?(?: ?[0-9]+)?[.!?]*)",
+    re.MULTILINE,
+)
+"""A line that begins from right to left, or such a phrase in another line, such as one string of JSON."""
+
+
+class _Markup(str):
+    """HTML, which Jinja does not escape again."""
+
+    __slots__ = ()
+
+    def __html__(self) -> str:
+        return self
 
 
 def queue_url(name: str, tab: str = "", **query: object) -> str:
@@ -56,14 +74,20 @@ def may_create(user: User) -> bool:
     )
 
 
-def preview(value: object, limit: int = _PREVIEW_LENGTH) -> str:
-    """The start of a value, with escapes for invalid UTF-8 and invisible characters."""
+def plain(value: object, limit: int = _PREVIEW_LENGTH) -> str:
+    """The start of a value, with escapes for what is no text or can mislead. For places that allow no markup."""
     whole = value if isinstance(value, bytes) else str(value)
-    start = whole[:limit]
-    text = start.decode(errors="backslashreplace") if isinstance(start, bytes) else start
-    if not text.isprintable():
-        text = "".join(c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text)
-    return text + ("… (truncated)" if len(whole) > limit else "")
+    return escape(start_of(whole, limit), keep="\n\t") + ("… (truncated)" if len(whole) > limit else "")
+
+
+def preview(value: object, limit: int = _PREVIEW_LENGTH) -> str:
+    """Like `plain`, for an element's content. Text from right to left is isolated, or it would move its neighbors."""
+    text = plain(value, limit)
+    parts = [text] if text.isascii() else _RIGHT_TO_LEFT_RUN.split(text)
+    if len(parts) == 1:
+        return text
+    escaped = enumerate(map(html.escape, parts))
+    return _Markup("".join(f"<bdi>{part}</bdi>" if index % 2 else part for index, part in escaped))
 
 
 def _sentence(text: str) -> str:
@@ -109,6 +133,7 @@ def _templates(prefix: str) -> Environment:
         lstrip_blocks=True,
     )
     templates.filters.update(
+        plain=plain,
         preview=preview,
         filter_text=filter_as_text,
         task_name=listed_task,

@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from raftq.base.limits import KIB, MAX_DECODED_BYTES, MAX_DECODED_VALUES
+from raftq.base.text.display import start_of
 
 Record = TypeVar("Record")
 
@@ -82,7 +83,7 @@ def _abridged_field(text: memoryview) -> bytes:
         whole = bytes(text)
         if not _CONTAINER.match(whole) or values_in(whole) <= MAX_DECODED_VALUES:
             return whole
-    start = str(text[:_START_BYTES], errors="replace") + "..."
+    start = start_of(bytes(text[: 2 * _START_BYTES]), _START_BYTES) + "..."
     note = f"{TOO_LARGE} {start}"
     stand_ins = {"[": [note], "{": {TOO_LARGE: start}}
     return json.dumps(stand_ins.get(start[0], note)).encode()

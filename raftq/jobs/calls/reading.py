@@ -14,6 +14,7 @@ import msgspec
 
 from raftq.base.endings import DELIVERY_LIMIT, REJECTED
 from raftq.base.limits import MAX_DECODED_VALUES, MAX_SHOWN_NAME
+from raftq.base.text.display import is_plain, shortened
 from raftq.jobs.calls.decoding import abridged, decode_record, is_large
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.format import Call, MalformedTask, decode
@@ -66,7 +67,7 @@ def call_in(body: bytes) -> Call | None:
     except ValueError:
         return None
     if len(call.task) > MAX_SHOWN_NAME:
-        call = msgspec.structs.replace(call, task=f"{call.task[:MAX_SHOWN_NAME]}...")
+        call = msgspec.structs.replace(call, task=shortened(call.task, MAX_SHOWN_NAME))
     if call.flow is not None and not 0 <= call.flow["step"] < _STEP_LIMIT:
         call = msgspec.structs.replace(call, flow=None)
     return call
@@ -122,7 +123,7 @@ def listed_task(body: bytes) -> str | None:
     if name is None and (found := _FIRST_FIELD.match(body, 0, _SEARCHED_BYTES)):
         with suppress(ValueError):
             name = json.loads(found[1])
-    return name if name and name.isprintable() else None
+    return name if name and is_plain(name) else None
 
 
 def cause_of_death(call: Call | None, reason: str, failures: int) -> str:

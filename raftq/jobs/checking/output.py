@@ -14,11 +14,11 @@ from rich.progress import Progress as Bars
 from raftq.base.addresses import DEFAULT_PORT
 from raftq.base.connection_variables import URL_VARIABLE
 from raftq.base.text.commands import with_options
+from raftq.base.text.display import escape
 from raftq.base.text.plurals import counted
 from raftq.client.internal.settings import parse_url
 from raftq.jobs.checking.gather import Progress
 from raftq.jobs.checking.report import CheckReport
-from raftq.worker.logs import escape
 
 _JSON_KEYS: Final = {"problem": "problems", "unchecked": "unchecked", "note": "notes"}
 _COMMAND: Final = re.compile(r"`(raftq [^`]*)`")

@@ -20,11 +20,12 @@ from raftq import DeadLetter
 from raftq.base.env import ambient
 from raftq.base.failures import without_given_up
 from raftq.base.task_groups import at_most, race
+from raftq.base.text.display import escape
 from raftq.client.internal.deaths import DeathPage, DeathReports
 from raftq.client.internal.messages import BaseMessage
 from raftq.errors import QueueNotFound, RaftqError
 from raftq.jobs.calls.reading import cause_of_death
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 
 _POLL_SECONDS: Final = 2.0
 _POLL_SECONDS_MAX: Final = 300.0

@@ -11,9 +11,10 @@ from typing import Any, Final
 
 from raftq.base.env import ambient
 from raftq.base.single_flight import SingleFlight
+from raftq.base.text.display import escape
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import AccessDenied, RaftqError
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 
 _WARN_EVERY_SECONDS: Final = 600
 _GRANT_SECONDS: Final = 10.0

@@ -24,6 +24,7 @@ from raftq import Producer
 from raftq.base.env import ambient
 from raftq.base.limits import MIB
 from raftq.base.task_groups import cancel_all
+from raftq.base.text.display import escape
 from raftq.client import tracing
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
@@ -42,7 +43,7 @@ from raftq.jobs.core.queues import provide_log
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.worker.jobs import JobEnding
-from raftq.worker.logs import escape, log
+from raftq.worker.logs import log
 from raftq.worker.schedule_records import mark_removed
 
 _RETENTION: Final = {"retain_seconds": 7 * 86_400, "retain_bytes": 16 * MIB}

@@ -24,6 +24,7 @@ from raftq.base.backoff import Backoff
 from raftq.base.env import ambient
 from raftq.base.single_flight import SingleFlight
 from raftq.base.text.commands import queue_command
+from raftq.base.text.display import escape
 from raftq.client import tracing
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
@@ -32,7 +33,7 @@ from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.queues import TaskQueues, provide_log
 from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.worker.grants import check_may_send
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
 _LOG_EVERY_SECONDS: Final = 60.0

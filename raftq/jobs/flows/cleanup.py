@@ -11,13 +11,14 @@ from typing import Any, Final
 
 from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.base.task_groups import at_most
+from raftq.base.text.display import escape
 from raftq.client.internal.requests import BaseClient
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.calls.flows.journal import decode_record, now, records_key, stored_at
 from raftq.jobs.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.core.settings import Settings
 from raftq.jobs.outcomes import UNFINISHED
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 
 _PASS_SECONDS_MAX: Final = 3_600.0
 _PASSES_PER_RETENTION: Final = 4

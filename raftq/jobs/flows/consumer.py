@@ -21,6 +21,7 @@ from raftq.base.env import ambient
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import DEFAULTS
 from raftq.base.task_groups import at_most, cancel_all
+from raftq.base.text.display import escape
 from raftq.client import tracing
 from raftq.client.internal.deaths import DeathReports
 from raftq.client.internal.requests import BaseClient
@@ -50,7 +51,7 @@ from raftq.jobs.flows.runner import FlowRunner, RunnerServices
 from raftq.jobs.flows.sending import CannotSend, TargetQueues, on_failure_call
 from raftq.jobs.flows.successes import FlowSuccesses, save_dead_flows
 from raftq.jobs.outcomes import UNFINISHED, latest_outcome
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 
 NEEDED_GRANTS: Final = (FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG)
 """A worker takes flows only with `send` and `receive` on each."""

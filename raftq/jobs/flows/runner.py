@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from raftq.base.backoff import Backoff
 from raftq.base.endings import REJECTED
+from raftq.base.text.display import escape
 from raftq.client.internal.deaths import DeathReports
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.waiting import MessageWaits
@@ -45,7 +46,7 @@ from raftq.jobs.flows.requeues import LeaveToOthers
 from raftq.jobs.flows.sending import CannotSend, FlowCalls, InDoubt, SentPart, TargetQueues, Unsent
 from raftq.jobs.flows.successes import FlowSuccesses, RemainingMembers
 from raftq.jobs.outcomes import JobOutcome, decode_outcome, without_shape
-from raftq.worker.logs import describe, escape, log
+from raftq.worker.logs import describe, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=15.0)
 _CANCEL_SECONDS: Final = 30.0

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
+from raftq.base.text.display import start_of
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.queries import READY
 from raftq.broker.queue.administration.waits import key_followers, key_holder, wait_of
@@ -39,7 +40,7 @@ def oldest_message(
     oldest: ops.OldestMessage = {
         "partition": partition.number,
         "age_us": age_micros,
-        "key": None if key is None else key[:_KEY_BYTES_MAX].decode(errors="backslashreplace"),
+        "key": None if key is None else start_of(key, _KEY_BYTES_MAX),
         "message": _wait(group, partition, subscription, offset, holders),
         "limit": holding_limit(subscription, group.raft.log_time()),
         "followers": followers.messages,

@@ -5,6 +5,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.ids import GroupId
 from raftq.base.limits import SECOND
+from raftq.base.text.display import in_quotes
 from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
@@ -49,7 +50,7 @@ def explain(oldest: ops.OldestMessage, config: QueueConfig, holders: Sequence[op
     holder = oldest.get("key_holder")
     partition = oldest["partition"]
     waits_for = _cause(oldest, config)
-    key = "" if oldest["key"] is None else f", key {oldest['key']!r}"
+    key = "" if oldest["key"] is None else f", key {in_quotes(oldest['key'])}"
     text = f"the oldest message, {partition}/{message['offset']}{key}, is {_duration(oldest['age_us'])} old and "
     if waits_for in {"handler", "retry", "delay"}:
         text += _state(message)
@@ -134,7 +135,7 @@ def _failures(message: ops.WaitingMessage) -> str:
     text = f", after {counted(message['failures'], 'failure')}" if message["failures"] else ""
     if text and message["consumer"] and message["state"] != IN_FLIGHT:
         text += f", the last in {message['consumer']}"
-    return text + (f" ({message['error']!r})" if message["error"] else "")
+    return text + (f" ({in_quotes(message['error'])})" if message["error"] else "")
 
 
 def _duration(micros: int) -> str:

@@ -37,6 +37,7 @@ from raftq.base.filters.near_misses import NearMiss
 from raftq.base.limits import MAX_FAILED_SPANS, SECOND
 from raftq.base.reserved_names import LONG_RUNNING_EXPLANATION, is_long_running
 from raftq.base.text.commands import queue_command, raftq_command
+from raftq.base.text.display import in_quotes
 from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
@@ -393,7 +394,7 @@ def _commonest_error(failures: RecentFailures) -> str:
     if not failures.errors:
         return ""
     [(error, _)] = failures.errors.most_common(1)
-    return f". The commonest error is {error!r}"
+    return f". The commonest error is {in_quotes(error)}"
 
 
 def _endless_retries(state: SubscriptionSituation) -> str:

@@ -19,6 +19,7 @@ from raftq.base.failures import without_ciphertext
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import NO_HANDLER_ERROR_PREFIX, is_long_running
+from raftq.base.text.display import start_of
 from raftq.broker.queue.consuming.requeueing import NACKED
 from raftq.broker.queue.state.dead_letters import DeadLetters
 from raftq.broker.queue.state.partition import Partition
@@ -118,7 +119,7 @@ class RecentFailures:
 
 def error_summary(error: str) -> str:
     """Return an error as a diagnosis quotes it. Ciphertexts all differ, so encrypted errors count by their class."""
-    return without_ciphertext(error)[:_ERROR_LENGTH_MAX]
+    return start_of(without_ciphertext(error), _ERROR_LENGTH_MAX)
 
 
 def is_failing(*, retrying: int, repeating: int, settle_rate: float, died: int = 0) -> bool:
