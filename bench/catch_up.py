@@ -101,7 +101,7 @@ async def applied_index(nodes: Processes, name: str) -> int:
     try:
         async with asyncio.timeout(2), AsyncClient(nodes.url_of(name)) as one:
             status = await one.status()
-    except (RaftqError, OSError, TimeoutError):
+    except RaftqError, OSError, TimeoutError:
         return 0
     rows = [row for row in status["groups"] if row["group"] == 1 and not row["health"]]
     return max((row["applied_index"] for row in rows), default=0)

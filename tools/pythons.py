@@ -126,7 +126,8 @@ def main() -> None:
     parser.add_argument("--python", action="append")
     parser.add_argument("arguments", nargs="*")
     options = parser.parse_args()
-    versions = options.python or [*(declared_versions()[:-1] if options.all else ["3.12"]), NEWEST]
+    older = declared_versions()[:-1] if options.all else []
+    versions = options.python or [*older, NEWEST]
     results = []
     with tempfile.TemporaryDirectory(prefix="raftq-pythons-") as name, ThreadPoolExecutor(2) as pool:
         directories = [Path(name, str(number)) for number in range(len(versions))]

@@ -1,12 +1,12 @@
 # From the root of the source tree: docker build -f deploy/docker/Dockerfile -t raftq:0.10.0 .
-FROM python:3.13-slim AS build
+FROM python:3.14-slim AS build
 WORKDIR /source
 COPY pyproject.toml README.md LICENSE ./
 COPY raftq raftq
 RUN python -m venv /opt/raftq \
     && /opt/raftq/bin/pip install --no-cache-dir ".[security,gateway,s3]"
 
-FROM python:3.13-slim
+FROM python:3.14-slim
 COPY --from=build /opt/raftq /opt/raftq
 # A new named volume takes its owner from this directory.
 RUN groupadd --gid 10001 raftq \

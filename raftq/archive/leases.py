@@ -70,7 +70,7 @@ class ArchiverLeases:
         async with lease:
             try:
                 yield
-            except (Busy, FinalRefusal):
+            except Busy, FinalRefusal:
                 lease.ends_on_exit = True
                 raise
             lease.ends_on_exit = True

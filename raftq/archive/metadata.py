@@ -57,7 +57,7 @@ class MetadataFollower:
         extent = await self._log.extent()
         try:
             machine = await self._advance(extent)
-        except (MomentOutOfRange, Corrupted):
+        except MomentOutOfRange, Corrupted:
             # The next entries were compacted, or a forced recovery has replaced them. The replay starts over.
             extent = await self._log.extent()
             self._replay = None

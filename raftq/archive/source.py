@@ -155,7 +155,7 @@ class _ArchivedLog:
         matching = (interval for interval in self._intervals if interval.start == start)
         return self._repository.snapshot(next(matching))
 
-    async def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry, None]:
+    async def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry]:
         reached = start
         for interval, interval_stop in zip(self._intervals, self._stops, strict=True):
             needed_through = min(interval_stop, stop)

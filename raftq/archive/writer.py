@@ -193,7 +193,7 @@ class GroupWriter:
         if reached < stop:
             raise MomentOutOfRange(f"entry {reached + 1} was compacted during the copy")
 
-    async def _available_entries(self, stop: Index) -> AsyncGenerator[Entry, None]:
+    async def _available_entries(self, stop: Index) -> AsyncGenerator[Entry]:
         """The entries after the archive's end, until one is gone. Those before it must be stored all the same."""
         with suppress(MomentOutOfRange):
             async with aclosing(self._log.entries(self._archived.current.end, stop)) as entries:

@@ -32,7 +32,7 @@ async def together(work: Iterable[Awaitable[Result]]) -> list[Result]:
             await decided.wait()
         for task in ended:
             task.result()  # Raises the earliest error.
-    except (Exception, asyncio.CancelledError):  # Not GeneratorExit, which forbids an await.
+    except Exception, asyncio.CancelledError:  # Not GeneratorExit, which forbids an await.
         await cancel_all(tasks)
         raise
     return [task.result() for task in tasks]

@@ -94,12 +94,12 @@ class _RetryingPublisher:
             try:
                 async with asyncio.timeout(_ACK_TIMEOUT_SECONDS):
                     publisher = await self.broker.connect(self._message_bytes)
-            except (OSError, RaftqError):
+            except OSError, RaftqError:
                 await asyncio.sleep(_PAUSE_SECONDS)
                 continue
             try:
                 await self._publish(publisher)
-            except (OSError, RaftqError):
+            except OSError, RaftqError:
                 pass  # The outcome of the last message is unknown.
             finally:
                 await publisher.close()

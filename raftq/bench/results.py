@@ -82,7 +82,7 @@ def _commit() -> str | None:
         commit = git("rev-parse", "--short=8", "HEAD")
         # Only the package counts, because a run may write its rows into the checkout.
         return f"{commit}-dirty" if git("status", "--porcelain", ".") else commit
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
 
 

@@ -375,7 +375,7 @@ def opened_error(error: str, open_sealed: Open) -> str:
         return error
     try:
         text = open_sealed(encrypted.sealed).decode(errors="replace")
-    except (AccessDenied, ProtocolError):
+    except AccessDenied, ProtocolError:
         text = encrypted.shown()
     return failures.with_mark_of(error, text)
 

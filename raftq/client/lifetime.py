@@ -169,7 +169,7 @@ class Finalizer:
             await self._generator.aclose()
 
 
-async def _close_finally(resources: ClientResources) -> AsyncGenerator[None, None]:
+async def _close_finally(resources: ClientResources) -> AsyncGenerator[None]:
     try:
         yield
     finally:

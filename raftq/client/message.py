@@ -18,7 +18,7 @@ from collections.abc import Callable, Container, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from itertools import repeat
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypedDict, TypeVar, Unpack
+from typing import Any, Final, NamedTuple, Protocol, TypedDict, TypeVar, Unpack
 
 import msgspec
 
@@ -507,15 +507,9 @@ async def _traced(name: str, message: Message, work: Coroutine[Any, Any, None]) 
         await work
 
 
-# With the default, which needs Python 3.13, `Consumer` means `Consumer[Message]`.
-if TYPE_CHECKING:
-    import typing_extensions as future
-
-    AnyMessage = future.TypeVar("AnyMessage", bound=BaseMessage, default=Message)
-    Message_co = future.TypeVar("Message_co", bound=BaseMessage, default=Message, covariant=True)
-else:
-    AnyMessage = TypeVar("AnyMessage", bound=BaseMessage)
-    Message_co = TypeVar("Message_co", bound=BaseMessage, covariant=True)
+# With the default, `Consumer` means `Consumer[Message]`.
+AnyMessage = TypeVar("AnyMessage", bound=BaseMessage, default=Message)
+Message_co = TypeVar("Message_co", bound=BaseMessage, default=Message, covariant=True)
 
 
 _Contents = tuple[SinglesRun, list[bytes]] | Batch | str

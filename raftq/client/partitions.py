@@ -150,9 +150,7 @@ class PartitionClient(AsyncClient):
         rows = await self.reads(queue).offsets_at(time_us)
         return [(offset, is_complete) for _, offset, is_complete in rows]
 
-    async def raw_batches(
-        self, queue: QueueInfo, partition: int, offsets: range
-    ) -> AsyncGenerator[list[StoredBatch], None]:
+    async def raw_batches(self, queue: QueueInfo, partition: int, offsets: range) -> AsyncGenerator[list[StoredBatch]]:
         """Yield the batches that `stretches` would, and also the removed messages that are still stored.
 
         This is for checking what was written. Whoever shows or copies these would bring deleted keys back.
@@ -165,7 +163,7 @@ class PartitionClient(AsyncClient):
 
     def stretches(
         self, queue: QueueInfo, partition: int, offsets: range, *, narrow: Narrow | None = None
-    ) -> AsyncGenerator[Stretch, None]:
+    ) -> AsyncGenerator[Stretch]:
         """Read `offsets` without what is absent, one response at a time, with one request ahead.
 
         The stretches add up to `offsets`. The caller verifies checksums and detects gaps.
@@ -174,7 +172,7 @@ class PartitionClient(AsyncClient):
 
     async def stretches_of_pass(
         self, queue: QueueInfo, partition: int, offsets: range, *, narrow: Narrow | None = None
-    ) -> AsyncGenerator[Stretch, None]:
+    ) -> AsyncGenerator[Stretch]:
         """Like `stretches`, but read on beyond `offsets` if keys were overwritten meanwhile.
 
         A key's message among `offsets` may be removed in favor of a later one, and the key would then be missed.
@@ -195,7 +193,7 @@ class PartitionClient(AsyncClient):
 
     async def catch_up(
         self, queue: QueueInfo, partition: int, start: int, *, narrow: Narrow | None = None
-    ) -> AsyncGenerator[Stretch, None]:
+    ) -> AsyncGenerator[Stretch]:
         """Buffer a partition from `start` to its moving end (`reading/catch_up.py`), and return the stretches."""
         reads = self.reads(queue)
         retained = await reads.held(Partition(partition))
@@ -211,7 +209,7 @@ class PartitionClient(AsyncClient):
                 stretch = await narrow(stretch)
             return stretch, None
 
-        async def spooled() -> AsyncGenerator[Stretch, None]:
+        async def spooled() -> AsyncGenerator[Stretch]:
             while not catch_up.is_done:
                 stretch, _ = await catch_up.take(fetch)
                 yield stretch
@@ -221,7 +219,7 @@ class PartitionClient(AsyncClient):
 
     async def _stretches(
         self, queue: QueueInfo, partition: int, offsets: range, *, skips_removed: bool, narrow: Narrow | None = None
-    ) -> AsyncGenerator[Stretch, None]:
+    ) -> AsyncGenerator[Stretch]:
         if not offsets:
             return
         fetch = partial(self._stretch, queue, partition, skips_removed=skips_removed)

@@ -58,7 +58,7 @@ async def _has_users(connect: Callable[[], "AsyncClient"]) -> bool | None:
             return (await client.whoami()).name is not None
     except AuthenticationFailed:
         return True
-    except (RaftqError, OSError):
+    except RaftqError, OSError:
         return None
 
 

@@ -200,7 +200,7 @@ class ProcessRuntime:
                 return list(map(self._wording.text, json.loads(lines.readline())["not_ready"]))
         except TimeoutError:
             return ["the node's process does not respond"]
-        except (OSError, ValueError, errors.InvalidArgument):
+        except OSError, ValueError, errors.InvalidArgument:
             return [NOT_RUNNING]
 
     async def ask(self, question: str) -> Any:

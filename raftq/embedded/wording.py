@@ -55,7 +55,7 @@ _FLAG: Final = (
 
 _DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 _ADDRESS_ERRORS: Final = (errno.EADDRINUSE, errno.EADDRNOTAVAIL, errno.EACCES, None)
-"""From Python 3.12, asyncio gives no `errno` for an address of another machine."""
+"""asyncio gives no `errno` for an address of another machine."""
 
 _STORED_ADDRESS_REMEDY: Final = (
     "that is the peer address that the cluster has stored for this node, and editing --cluster does not change it. "

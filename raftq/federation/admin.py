@@ -234,7 +234,7 @@ class FederationAdministration:
         for at, part in enumerate(parts):
             try:
                 await self._prepare_move(queue, parts[at:], to, allow_open=allow_open)
-            except (Busy, QueueExists, QueueNotFound):
+            except Busy, QueueExists, QueueNotFound:
                 if (await registry.fetch(name)).revision == queue.revision:
                     raise
             now = await registry.fetch(name)

@@ -194,7 +194,7 @@ class FederatedConsumer(Generic[AnyFederated]):
         try:
             # `run` fails as soon as the cluster is down.
             self._parts[member] = await member.run(consumer.open())
-        except (ConnectionFailed, QueueNotFound):
+        except ConnectionFailed, QueueNotFound:
             self._forget(consumer)
             return
         if consumer.prefetch != self.prefetch:  # It was set meanwhile.
@@ -315,6 +315,6 @@ class FederatedConsumer(Generic[AnyFederated]):
         try:
             self._taken.append(await anext(consumer))
             self._share()
-        except (StopAsyncIteration, QueueNotFound):
+        except StopAsyncIteration, QueueNotFound:
             if self._parts.get(member) is consumer:
                 gone.append(member)

@@ -458,7 +458,7 @@ class _ConsumerSettler:
     async def settle_nack(self, messages: Sequence[BaseMessage], **how: Unpack[NackOptions]) -> None:
         try:
             await self._run(self._settler.settle_nack(messages, **how))
-        except (ConnectionFailed, QueueNotFound):
+        except ConnectionFailed, QueueNotFound:
             self._settler.settled(messages)  # No longer extended, so they expire.
 
     async def settle_extend(self, messages: Sequence[BaseMessage], seconds: Duration) -> None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import cache
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from raftq.client.blocking.message import BlockingMessage
 from raftq.client.message import BaseMessage, Message, unpickled
@@ -23,12 +23,7 @@ class BlockingFederatedMessage(BlockingMessage):
 
 Federated = FederatedMessage | BlockingFederatedMessage
 
-if TYPE_CHECKING:  # A default needs Python 3.13.
-    import typing_extensions as future
-
-    AnyFederated = future.TypeVar("AnyFederated", bound=Federated, default=FederatedMessage)
-else:
-    AnyFederated = TypeVar("AnyFederated", bound=Federated)
+AnyFederated = TypeVar("AnyFederated", bound=Federated, default=FederatedMessage)
 
 
 @cache

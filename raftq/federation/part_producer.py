@@ -194,7 +194,7 @@ class PartProducer(Producer):
                 return await self._resend_to(arrival, failed, data)
             except QueueNotFound:  # It may have moved again.
                 continue
-            except (SequenceGap, ProducerFenced):  # An earlier batch's gap has ended the epoch.
+            except SequenceGap, ProducerFenced:  # An earlier batch's gap has ended the epoch.
                 return None
         return None
 

@@ -227,7 +227,7 @@ class QueueAdministration:
         if known is not None and not await drop_if_expired(registry, known):
             try:
                 return await self._confirm(known, clusters, prefer, options, exist_ok)
-            except (QueueNotFound, Busy):
+            except QueueNotFound, Busy:
                 if not known.layout.expires:  # Otherwise it has just expired.
                     raise
         if clusters is None and (neighbor := options.get("colocate_with")):

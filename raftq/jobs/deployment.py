@@ -104,7 +104,7 @@ class JobsDeployment(Deployment):
             return None
         try:
             outcome = decode_outcome(record)
-        except (ValueError, RecursionError):  # Another program has written it.
+        except ValueError, RecursionError:  # Another program has written it.
             return None
         if is_encrypted:
             outcome = outcome.presumed_encrypted()

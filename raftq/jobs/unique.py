@@ -179,7 +179,7 @@ class UniqueSender:
         try:
             requests = await self._distinct_requests(queue_name, calls)
             await self._join_or_create_many(queue_name, requests, results)
-        except (QueueNotFound, InvalidArgument):
+        except QueueNotFound, InvalidArgument:
             # The log may have been deleted or replaced. A call that is sent by itself finds out.
             self._results.forget()
         except RaftqError as error:

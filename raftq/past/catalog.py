@@ -181,7 +181,7 @@ def _try_replay(files: ReplicaFiles) -> _ReplayedMetadata | None:
         except Busy:
             if attempt == attempts - 1:
                 raise
-        except (Corrupted, ClusterMismatch, FileNotFoundError):
+        except Corrupted, ClusterMismatch, FileNotFoundError:
             continue
     return None
 

@@ -154,7 +154,7 @@ class _LeaderLog:
         file = MemoryFile(bytes(body), f"snapshot {start.index} of group {self._group}")
         return body_slices(file, 0)
 
-    async def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry, None]:
+    async def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry]:
         index = start.index
         chain = start.chain
         replica: Address | None = None

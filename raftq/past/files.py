@@ -160,7 +160,7 @@ class _Replica(NamedTuple):
     async def snapshot(self, start: Start) -> Iterator[bytes]:
         return directories.snapshot(self.directory, self.replica, start)
 
-    async def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry, None]:
+    async def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry]:
         for entry in directories.entries(self.directory, self.replica, start):
             if entry.index > stop:
                 return

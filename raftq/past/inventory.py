@@ -371,6 +371,6 @@ def _is_locked(directory: Path) -> bool:
         if not _LOCKS.exists():
             return is_alive(int(lock_file.read_bytes()))
         locks = _LOCKS.read_text(encoding="ascii").splitlines()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return any("FLOCK" in line and f":{inode} " in line for line in locks)

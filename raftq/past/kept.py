@@ -145,7 +145,7 @@ def singles_at(offsets: RangeSet, data: Buffer, *, base_offset: int, count: int)
         return
     try:
         messages = Batch(data)
-    except (Corrupted, ProtocolError):
+    except Corrupted, ProtocolError:
         messages = None
     for start, stop in wanted:
         for offset in range(start, stop):

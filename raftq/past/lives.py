@@ -122,7 +122,7 @@ async def _begin_stay(
     return oldest, await begin(log, QueueMachine(), oldest)
 
 
-async def _follow(tracker: MessageTracker, replay: Replay[QueueMachine], entries: AsyncGenerator[Entry, None]) -> None:
+async def _follow(tracker: MessageTracker, replay: Replay[QueueMachine], entries: AsyncGenerator[Entry]) -> None:
     async with aclosing(entries):
         async for entry in entries:
             if tracker.is_finished or tracker.has_left:

@@ -107,7 +107,7 @@ class RecordedLog(Protocol):
         """The chunks of the snapshot at `start`, which must not be `BEGINNING`."""
         ...
 
-    def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry, None]:
+    def entries(self, start: Start, stop: Index) -> AsyncGenerator[Entry]:
         """The entries after `start` up to `stop`, in order and verified by their hash chain.
 
         Raises: Corrupted; MomentOutOfRange if they have been truncated meanwhile.
@@ -145,9 +145,7 @@ async def begin(record: RecordedLog, machine: AnyMachine, start: Start) -> Repla
     return Replay(machine, start.index, start.log_time)
 
 
-async def read_entries(
-    record: RecordedLog, start: Start, stop: Index, told: Told | None
-) -> AsyncGenerator[Entry, None]:
+async def read_entries(record: RecordedLog, start: Start, stop: Index, told: Told | None) -> AsyncGenerator[Entry]:
     """The entries after `start` up to `stop`, with periodic calls to the progress callback."""
     async with aclosing(record.entries(start, stop)) as entries:
         async for entry in entries:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from raftq.base.limits import MIB
 from raftq.errors import Busy
@@ -40,7 +40,7 @@ class Divided(Generic[Result]):
         return self.join(item for task in self.tasks for item in task())
 
 
-JobStep: TypeAlias = Result | Divided[Result]
+type JobStep[Result] = Result | Divided[Result]
 
 
 @dataclass(frozen=True)

@@ -72,7 +72,7 @@ async def _is_refused(client: AsyncClient, name: str, options: Options, action: 
         if options.get("encrypted"):
             Keyring({name: bytes(KEY_BYTES)}, client._outside.entropy)  # noqa: SLF001
         await client.create_queue(name, **options)
-    except (NotInstalled, UnsupportedVersion):
+    except NotInstalled, UnsupportedVersion:
         return True
     if action == WAKING:
         try:

@@ -108,7 +108,7 @@ class Connection:
         return on_thread(self.client())
 
 
-def iterate(items: AsyncGenerator[Result, None]) -> Iterator[Result]:
+def iterate(items: AsyncGenerator[Result]) -> Iterator[Result]:
     """Consume an asynchronous generator, which never yields None, from blocking code."""
 
     async def following() -> Result | None:

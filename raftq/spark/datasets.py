@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 Keyed = Iterable[tuple[Any, Any]]
 """Values, each after the key by which it is selected, grouped and sorted: a number, or a tuple of several."""
 Step = Callable[[Keyed], Keyed]
-_Rows: TypeAlias = "DataFrame | list[tuple[Any, Any]]"
+type _Rows = "DataFrame | list[tuple[Any, Any]]"
 
 _COLUMNS: Final = "key array<bigint>, route bigint, value binary"
 _SCHEMA: Final = pa.schema({"key": pa.list_(pa.int64()), "route": pa.int64(), "value": pa.binary()})

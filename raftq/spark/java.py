@@ -141,7 +141,7 @@ def parse_settings(text: str) -> JavaRuntime | None:
         # Up to Java 8 the specification was called 1.8; since Java 9 it is called 9.
         major = int(specification.removeprefix("1."))
         return JavaRuntime(home=Path(settings["java.home"]), version=settings["java.version"], major=major)
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None
 
 

@@ -158,7 +158,7 @@ class DataSourceOptions:
                 queue: {int(partition): offset for partition, offset in offsets.items()}
                 for queue, offsets in json.loads(text).items()
             }
-        except (ValueError, AttributeError, RecursionError):
+        except ValueError, AttributeError, RecursionError:
             found = {}
         values = [offset for offsets in found.values() for offset in offsets.values()]
         if not values or not all(type(each) is int and EARLIEST <= each < 2**63 for each in values):

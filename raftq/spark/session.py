@@ -161,7 +161,7 @@ def submitted_master() -> str | None:
             if getattr(companion, "MODULE$").getActive().isDefined():
                 return None
             return str(gateway.jvm.System.getProperty("spark.master", "local[*]"))
-    except (OSError, Py4JAuthenticationError):
+    except OSError, Py4JAuthenticationError:
         return None
 
 
@@ -453,7 +453,7 @@ def _end(jvm: "subprocess.Popen[bytes]") -> None:
     try:
         jvm.stdin.close()
         jvm.wait(timeout=_EXIT_TIMEOUT_SECONDS)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         jvm.kill()
         jvm.wait()
 

@@ -56,7 +56,7 @@ def parse_zone(zone_id: str | None) -> tzinfo | None:
             offset = timedelta(hours=int(hours), minutes=int(minutes), seconds=int(seconds))
             return timezone(-offset if sign == "-" else offset)
         return ZoneInfo(_SHORT_IDS.get(zone_id, zone_id))
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         return None
 
 

@@ -78,7 +78,7 @@ def usage(
 
 
 def _lines(recording: Recording) -> Iterator[str]:
-    async def bodies() -> AsyncGenerator[list[Any], None]:
+    async def bodies() -> AsyncGenerator[list[Any]]:
         async with recording.client() as client:
             for split in recording.splits:
                 async with aclosing(RecordingCursor(recording, client).read(split)) as windows:

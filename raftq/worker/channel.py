@@ -267,7 +267,7 @@ class DirectChannel:
         """Read one item, or return None once the connection has ended."""
         try:
             return receive_blocking(self._connection)
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             return None
 
     def stop_reading(self) -> None:

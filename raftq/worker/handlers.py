@@ -393,7 +393,7 @@ def run_loop(main: Coroutine[Any, Any, None], loop: asyncio.AbstractEventLoop | 
         while not task.done():
             try:
                 loop.run_until_complete(task)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 # Any task that raises these stops the loop. Whoever awaits it gets them as well.
                 continue
         task.result()

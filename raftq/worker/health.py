@@ -74,7 +74,7 @@ class WorkerHealth:
             try:
                 async with asyncio.timeout(_CHECK_SECONDS):
                     self.is_connected = await look_up() is not None
-            except (RaftqError, TimeoutError):
+            except RaftqError, TimeoutError:
                 self.is_connected = False
             await asyncio.sleep(_CHECK_INTERVAL_SECONDS)
 

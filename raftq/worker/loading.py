@@ -3,6 +3,7 @@
 import inspect
 import sys
 import traceback
+from annotationlib import Format
 from collections.abc import Callable
 from dataclasses import dataclass
 from importlib import import_module
@@ -37,15 +38,11 @@ def check_call(function: Callable[..., object], role: str, *, takes_message: boo
 
 
 def signature_of(function: Callable[..., object], *, follow_wrapped: bool) -> inspect.Signature:
-    """Return a signature without evaluating annotations, which `inspect.signature` does from Python 3.14 on.
+    """Return a signature without evaluating annotations, which `inspect.signature` does by default.
 
     Their names may exist only for type checkers.
     """
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format  # noqa: PLC0415
-
-        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function, follow_wrapped=follow_wrapped)
+    return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
 
 
 def is_async(handler: Callable[..., object]) -> bool:

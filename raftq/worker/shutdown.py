@@ -200,7 +200,7 @@ def _run_exit_handlers() -> None:
     run = atexit._run_exitfuncs  # noqa: SLF001
     try:
         RealThread(run, name="raftq-exit-handlers").join(_EXIT_SECONDS)
-    except RuntimeError:  # Python 3.12 starts no thread during its shutdown.
+    except RuntimeError:  # Python starts no thread late in its shutdown.
         run()
 
 

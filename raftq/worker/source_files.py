@@ -32,7 +32,7 @@ def _directories_of(module: str) -> list[Path]:
         return [directory]
     try:
         spec = find_spec(module.partition(".")[0])  # A dotted name would import its package.
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return []
     if spec is None:
         return []

@@ -110,7 +110,7 @@ def _zone(timezone: str | tzinfo | None) -> tzinfo:
         return timezone
     try:
         return ZoneInfo(str(timezone))
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise InvalidArgument(
             f'the time zone {shown(timezone)} is unknown; use a name such as "Europe/Paris", and '
             "`pip install tzdata` if this system has no time zone database"

@@ -51,11 +51,10 @@ def imported():
     paths = (ROOT / "raftq").rglob("*.py")
     modules = {module for path in paths for module in modules_in(path.read_text("utf-8"))}
     providers = packages_distributions()
-    standard = sys.stdlib_module_names | {"annotationlib"}  # It came with Python 3.14.
+    standard = sys.stdlib_module_names
     return {
         module: {canonicalize_name(name) for name in providers.get(module, [module])}
-        # Only type checkers import typing_extensions, and they bundle its stubs.
-        for module in modules - standard - OF_THE_APPLICATION - {"raftq", "typing_extensions"}
+        for module in modules - standard - OF_THE_APPLICATION - {"raftq"}
     }
 
 

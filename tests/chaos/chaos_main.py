@@ -291,7 +291,7 @@ def main(words: list[str]) -> int:
         return watch(wanted, words)
     try:
         return run_inside(wanted)
-    except (asyncio.CancelledError, KeyboardInterrupt):
+    except asyncio.CancelledError, KeyboardInterrupt:
         print("tools/chaos: interrupted; everything has been taken down", file=sys.stderr)
         return INTERRUPTED
 

@@ -140,7 +140,7 @@ class Nodes(Processes):
                 connection = await router.to_address(url.addresses[0], ASK_SECONDS)
                 answer: dict[str, Any] = await connection.control(question, ASK_SECONDS)
                 return answer
-        except (RaftqError, TimeoutError):
+        except RaftqError, TimeoutError:
             return None
 
     async def statuses(self) -> dict[str, dict[str, Any]]:

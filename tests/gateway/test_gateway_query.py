@@ -3,7 +3,6 @@
 import hashlib
 import json
 import random
-import sys
 from base64 import b64decode
 from contextlib import closing
 from urllib.parse import quote_plus, urlencode
@@ -258,7 +257,7 @@ def test_nulls_and_query_parameters_in_json_are_ignored(site, new, url):
 
 
 def test_refusals_below_sqs_are_xml_too(site, old, url):
-    with refused("RequestEntityTooLarge" if sys.version_info < (3, 13) else "ContentTooLarge"):
+    with refused("ContentTooLarge"):
         send(old, url, "é" * 800_000)
     reply = http("POST", site.endpoint, "Action=ListQueues", FORM | {"Host": "other.example"})
     assert "--allow-host" in fromstring(reply.text).findtext(".//{*}Message")

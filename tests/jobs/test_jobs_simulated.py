@@ -219,7 +219,7 @@ def test_an_ack_before_the_result_is_found(monkeypatch):
     def is_found(seed):
         try:
             simulate(seed)
-        except (RaftqError, AssertionError):
+        except RaftqError, AssertionError:
             return True
         return False
 

@@ -1,15 +1,12 @@
-"""Annotations with names that exist only for type checkers. Python 3.14 evaluates them in a signature."""
-
-import sys
+"""Annotations with names that exist only for type checkers. Python evaluates them in a signature."""
 
 import raftq
 from raftq.jobs import Jobs
 
 
 def test_a_handler_or_a_task_may_have_unresolved_annotations():
-    future = "" if sys.version_info >= (3, 14) else "from __future__ import annotations\n"
     module = {"__name__": "shop"}
-    exec(f"{future}def handle(message: Missing) -> Missing: return message", module)
+    exec("def handle(message: Missing) -> Missing: return message", module)
     raftq.Worker(module["handle"], "jobs")
     jobs = Jobs()
     with jobs.testing() as recorded:

@@ -288,7 +288,7 @@ def verify_checksum(data: Buffer) -> Header:
     """
     try:
         header = read_header(data)
-    except (ProtocolError, UnsupportedVersion):
+    except ProtocolError, UnsupportedVersion:
         # An invalid header is the writer's fault only if the checksum matches.
         header = Header._make(HEADER_STRUCT.unpack_from(data))
         _check_frame(header, len(data))

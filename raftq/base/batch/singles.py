@@ -199,7 +199,7 @@ def read_singles(
             log_times.append(log_time)
             sizes.append(full_size)
             offset += 1
-    except (KeyError, struct_error, RaftqError):
+    except KeyError, struct_error, RaftqError:
         pass  # Rule 1: an unknown shape, too few bytes, or an invalid batch.
     if not bodies:
         return None

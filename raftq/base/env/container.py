@@ -11,7 +11,7 @@ def memory_limit(root: Path = Path("/"), *, hard_only: bool = False) -> int | No
     """The lowest limit of the process's control group and its ancestors; None if there is none."""
     try:
         memberships = (root / "proc/self/cgroup").read_text().splitlines()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     limits = []
     for membership in memberships:
@@ -42,6 +42,6 @@ def _limits_in(file: Path, label: str = "") -> list[int]:
     try:
         lines = file.read_text().splitlines()
         limits = [int(line.removeprefix(label)) for line in lines if line.startswith(label)]
-    except (OSError, ValueError):  # Version 2 reports "no limit" as "max".
+    except OSError, ValueError:  # Version 2 reports "no limit" as "max".
         return []
     return [limit for limit in limits if limit < _UNLIMITED_BYTES]

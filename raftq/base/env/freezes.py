@@ -95,7 +95,7 @@ class ThreadProbe:
             is_stopped = state == b"T"
             # A limiter that stops and continues a process may be caught at a stop every time.
             has_run_between_stops = is_stopped and self._has_switched()
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return Activity.WAITING
         has_computed = self._cpu_ticks not in (None, cpu_ticks)
         self._cpu_ticks = cpu_ticks

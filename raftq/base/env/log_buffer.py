@@ -173,7 +173,7 @@ class LogBuffer:
             if self._thread is None:
                 try:
                     self._thread = RealThread(self._run, name="raftq-log")
-                except (RuntimeError, InvalidArgument):
+                except RuntimeError, InvalidArgument:
                     return False
         with suppress(RuntimeError):  # It has been woken already.
             self._wakeup.release()

@@ -12,7 +12,7 @@ def is_present(path: Path) -> bool:
     """Return whether `path` exists. Raises: OSError if that cannot be told."""
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 
@@ -21,7 +21,7 @@ def entries(directory: Path) -> list[Path]:
     """List a directory, sorted; empty if there is no such directory. Raises: OSError."""
     try:
         return sorted(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

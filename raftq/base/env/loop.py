@@ -97,7 +97,7 @@ def run(main: Coroutine[Any, Any, Result], *, server: bool = False) -> Result:
     """
     try:
         factory = loop_factory()
-    except (InvalidArgument, NotInstalled):
+    except InvalidArgument, NotInstalled:
         main.close()
         raise
     if server:

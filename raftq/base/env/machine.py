@@ -66,7 +66,7 @@ class RealMachineInfo:
             mounts = _read_mounts()
             found = _file_system(self._root, mounts, _LAYERS_MAX)
             groups = [each for each in self._root.glob("group-*") if each.is_dir()]
-        except (OSError, LookupError):
+        except OSError, LookupError:
             return None
         # A group's directory may be mounted or linked elsewhere.
         for directory in groups:

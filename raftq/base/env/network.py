@@ -121,7 +121,7 @@ def own_host() -> str:
     name = socket.gethostname()
     try:
         socket.getaddrinfo(name, None)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return "127.0.0.1"
     return name
 

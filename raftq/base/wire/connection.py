@@ -100,7 +100,7 @@ class ServerConnection:
                     streams[stream] = kind
                 elif len(body):
                     raise ProtocolError(f"a {KIND_NAMES[kind]} frame has a body")
-        except (ProtocolError, UnsupportedVersion):
+        except ProtocolError, UnsupportedVersion:
             self.state = CLOSED
             raise
         return frames
@@ -208,7 +208,7 @@ class ClientEnd:
                     request = self.streams.pop(stream, None)
                     if request is None or kind not in REPLIES[request]:
                         raise _unexpected(kind, self.state)
-        except (ProtocolError, UnsupportedVersion):
+        except ProtocolError, UnsupportedVersion:
             self.state = CLOSED
             raise
         return frames

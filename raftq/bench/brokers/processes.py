@@ -180,7 +180,7 @@ class BrokerProcesses:
             try:
                 if await is_ready():
                     return
-            except (OSError, ConnectionFailed):
+            except OSError, ConnectionFailed:
                 pass  # Some node is not listening yet.
             if time.monotonic() > deadline:
                 tail = self._log_tail(next(iter(self._running)))

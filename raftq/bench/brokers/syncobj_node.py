@@ -96,7 +96,7 @@ async def main(directory: str, port: str, own: str, *others: str) -> None:
                     await wait_for_messages(queues, arguments[0], reader)
                 reply = msgspec.msgpack.encode(await handle(queues, name, arguments))
                 writer.write(len(reply).to_bytes(4) + reply)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             writer.close()
 
     server = await asyncio.start_server(serve, _HOST, int(port), limit=1 << 20)

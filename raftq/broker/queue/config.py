@@ -356,7 +356,7 @@ def check_policy_text(text: str) -> str:
     """Return the text of a policy if it is canonical, and its options are in range. Raises: InvalidArgument."""
     try:
         options = subscription_policy.own_options(SubscriptionPolicy(text=text))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         options = None
     if isinstance(options, dict) and options.keys() <= _POLICY_FIELDS:
         checked = {name: _checked(STORED[name], value) for name, value in options.items()}

@@ -55,7 +55,7 @@ class ReplicaDigests:
                 for group in groups:
                     while not await self._agree(group):  # noqa: ASYNC110
                         await asyncio.sleep(_POLL_SECONDS)
-        except (TimeoutError, RaftqError):
+        except TimeoutError, RaftqError:
             return False
         finally:
             for router in self._routers.values():

@@ -55,7 +55,7 @@ def _shortcut(parameter: Any, kind: Any, settings: Any) -> Callable[[Any, Any], 
             return process_value(context, value)
         try:
             converted = convert(value, kind, settings)
-        except (ValueError, typer.BadParameter):
+        except ValueError, typer.BadParameter:
             return process_value(context, value)
         if parameter.callback is None:
             return converted

@@ -195,6 +195,6 @@ def _has_unread_input() -> bool:
         if stream is None or stream.isatty():
             return False
         (waiting,) = struct.unpack("i", fcntl.ioctl(stream, termios.FIONREAD, bytes(4)))
-    except (OSError, ValueError):  # Closed, or a device such as /dev/null.
+    except OSError, ValueError:  # Closed, or a device such as /dev/null.
         return False
     return bool(waiting > 0)

@@ -178,7 +178,7 @@ def iso(seconds: float) -> str:
     """Format seconds since 1970 as an ISO 8601 timestamp in UTC, or as a number if no date has them."""
     try:
         text = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
-    except (ValueError, OverflowError, OSError):  # Senders choose their own timestamps.
+    except ValueError, OverflowError, OSError:  # Senders choose their own timestamps.
         return f"{seconds:g} s since 1970"
     return text.replace("+00:00", "Z")
 

@@ -241,7 +241,7 @@ async def _print_all(reader: Reader[Message], most: int, *, commits: bool, as_js
 
 async def _of_key(
     client: AsyncClient, queue: str, key: bytes, start: Start, *, follow: bool, reconnect: bool
-) -> AsyncGenerator[Message, None]:
+) -> AsyncGenerator[Message]:
     """Yield one key's messages: its history from the key index, and then new ones from a reader of its
     partition.
 
@@ -272,7 +272,7 @@ async def _of_key(
                 yield message
 
 
-async def _print_some(messages: AsyncGenerator[Message, None], most: int, *, as_json: bool) -> None:
+async def _print_some(messages: AsyncGenerator[Message], most: int, *, as_json: bool) -> None:
     count = 0
     async with aclosing(messages):
         async for message in messages:

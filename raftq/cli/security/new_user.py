@@ -45,7 +45,7 @@ class NewUser:
             if self.token_file:
                 token = await client.create_token(self.name)
                 _save(self.token_file, str(token.secret))
-        except (RaftqError, OSError):
+        except RaftqError, OSError:
             await client.delete_user(self.name)
             raise
         return User(user.name, (*user.grants, *dict.fromkeys(grants)))

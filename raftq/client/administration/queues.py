@@ -148,7 +148,7 @@ class Administration(ChosenMessages):
         """Return the queue that could not be created, or None while another client creates or deletes it."""
         try:
             queue = await self.get_queue(name)
-        except (QueueNotFound, AccessDenied):
+        except QueueNotFound, AccessDenied:
             if isinstance(refusal, AccessDenied):
                 raise refusal from None
             return None

@@ -100,7 +100,7 @@ def _finish(lent: _BorrowedProducer, batch: OutgoingBatch) -> Receipt | None:
     try:
         if not lent.bridge.run(lent.producer.finish(batch)):
             return None
-    except (ConnectionFailed, InvalidArgument):
+    except ConnectionFailed, InvalidArgument:
         if lent.bridge.is_running:
             raise  # A signal handler has raised it.
         # Another thread has closed the client, which may have waited for the batch first.

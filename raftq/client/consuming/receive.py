@@ -196,7 +196,7 @@ class Receiver(Generic[AnyMessage]):
         flow = self.flow(demand, seconds=seconds, visibility_us=visibility_us, prefetch=False)
         try:
             await self.run(flow, wait)
-        except (RaftqError, Moved):
+        except RaftqError, Moved:
             if not found:
                 raise
         except asyncio.CancelledError:
@@ -689,7 +689,7 @@ class Receiver(Generic[AnyMessage]):
         bodies = (message.body for message in sealed)
         try:
             return await self._router.keyring.opener(self._info, call, bodies)
-        except (RaftqError, asyncio.CancelledError):
+        except RaftqError, asyncio.CancelledError:
             requeue(self._sessions, runs_of(sealed))
             raise
 

@@ -154,7 +154,7 @@ class Producer:
         """Keeps the client's connections open while the program holds only this producer."""
         self._thread = 0
         self._loop: asyncio.AbstractEventLoop
-        """Cached on opening, because `get_running_loop` costs a system call in Python 3.11."""
+        """Set on opening."""
 
     # --- Opening and closing -----------------------------------------------------------------
 

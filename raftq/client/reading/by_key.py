@@ -268,7 +268,7 @@ async def _in_current_queue(
     while True:
         try:
             return await work(QueueReads(router, info, seconds))
-        except (InvalidArgument, QueueNotFound):
+        except InvalidArgument, QueueNotFound:
             # `info` may come from the client's cache, and describe a queue that has since been
             # deleted and created again. The work then starts over in the new queue.
             current = await router.current_queue(log, seconds)

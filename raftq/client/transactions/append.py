@@ -98,7 +98,7 @@ class AppendArguments:
             return self._prepared(router, queue)
         except QueueNotFound:
             queue = await router.current_queue(self._log, seconds)
-        except (AccessDenied, InvalidArgument, MessageTooLarge):
+        except AccessDenied, InvalidArgument, MessageTooLarge:
             queue = await router.recent_queue(self._log, seconds)  # Its options may have changed.
         return self._prepared(router, queue)
 

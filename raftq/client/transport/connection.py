@@ -732,7 +732,7 @@ class ResponseWait:
         """
         try:
             return await self._future
-        except (RaftqError, NotLeader, Moved):
+        except RaftqError, NotLeader, Moved:
             is_timed = False
             raise
         finally:

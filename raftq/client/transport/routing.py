@@ -606,7 +606,7 @@ class Router(ConnectionPool):
         try:
             asked = connection or await self.to_any(self.allow_network(REFRESH_SECONDS))
             self._learn(await self._control(asked, ops.METADATA(), self.allow(REFRESH_SECONDS)))
-        except (RaftqError, NotLeader, Moved):
+        except RaftqError, NotLeader, Moved:
             self._mark_leaderless(self._last_used if connection is None else connection.address)
 
     def _learn(self, reply: ops.Routes) -> None:

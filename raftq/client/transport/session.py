@@ -716,7 +716,7 @@ class GroupSession:
                     reason=rejected,
                     reject=bool(rejected),
                 )
-            except (RaftqError, NotLeader, Moved):
+            except RaftqError, NotLeader, Moved:
                 pass  # The visibility timeout requeues them.
 
         self._in_background(nack())

@@ -265,7 +265,7 @@ class RaftqBackend(BaseTaskBackend):
         """The cluster's names of the listed queues, if the settings are valid and have this URL."""
         try:
             return {*map(self.settings.queue, self.queues)} if self.settings.url == url else set()
-        except (ImproperlyConfigured, InvalidQueueName):
+        except ImproperlyConfigured, InvalidQueueName:
             return set()
 
 

@@ -55,7 +55,7 @@ class RecordEncryption:
             return
         try:
             self._thread.run(self._ask(queue_name))
-        except (RaftqError, TimeoutError):
+        except RaftqError, TimeoutError:
             self._failed_at = time.monotonic()
         self._asked_at = time.monotonic()
 

@@ -209,7 +209,7 @@ def _checked(arguments: Mapping[str, Any]) -> dict[str, Any]:
         if name in supported.NUMBER_ARGUMENTS:
             try:
                 found[name] = int(value)
-            except (TypeError, ValueError, OverflowError):
+            except TypeError, ValueError, OverflowError:
                 raise PreconditionFailed(f"{name} must be a number, not {value!r:.100}") from None
             least = 1 if name == _EXPIRES else 0
             if found[name] < least and name != _LIMIT:

@@ -98,7 +98,7 @@ def encode(message: Mapping[str, Any], exchange: str, routing_key: str) -> bytes
     body = head.pop("body")
     try:
         line = json.dumps(head)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # kombu makes a property of any keyword of `publish`, and py-amqp ignores the unknown ones.
         known = {name: each for name, each in head["properties"].items() if name in _AMQP_PROPERTIES}
         line = json.dumps(head | {"properties": known})

@@ -237,7 +237,7 @@ class DeclaredQueues:
         try:
             if seconds := await self._lifetimes.expiry_of(queue, await self.describe(queue)):
                 await self._lifetimes.use(queue, seconds)
-        except (QueueNotFound, AccessDenied):
+        except QueueNotFound, AccessDenied:
             self._consumed.discard(queue)
 
     async def delete_exclusive(self) -> None:

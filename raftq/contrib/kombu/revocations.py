@@ -106,7 +106,7 @@ class Revocations:
                 with suppress(ValueError, TypeError):  # A stray message must not stop a worker.
                     for task_id in json.loads(record.body):
                         self._times[task_id] = _SendTime.of(record)
-        except (QueueNotFound, AccessDenied, OffsetOutOfRange):
+        except QueueNotFound, AccessDenied, OffsetOutOfRange:
             self._reader = None
         if len(self._times) > KEPT_MAX:
             self._times = dict(sorted(self._times.items(), key=lambda item: item[1].log_time_us)[-KEPT_MAX:])

@@ -204,7 +204,7 @@ class _BackupRun:
             await offload(lock.renew)
             try:
                 await offload(self._uploads.repository.commit, manifest)
-            except (asyncio.CancelledError, ConnectionError, TimeoutError):
+            except asyncio.CancelledError, ConnectionError, TimeoutError:
                 lock.abandon()  # Leave it to expire, because the write may still arrive.
                 raise
             cut_at = manifest.cut_at

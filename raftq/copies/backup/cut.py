@@ -77,7 +77,7 @@ async def read_batches(
     return await cluster.call(request)
 
 
-async def read_state(cluster: ClusterRequests, key: Key, *, group: GroupId, cut: int) -> AsyncGenerator[bytes, None]:
+async def read_state(cluster: ClusterRequests, key: Key, *, group: GroupId, cut: int) -> AsyncGenerator[bytes]:
     """The state that the cut has captured of a partition, one response at a time."""
     size, is_done = 0, False
     while not is_done:

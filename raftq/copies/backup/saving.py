@@ -42,7 +42,7 @@ def _split_if_smaller(
         return [batch]
     try:
         messages = Batch(batch.data, header)
-    except (NotInstalled, ProtocolError):
+    except NotInstalled, ProtocolError:
         return [batch]
     return [
         batch._replace(base_offset=Offset(offset), data=messages.single(position))

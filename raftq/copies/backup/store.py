@@ -90,7 +90,7 @@ def delete_or_replace(store: Store, name: str, data: bytes) -> bool:
     """
     try:
         store.delete(name)
-    except (AccessDenied, InvalidArgument):
+    except AccessDenied, InvalidArgument:
         store.write(name, data)
         return False
     return True

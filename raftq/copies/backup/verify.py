@@ -67,7 +67,7 @@ def verify(repository: BackupRepository, manifest: Manifest, progress: Progress 
     try:
         for digest in sorted(damaged):
             repository.store.write(f"damaged/{digest}", b"")
-    except (RaftqError, OSError):
+    except RaftqError, OSError:
         raise _damage(manifest, failures, "`raftq backup create --full`") from None
     raise _damage(manifest, failures, "`raftq backup create`, which copies the damaged part again")
 

@@ -142,7 +142,7 @@ class StandbyMessages:
         """The end of the last message below `stop` that it needs. If it cannot tell, it may need any."""
         try:
             followed = await self._follow(stop - 1)
-        except (NotInstalled, ProtocolError):  # The node cannot unpack the batch.
+        except NotInstalled, ProtocolError:  # The node cannot unpack the batch.
             return stop
         return followed.get("needed_end", stop)
 

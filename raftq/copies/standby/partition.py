@@ -189,7 +189,7 @@ class FollowedPartition:
         while (first := needs.first_from(start)) < needs.end:
             try:
                 reply = await self._read_compared(first)
-            except (NotInstalled, ProtocolError):  # The node cannot split the batch at `first`.
+            except NotInstalled, ProtocolError:  # The node cannot split the batch at `first`.
                 reply = await self._read_compared(start)
             if self.needs is not needs:
                 raise ShortOfSpace  # Another leader may need other messages.

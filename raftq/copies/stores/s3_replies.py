@@ -120,7 +120,7 @@ def _document(reply: S3Response, name: str) -> ET.Element:
     try:
         # While it works on a request, S3 sends white space to keep the connection open.
         root = ET.fromstring(reply.body.lstrip())  # noqa: S314 - expat limits entity expansion.
-    except (ET.ParseError, LookupError, ValueError):
+    except ET.ParseError, LookupError, ValueError:
         raise UnclearReplyError(f"an empty, cut or malformed {name}") from None
     if root.tag.rpartition("}")[2] != name or root.find("{*}Code") is not None:
         raise UnclearReplyError(f"another document than a {name}")

@@ -48,7 +48,7 @@ class S3Credentials:
             if keys := self._fetch():
                 return keys
             reason, is_lasting = "the metadata service gave none", False
-        except (RequestError, RaftqError):
+        except RequestError, RaftqError:
             raise
         except Exception as error:
             reason, is_lasting = _reason(error), _is_lasting(error)

@@ -305,7 +305,7 @@ def _settings_beside_keys(variables: Mapping[str, str]) -> dict[str, str]:
     """
     try:
         settings = Profile.named_in(variables).variables()
-    except (AuthenticationFailed, InvalidArgument):
+    except AuthenticationFailed, InvalidArgument:
         return {}
     if is_on({**settings, **variables}, _IGNORE_ENDPOINT):
         settings.pop(_PROFILE_ENDPOINT, None)

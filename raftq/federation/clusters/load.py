@@ -68,7 +68,7 @@ async def _in_use(send: Send) -> list[QueueStats] | None:
     while after is not None:
         try:
             reply = await send(ops.QUEUE_STATS(in_use=True, after=after))
-        except (Busy, UnsupportedVersion):
+        except Busy, UnsupportedVersion:
             return None
         found += map(queue_stats_of, reply["queues"])
         after = reply["next"]

@@ -279,7 +279,7 @@ class Registry:
             if name in self._queues and not self._follows(name):
                 try:
                     await self.fetch(name)
-                except (QueueNotFound, AccessDenied):
+                except QueueNotFound, AccessDenied:
                     self._forget(name)
         return name not in self._queues
 

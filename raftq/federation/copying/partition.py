@@ -74,7 +74,7 @@ class RepublishingCopy:
         self._cancellations = Cancellations(self._source, self._from.name, partition)
         self.superseding_end = 0
         """The messages that have superseded those that this copy left out are below this source offset."""
-        self._spooled: AsyncGenerator[Stretch, None] | None = None
+        self._spooled: AsyncGenerator[Stretch] | None = None
         self._fetched_duplicates: deque[set[int]] = deque()
         """The duplicates of each `Stretch` (a range of offsets with its batches) that is not copied yet."""
         self._removed = NO_OFFSETS

@@ -77,7 +77,7 @@ async def _has_own_timeout(client: GatewayClient, queue: str, subscription: str)
     try:
         async with asyncio.timeout(_DESCRIBE_SECONDS):
             description = await client.describe_queue(queue, subscription=subscription)
-    except (RaftqError, TimeoutError):
+    except RaftqError, TimeoutError:
         return True
     return "visibility_timeout" in description.policy
 

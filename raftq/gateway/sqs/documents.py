@@ -21,7 +21,7 @@ def read(queue: SqsQueue, name: str) -> str:
     try:
         data = b85decode("".join(queue.settings(f"{name}:").values()))
         return zlib.decompressobj().decompress(data, MAX_BYTES).decode()
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         return ""
 
 

@@ -179,7 +179,7 @@ class _MoveTaskRunner:
         """Store the outcome, with the gateway's login if need be. Otherwise the task would seem to run on."""
         try:
             await self._report(self._call, status, reason)
-        except (AccessDenied, AuthenticationFailed):
+        except AccessDenied, AuthenticationFailed:
             if self._call.own_client is None:
                 raise
             async with self._call.own_client() as client:

@@ -95,7 +95,7 @@ async def prepare_targets(call: SqsCall, name: str | None, size: int, *, is_mark
     while name and name not in chain:
         try:
             target = chain[name] = await fetch(call.client, name)
-        except (QueueNotFound, AccessDenied):
+        except QueueNotFound, AccessDenied:
             break
         if is_marked:
             require_sqs_queue(target)

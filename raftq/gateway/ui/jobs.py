@@ -129,7 +129,7 @@ async def _schedules(visit: Visit, readable: list[QueueStats], census: JobCensus
         async with asyncio.timeout(_SCHEDULES_SECONDS):
             await search.read_records(queues, await ControlRequests(visit.client).known_queues())
             await search.read_newest_ticks(sorted(with_jobs & queues.keys()))
-    except (TimeoutError, RaftqError):
+    except TimeoutError, RaftqError:
         search.problems.append("not all schedules were read in time; try `raftq job schedules`")
     return search
 

@@ -208,7 +208,7 @@ async def _node_memory(visit: Visit) -> dict[str, int]:
     try:
         async with asyncio.timeout(_MEMORY_SECONDS):
             reply = await ControlRequests(visit.client).call(ops.NODE_MEMORY())
-    except (RaftqError, TimeoutError):
+    except RaftqError, TimeoutError:
         return {}
     return reply["resident_bytes"]
 

@@ -112,7 +112,7 @@ def _from_now(timestamp: float) -> str:
 def _utc(seconds: float) -> str:
     try:
         return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S.%f}"[:-3] + " UTC"
-    except (ValueError, OverflowError, OSError):  # Producers choose their own timestamps.
+    except ValueError, OverflowError, OSError:  # Producers choose their own timestamps.
         return f"{seconds:g} s since 1970"
 
 

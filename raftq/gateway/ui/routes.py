@@ -297,7 +297,7 @@ class Dashboard:
                 try:
                     async with asyncio.timeout(_FORM_SECONDS):
                         context = await form.load(visit, params)
-                except (RaftqError, SqsError, HTTPException, TimeoutError):
+                except RaftqError, SqsError, HTTPException, TimeoutError:
                     raise error from None
                 context |= {"error": _text_of(error, is_post=True), "posted": params}
                 return self._html(request, form.template, context, _status_of(error))

@@ -207,7 +207,7 @@ class JobFinder:
             try:
                 messages = await MessageWalker.open(self._client, each.name)
                 await messages.detail_at(0, 0)  # This checks the right to receive.
-            except (AccessDenied, QueueNotFound):
+            except AccessDenied, QueueNotFound:
                 if is_named:
                     raise
             else:

@@ -189,7 +189,7 @@ def _parse(body: bytes) -> Call:
     """
     try:
         return _DECODER.decode(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     try:
         return msgspec.convert(json.loads(body), Call)

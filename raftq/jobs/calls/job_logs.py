@@ -160,7 +160,7 @@ class JobLog(Generic[Record]):
         """Return the record at a position, which may be another job's, and its version."""
         try:
             history = await self.client.read_key(self.name, _key(place), limit=1, reverse=True)
-        except (QueueNotFound, InvalidQueueName):
+        except QueueNotFound, InvalidQueueName:
             return None, None
         record = self.decode(history.messages[0]) if history.messages else None
         return record, history.version

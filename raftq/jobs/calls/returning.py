@@ -161,5 +161,5 @@ async def _filters_if_available(describe: Describe, queue: str) -> _Subscription
     try:
         async with asyncio.timeout(_DESCRIBE_SECONDS):
             return _SubscriptionFilters(await describe(queue))
-    except (RaftqError, TimeoutError):
+    except RaftqError, TimeoutError:
         return None

@@ -157,7 +157,7 @@ class JobScan:
         try:
             messages = await MessageWalker.open(self.client, target)
             await messages.detail_at(0, 0)  # This checks the right to receive.
-        except (QueueNotFound, InvalidArgument):  # It may have no default subscription.
+        except QueueNotFound, InvalidArgument:  # It may have no default subscription.
             return []
         except AccessDenied:
             self.denied.append(target)
@@ -251,6 +251,6 @@ class JobScan:
             try:
                 summary = await self.client.get_queue(queue)
                 self._targets[queue] = summary.config.get("dead_letter_queue") or None
-            except (AccessDenied, InvalidQueueName, QueueNotFound):
+            except AccessDenied, InvalidQueueName, QueueNotFound:
                 self._targets[queue] = None
         return self._targets[queue]

@@ -146,7 +146,7 @@ async def _gather_logs(client: BaseClient[Any], prefix: str, facts: DeploymentFa
     for name in filter(facts.user.sees, names):
         try:
             facts.queues[name] = await client.get_queue(name)
-        except (QueueNotFound, InvalidQueueName):  # A prefix may leave no room for the name.
+        except QueueNotFound, InvalidQueueName:  # A prefix may leave no room for the name.
             facts.missing.add(name)
 
 

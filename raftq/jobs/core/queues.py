@@ -306,7 +306,7 @@ class TaskQueues:
                 queue = await self.client.get_queue(self.settings.queue(queue_name))
         except QueueNotFound:
             return self._new_queue(queue_name)
-        except (RaftqError, TimeoutError):
+        except RaftqError, TimeoutError:
             known = self.known(queue_name)
             return None if known is None else known.config
         self.remember(queue_name, queue)

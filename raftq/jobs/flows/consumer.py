@@ -280,7 +280,7 @@ class FlowConsumer:
             await runner.run()
         except StaleReceipt:
             return  # Another worker has it now, or it was purged.
-        except (MalformedTask, LeaveToOthers, WorkerFull):
+        except MalformedTask, LeaveToOthers, WorkerFull:
             raise
         except (RaftqError, NewerPlan) as error:  # `NewerPlan`: only a later release can read it.
             raise LeaveToOthers(describe(error)) from error

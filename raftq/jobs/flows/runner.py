@@ -110,7 +110,7 @@ class FlowRunner:
         """Return once the plan is settled. Raises: LeaveToOthers, WorkerFull, or a lasting `RaftqError`."""
         try:
             await self._run_through_outages()
-        except (LeaveToOthers, WorkerFull, RaftqError):
+        except LeaveToOthers, WorkerFull, RaftqError:
             with suppress(RaftqError):
                 await self._journal.flush()
             raise

@@ -348,6 +348,6 @@ async def _has_encrypted_failure(journal: FlowJournal, plan: FlowPlan) -> bool:
         try:
             if (await journal.client.get_queue(queue)).config.get("encrypted"):
                 return True
-        except (AccessDenied, InvalidQueueName, QueueNotFound):
+        except AccessDenied, InvalidQueueName, QueueNotFound:
             return True
     return False

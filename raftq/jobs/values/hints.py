@@ -9,6 +9,7 @@ import inspect
 import linecache
 import sys
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
@@ -123,11 +124,7 @@ ANY: Final = TypeHint(Any)
 
 @lru_cache(1024)
 def _own_annotations(cls: type) -> dict[str, Any]:
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations  # noqa: PLC0415
-
-        return get_annotations(cls, format=Format.FORWARDREF)
-    return inspect.get_annotations(cls)
+    return get_annotations(cls, format=Format.FORWARDREF)
 
 
 @lru_cache(4096)

@@ -139,7 +139,7 @@ def is_form_of_leaf(data: Any, name: str) -> bool:
         return name in {"PurePath", MODEL_BYTES} or (name == "URL" and ":" in data)
     try:
         value = parser_of(cls)(data)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return False
     if cls in (datetime, time):  # pydantic spells these, and durations, in its own way.
         return ":" in data

@@ -246,7 +246,7 @@ def _literal(choices: tuple[Any, ...], data: Any, state: _ReadState) -> Any:
 def _member(cls: type[Enum], data: Any, state: _ReadState) -> Any:
     try:
         return cls(data)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         pass  # Its message quotes the value, so it must not become the context of ours.
     return _choice(data, cls, cls.__name__, state)
 
@@ -371,7 +371,7 @@ def _key(reader: _AnnotationReader, key: str | ParsedKey, state: _ReadState) -> 
         return reader.read(key.data, state)
     try:
         return reader.read(key, state)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         with suppress(json.JSONDecodeError):
             return reader.read(json.loads(key), state)
         raise

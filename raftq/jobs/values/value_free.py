@@ -68,7 +68,7 @@ def class_names(hints: Iterable[TypeHint]) -> str:
 def _class_name(hint: TypeHint, levels: int) -> str:
     try:
         hint = hint.resolved()
-    except (TypeError, RecursionError):
+    except TypeError, RecursionError:
         return "..."
     if hint.origin is NoneType or hint.origin is None:
         return "None"

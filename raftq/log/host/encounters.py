@@ -78,7 +78,7 @@ class Encounters:
     def _read(self, last_run: int) -> Encounter | None:
         try:
             payload = small_file.load(self._disk, PATH)
-        except (Corrupted, OSError):
+        except Corrupted, OSError:
             return None  # That only prolongs the wait.
         if payload is None:
             return None

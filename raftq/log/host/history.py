@@ -34,7 +34,7 @@ def history_since(log: GroupLog) -> Micros | None:
         return None
     try:
         return starts[0][1] or log.log_time(Index(1))
-    except (Corrupted, OSError):
+    except Corrupted, OSError:
         return None
 
 

@@ -110,7 +110,7 @@ class SteadyClock:
     def _load(self) -> None:
         try:
             payload = small_file.load(self._disk, PATH)
-        except (Corrupted, OSError):
+        except Corrupted, OSError:
             return
         if payload is None or len(payload) != _RECORD.size:
             return

@@ -379,11 +379,11 @@ class Raft(Replica):
             return ()
         try:
             entries = log.entries(start, stop, MAX_APPEND_BYTES)
-        except (Corrupted, LookupError):
+        except Corrupted, LookupError:
             # Go one entry at a time up to the damaged one, and wait there for the repair.
             try:
                 entries = log.entries(start, Index(start + 1), 1)
-            except (Corrupted, LookupError):
+            except Corrupted, LookupError:
                 self.unreadable = start
                 log.note_damage(start)
                 return ()

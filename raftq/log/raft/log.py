@@ -113,7 +113,7 @@ class RaftLog:
         while index <= self.last_index:
             try:
                 found = self._reader.entries(index, Index(self.last_index + 1), MAX_APPEND_BYTES)
-            except (Corrupted, LookupError):
+            except Corrupted, LookupError:
                 index = self._skip_damage(index)
                 continue
             for entry in found:
@@ -125,7 +125,7 @@ class RaftLog:
         while True:
             try:
                 entry = self._reader.entries(index, Index(index + 1), 1)[0]
-            except (Corrupted, LookupError):
+            except Corrupted, LookupError:
                 self.note_damage(index)
                 return Index(index + 1)
             self._note_membership(entry)

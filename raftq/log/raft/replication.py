@@ -124,7 +124,7 @@ def send_entries(leader: Replica, progress: FollowerProgress, like: Append | Non
         limit = CATCH_UP_CHUNK_BYTES if throttled else MAX_APPEND_BYTES
         try:
             entries = tuple(log.entries(index, Index(log.last_index + 1), limit))
-        except (Corrupted, LookupError):
+        except Corrupted, LookupError:
             log.note_damage(index)
             return None
         message = Append(leader.replica, progress.replica, leader.term, previous, *before, leader.commit_index, entries)

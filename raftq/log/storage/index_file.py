@@ -242,7 +242,7 @@ def load(data: bytes, segment: Readable, *, sequence: int, incarnation: int, sto
     try:
         sealed = decode(data, sequence=sequence, incarnation=incarnation)
         stored = segment.read(sealed.last.position, UNIT_HEADER_BYTES)
-    except (Corrupted, OSError):
+    except Corrupted, OSError:
         return None
     seed = seed_of(incarnation, sequence)
     found = read_unit_header(stored, 0, sealed.last.position, seed)

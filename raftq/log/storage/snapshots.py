@@ -501,7 +501,7 @@ class SnapshotStore:
         self.meta(index)
         try:
             return self._read_chunk(index, position, length)
-        except (Corrupted, OSError):
+        except Corrupted, OSError:
             self._forget_open()
             self.suspects.add(index)
             raise

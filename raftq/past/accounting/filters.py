@@ -48,7 +48,7 @@ def _offered(name: str, headers: Mapping[str, object]) -> list[object]:
         return [value]
     try:
         items = json.loads(value, parse_int=float)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return [value]
     if not isinstance(items, list) or any(isinstance(each, list | dict) for each in items):
         return [value]

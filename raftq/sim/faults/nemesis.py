@@ -270,7 +270,7 @@ class Nemesis:
     def _rolling_loss(self, fault: Fault) -> Ending:
         return self._in_steps(self._roll(fault))
 
-    def _in_steps(self, steps: Generator[int, None, None]) -> Ending:
+    def _in_steps(self, steps: Generator[int]) -> Ending:
         def step() -> None:
             if (delay := next(steps, None)) is not None:
                 self._loop.call_after(delay, step)
@@ -278,7 +278,7 @@ class Nemesis:
         step()
         return steps.close
 
-    def _roll(self, fault: Fault) -> Generator[int, None, None]:
+    def _roll(self, fault: Fault) -> Generator[int]:
         """Stop a group's nodes in turn, each until the others have compacted, and then destroy the last one's disk.
 
         It yields the time to wait before its next step.
@@ -302,7 +302,7 @@ class Nemesis:
             yield ROLLING_POLL_MICROS
         cluster.replace_disk(last)
 
-    def _outage(self, node: str, group: GroupId, longest: Micros) -> Generator[int, None, None]:
+    def _outage(self, node: str, group: GroupId, longest: Micros) -> Generator[int]:
         until = self._loop.now + longest
         while node in self._occupied:
             if self._loop.now >= until:
@@ -326,7 +326,7 @@ class Nemesis:
         self._take(node, fault)
         return self._in_steps(self._stop_and_cut(node))
 
-    def _stop_and_cut(self, node: str) -> Generator[int, None, None]:
+    def _stop_and_cut(self, node: str) -> Generator[int]:
         """Stop or kill the node once a log has an end to lose, cut that, and restart the node."""
         cluster, choose = self._cluster, self._choose
         is_stopped = False

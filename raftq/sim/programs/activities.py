@@ -276,7 +276,7 @@ async def _next_job(program: ClientProgram, consumer: Consumer[Message]) -> Mess
     try:
         async with asyncio.timeout(_WAIT_SECONDS):
             job = await anext(consumer)
-    except (TimeoutError, StopAsyncIteration):
+    except TimeoutError, StopAsyncIteration:
         return None
     program.model.delivered([job])
     return job

@@ -150,7 +150,7 @@ class SavedTables:
         try:
             checksum = self.store.read(f"{_CHECKSUMS}/{stem}.sha256")
             files = [self.store.read(f"{table}/{stem}.parquet") for table in EventTables._fields]
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             return None
         if checksum != _checksum(stem, files):
             return None
@@ -188,7 +188,7 @@ class SavedTables:
     def _read(self, name: str) -> bytes | None:
         try:
             return self.store.read(name)
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             return None
 
     def _write(self, name: str, data: bytes, *, may_share: bool) -> None:

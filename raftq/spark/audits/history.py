@@ -345,7 +345,7 @@ def _verify_group(members: list[PlannedReplica], gone: dict[str, _GoneBodies], p
             continue
         try:
             return _verify_with(member, usable_starts[-1], members, gone, partitions)
-        except (Busy, FileNotFoundError):
+        except Busy, FileNotFoundError:
             raise  # A running node has deleted a file. That is no finding; the audit can be run again.
         except UnsupportedVersion:
             raise  # A log that is too new is not damaged.

@@ -240,7 +240,7 @@ def _address(text: str) -> Address:
 async def _probe(client: PartitionClient, address: Address) -> ops.FileNames | str:
     try:
         return await client.call_node(address, ops.LOG_FILES(), min(client.timeout, _PROBE_SECONDS))
-    except (AccessDenied, AuthenticationFailed, ClusterMismatch):
+    except AccessDenied, AuthenticationFailed, ClusterMismatch:
         raise
     except RaftqError as error:
         return str(error)

@@ -103,7 +103,7 @@ def _from_best(
     for one in reversed(ranked):
         try:
             result = replay(one)
-        except (Busy, FileNotFoundError):  # A running node replaces its snapshots.
+        except Busy, FileNotFoundError:  # A running node replaces its snapshots.
             is_changing = True
             continue
         if result is not None:

@@ -166,7 +166,7 @@ async def fetch_runs(
     *,
     is_pass: bool = False,
     narrow: Narrow | None = None,
-) -> AsyncGenerator[BlockRun, None]:
+) -> AsyncGenerator[BlockRun]:
     """Fetch the retained messages in a range of offsets from a cluster.
 
     With `is_pass`, the read goes on beyond the range for keys that are overwritten meanwhile.

@@ -327,7 +327,7 @@ class _LiveSourceBase:
         """What a task reads when it runs."""
         return [task]
 
-    async def _read(self, task: LiveOffsetRange) -> AsyncGenerator[pa.RecordBatch, None]:
+    async def _read(self, task: LiveOffsetRange) -> AsyncGenerator[pa.RecordBatch]:
         async with self._connection.client() as client:
             with self._deletion_is_loss():
                 for each in await self._ranges(client, task):
@@ -337,7 +337,7 @@ class _LiveSourceBase:
                     if each.is_cut_pass:
                         await _warn_of_removals(client, each)
 
-    async def _read_range(self, client: PipelineClient, task: LiveOffsetRange) -> AsyncGenerator[pa.RecordBatch, None]:
+    async def _read_range(self, client: PipelineClient, task: LiveOffsetRange) -> AsyncGenerator[pa.RecordBatch]:
         async def check(offsets: range) -> None:
             if task.from_earliest and await old_gaps.precedes(offsets):
                 return

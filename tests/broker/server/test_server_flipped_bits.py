@@ -65,7 +65,7 @@ def has_every_place(cluster):
         try:
             for name, place in product(world.names, PLACES.values()):
                 place(world.machines[name].disk)
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             return False
     return True
 

@@ -258,7 +258,7 @@ def draw_request(choose, queue):
 def publish_parts(choose, queue, options):
     try:
         data = batch.encode([b"edge"], queue=queue, partition=choose.choice([0, 1, 2, 7]), **options)
-    except (RaftqError, OverflowError, ValueError, AssertionError, TypeError):
+    except RaftqError, OverflowError, ValueError, AssertionError, TypeError:
         data = batch.encode([b"edge"], queue=queue, partition=0)
     return requests.encode_publish(requests.Publish(2, choose.choice(NUMBERS), data))
 

@@ -135,7 +135,7 @@ class _Checkout:
             yield from ((whole, Use(How.RUN, each / "conftest.py")) for each in path.parents)
         try:
             found = mentions.of_python(source, self.package_of(path))
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             yield from ((whole, used) for used in self.of_text(path, source))
             return
         if path.name == "__init__.py":

@@ -114,7 +114,7 @@ def _signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
         certificate.verify_directly_issued_by(issuer)
     except UnsupportedAlgorithm:
         return certificate.issuer == issuer.subject
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return certificate.issuer != certificate.subject  # A root has no other issuer.
 

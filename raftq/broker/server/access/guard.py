@@ -206,7 +206,7 @@ class ConnectionGuard:
         pending = self._pending[frame.stream] = _CheckedRequest()
         try:
             CHECKS[frame.kind](self, frame.body, pending)
-        except (AccessDenied, QueueNotFound):
+        except AccessDenied, QueueNotFound:
             if confirmed:
                 raise
             raise (NeedsConfirmation if confirmed is None else unconfirmed()) from None

@@ -131,6 +131,6 @@ async def _check_message(call: ServerCall, fields: ops.CheckMessage) -> ops.Entr
         return {"intact": False}
     try:
         found = group.log.batches(*where, offset, Offset(offset + 1), 1, records_damage=False)
-    except (RaftqError, OSError, UnrecordedDamageError, UnrecordedLossError):
+    except RaftqError, OSError, UnrecordedDamageError, UnrecordedLossError:
         found = []
     return {"intact": bool(found)}

@@ -78,7 +78,7 @@ async def _expected_cursors(call: ServerCall, name: str) -> list[str]:
         return []
     try:
         return await cursors_of_all_readers(call.cluster, queue)
-    except (NotLeader, NoQuorum):
+    except NotLeader, NoQuorum:
         if not queue.has_grown:
             return []
         raise NoQuorum(

@@ -105,7 +105,7 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Subscriptio
     try:
         check_reachable(call.cluster, queue, spec.name)
         return await _create_subscription(call, queue, spec, fields["start"])
-    except (Busy, NoQuorum, NotLeader):
+    except Busy, NoQuorum, NotLeader:
         # An application declares its subscriptions when it starts, also while a group is down.
         # It succeeds if every partition is known to have the subscription.
         if not await renew_if_complete(call, queue, spec):

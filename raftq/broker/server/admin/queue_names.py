@@ -31,7 +31,7 @@ def visible_prefixes(user: User, wanted: str = "") -> list[str]:
     return found
 
 
-async def _visible(call: ServerCall, names: Iterable[str]) -> AsyncGenerator[Queue, None]:
+async def _visible(call: ServerCall, names: Iterable[str]) -> AsyncGenerator[Queue]:
     for visited, name in enumerate(names, 1):
         queue = call.metadata.queue_by_name(name)
         if queue and name not in SYSTEM_QUEUES and call.request.principal.sees(name):

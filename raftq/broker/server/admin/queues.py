@@ -369,7 +369,7 @@ async def _once_active(call: ServerCall, name: str, reply: QueueReply) -> ops.Qu
 
 async def visible_after(
     call: ServerCall, after: int, among: list[Queue] | None = None, search: str = ""
-) -> AsyncGenerator[Queue, None]:
+) -> AsyncGenerator[Queue]:
     """The caller's queues with a higher id, or `among` these, whose lower-case names contain `search`.
 
     It lets other work run, because few of many may match.

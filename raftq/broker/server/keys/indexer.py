@@ -270,7 +270,7 @@ class KeyIndexer:
                     self._postponed[work] = None
                 elif self.of(work.group).step(work.key, reserve_bytes):
                     self._due[work] = None
-            except (Corrupted, OSError):
+            except Corrupted, OSError:
                 self._postponed[work] = None
         return bool(self._due)
 

@@ -136,7 +136,7 @@ class ReadKeyOperation:
         for read in reads:
             try:
                 page = await self._read(call, partition, read, reader)
-            except (Busy, ReplicaDamaged):
+            except Busy, ReplicaDamaged:
                 break
             size += _PAGE_OVERHEAD_BYTES
             for _base_offset, _log_time, data, offsets in page["batches"]:

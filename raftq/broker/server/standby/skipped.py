@@ -89,7 +89,7 @@ class SkippedOffsets:
         for partition in machine_of(group).partitions_of(queue):
             try:
                 revealed = _without_record(group, partition)
-            except (Corrupted, OSError):
+            except Corrupted, OSError:
                 revealed = []
                 self._postponed[group, queue] = None
                 self._unreadable.add((group, queue, partition.number))

@@ -13,7 +13,7 @@ def canonical_filter(text: str) -> str:
     """Return the canonical text of a filter in any JSON spelling. Raises: InvalidArgument."""
     try:
         given = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         given = None
     if not isinstance(given, dict):
         raise InvalidArgument(f"a filter must be a JSON object, not {text!r:.100}")

@@ -85,7 +85,7 @@ async def plan_retry(client: AsyncClient, flow: SeenJob) -> FlowRetry | None:
         retry = await _sort_members(client, journal, members_of(journal, plan) + found)
         retry.found = found
         return retry
-    except (MalformedTask, NewerPlan):
+    except MalformedTask, NewerPlan:
         return None  # A worker decides what becomes of such a flow.
 
 

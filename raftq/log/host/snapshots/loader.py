@@ -34,7 +34,7 @@ class SnapshotLoader:
         """Load a snapshot whose last chunk has arrived, and then finish its writer."""
         self._stepper.run(self._load_and_finish(writer))
 
-    def _load_and_finish(self, writer: SnapshotWriter) -> Generator[None, None, None]:
+    def _load_and_finish(self, writer: SnapshotWriter) -> Generator[None]:
         with closing(self._verify_and_load(writer)) as steps:
             for _ in steps:
                 yield
@@ -44,7 +44,7 @@ class SnapshotLoader:
                     return
         writer.finish()
 
-    def _verify_and_load(self, writer: SnapshotWriter) -> Generator[None, None, None]:
+    def _verify_and_load(self, writer: SnapshotWriter) -> Generator[None]:
         for _ in writer.verify():
             yield
         machine = self._group.machine

@@ -116,7 +116,7 @@ class Links(Peers):
             self.silent.discard(member.name)
             if welcome is not None and not self.is_closed:
                 self.events.check_self(welcome)  # Raises if this node turns out to be a copy.
-        except (OSError, RaftqError):
+        except OSError, RaftqError:
             return None
         finally:
             del self._probes[probe]

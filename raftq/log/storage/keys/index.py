@@ -103,7 +103,7 @@ class KeyIndex:
                 self.runs.append(run)
             else:
                 files.remove(run)
-        self._merging: Generator[int, None, None] | None = None
+        self._merging: Generator[int] | None = None
         self._first_source: KeyRun | None = None
         """The oldest run that the merge in progress reads."""
         self._last_examined = _DeadOffsets(first_retained=0, gone_count=0, removed_count=0)
@@ -289,7 +289,7 @@ class KeyIndex:
 
     def _merge(
         self, sources: list[KeyRun], first: int, gone: OffsetRangeSet, removed: OffsetRangeSet
-    ) -> Generator[int, None, None]:
+    ) -> Generator[int]:
         files = self._files
         # The result stops where its last source does, and so has the same checksum.
         draft = sources[-1]._replace(start=max(sources[0].start, first), rows=0)
@@ -388,7 +388,7 @@ def checksum_at(batch: StoredBatch, offset: int) -> int:
     header = read_header(batch.data)
     try:
         single = Batch(batch.data, header).single(offset - batch.base_offset)
-    except (NotInstalled, ProtocolError):
+    except NotInstalled, ProtocolError:
         return header.checksum
     return read_header(single).checksum
 

@@ -154,7 +154,7 @@ class PartitionIndexer:
                 reading.bodies.append(bytes(message.body))
             except OffsetOutOfRange as error:
                 reading.errors.append(error)
-            except (StopAsyncIteration, TimeoutError):
+            except StopAsyncIteration, TimeoutError:
                 return
 
     def _check(self, reading: _Reading) -> None:

@@ -31,7 +31,7 @@ class _QueuesOfSplit(NamedTuple):
 
     async def read(
         self, client: PartitionClient | None, resume: Mapping[QueuePartition, int], /
-    ) -> AsyncGenerator[Window, None]:
+    ) -> AsyncGenerator[Window]:
         async with aclosing(self.split.read(client, resume)) as windows:
             async for window in windows:
                 own = {

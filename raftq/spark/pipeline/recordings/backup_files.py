@@ -43,7 +43,7 @@ class _BackupSplit(NamedTuple):
 
     async def read(
         self, _client: PartitionClient | None, resume: Mapping[QueuePartition, int]
-    ) -> AsyncGenerator[Window, None]:
+    ) -> AsyncGenerator[Window]:
         repository, number = self.location.open(), Partition(self.place.partition)
         for piece in self.pieces:
             if piece.stop <= resume.get(self.key, 0):

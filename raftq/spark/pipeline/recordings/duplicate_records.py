@@ -112,7 +112,7 @@ def read_replica(planned: PlannedReplica) -> dict[tuple[int, int], DuplicateReco
             planned.directory, planned.replica, start=starts[-1], stop=planned.replica.last_index
         )
         _, machine = deque(states, maxlen=1).pop()  # Only the last state is wanted.
-    except (Corrupted, FileNotFoundError):
+    except Corrupted, FileNotFoundError:
         return {}  # A running node may replace a snapshot while it is read.
     return {(queue, partition): read_machine(machine, queue, partition) for queue, partition, _ in machine.partitions()}
 

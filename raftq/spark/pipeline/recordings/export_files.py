@@ -240,7 +240,7 @@ class ExportedPartition(NamedTuple):
 
     async def read(
         self, _client: PartitionClient | None, resume: Mapping[QueuePartition, int]
-    ) -> AsyncGenerator[Window, None]:
+    ) -> AsyncGenerator[Window]:
         for part in self.parts:
             if part.stop <= resume[self.key]:
                 continue

@@ -44,7 +44,7 @@ class LivePartition(NamedTuple):
         client: PartitionClient | None,
         resume: Mapping[tuple[str, int], int],
         removed_since: list[tuple[int, int]] | None = None,
-    ) -> AsyncGenerator[dict[tuple[str, int], list[pa.RecordBatch]], None]:
+    ) -> AsyncGenerator[dict[tuple[str, int], list[pa.RecordBatch]]]:
         """Yield the messages. `removed_since` gets the further ranges that are left out, and are no gap."""
         assert client is not None
         start = resume.get(self.key, self.held.start)
@@ -56,7 +56,7 @@ class LivePartition(NamedTuple):
 
     async def _stretches(
         self, client: PartitionClient, start: int, removed_since: list[tuple[int, int]]
-    ) -> AsyncGenerator[Stretch, None]:
+    ) -> AsyncGenerator[Stretch]:
         planned = client.stretches(self.queue, self.partition, range(start, self.held.stop))
         async with aclosing(planned):
             async for stretch in planned:

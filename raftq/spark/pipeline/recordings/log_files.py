@@ -127,7 +127,7 @@ class GroupSplit(NamedTuple):
 
     async def read(
         self, _client: PartitionClient | None, resume: Mapping[QueuePartition, int]
-    ) -> AsyncGenerator[Window, None]:
+    ) -> AsyncGenerator[Window]:
         batches = self._batches(resume)
         while True:
             window: dict[QueuePartition, list[StoredBatch]] = {}

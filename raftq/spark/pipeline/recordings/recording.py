@@ -72,9 +72,7 @@ class InputSplit(Protocol):
     def weight(self) -> int:
         """Its size, relative to the other splits of the recording."""
 
-    def read(
-        self, client: PartitionClient | None, resume: Mapping[QueuePartition, int], /
-    ) -> AsyncGenerator[Window, None]:
+    def read(self, client: PartitionClient | None, resume: Mapping[QueuePartition, int], /) -> AsyncGenerator[Window]:
         """Its messages. Those before the offsets in `resume` may be left out."""
 
 
@@ -164,7 +162,7 @@ class RecordingCursor:
         self._is_live = recording.connection is not None
         self._client = client
 
-    async def read(self, split: InputSplit) -> AsyncGenerator[Window, None]:
+    async def read(self, split: InputSplit) -> AsyncGenerator[Window]:
         known = {key: offsets for key, offsets in split.offsets.items() if offsets is not None}
         self._opened |= known
         for key, offsets in known.items():
@@ -197,7 +195,7 @@ class RecordingCursor:
             if offsets and (key not in self.positions or key in self._interrupted)
         }
 
-    def _windows(self, split: InputSplit) -> AsyncGenerator[Window, None]:
+    def _windows(self, split: InputSplit) -> AsyncGenerator[Window]:
         resume = dict(self.positions)
         if isinstance(split, LivePartition):
             return split.read(self._client, resume, self.removed_since.setdefault(split.key, []))

@@ -212,7 +212,7 @@ class _TaskAttempt:
 
 async def _stored_blocks(
     client: PipelineClient, queue: QueueInfo, partition: int, offsets: range
-) -> AsyncGenerator[pa.RecordBatch, None]:
+) -> AsyncGenerator[pa.RecordBatch]:
     """Read stored messages, including removed ones that are still stored, because rows are matched with those too."""
     async with aclosing(client.raw_batches(queue, partition, offsets)) as responses:
         async for response in responses:
