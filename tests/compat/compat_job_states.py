@@ -155,7 +155,9 @@ class Readers:
         waiting.messages = stored
         job_id, receipt = cluster.JobId.parse(JOB), SimpleNamespace(duplicate=False)
         facts = {"task_name": "add", "keeps_result": True, "is_remote": False, "application": None}
-        return cluster.ClusterJob(stored, stored, waiting, job_id, receipt, call_id=CALL, **facts)
+        job = cluster.ClusterJob(stored, stored, waiting, job_id, receipt, call_id=CALL, **facts)
+        job._is_latest_copy = True  # The queue holds no copy, and the stand-in cannot be searched.
+        return job
 
     async def status(self, status, records):
         found = await self._tracker(status, records).status()

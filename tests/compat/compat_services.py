@@ -208,8 +208,9 @@ def services(level):
     return {name: pair for first in added if first <= level for name, pair in added[first].items()}
 
 
-def use(east_url, west_url, root, level):
+def use(east_url, west_url, root, level, without=()):
     asyncio.run(compat_features.use(east_url))
     with Site(east_url, west_url, root) as site:
         for name, (fill, check) in services(level).items():
-            check(site, name, fill(site, name))
+            if name not in without:
+                check(site, name, fill(site, name))

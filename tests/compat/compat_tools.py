@@ -146,7 +146,7 @@ def archive(site):
     assert [each["what"] for each in events] == ["published", "delivered", "acknowledged"]
 
 
-def use(east_url, west_url, root):
+def use(east_url, west_url, root, without=()):
     notes = json.loads((root / "notes.json").read_text())
     with Site(east_url, west_url, root) as site:
         copy_whole_queues(site, notes)
@@ -155,7 +155,7 @@ def use(east_url, west_url, root):
         receive_through_the_gateway(site)
         archive(site)
         check_copy(site.east, notes, [b"added"])
-    compat_services.use(east_url, west_url, root, LAST_LEVEL)
+    compat_services.use(east_url, west_url, root, LAST_LEVEL, without)
 
 
 if __name__ == "__main__":

@@ -38,5 +38,6 @@ def test_released_tools_work_against_used_current_nodes(release, tmp_path):
 def test_current_tools_work_against_used_released_nodes(release, tmp_path):
     with released_clusters(release, tmp_path, ("-c", compat_aged.SMALL_FILES)) as (east, west):
         compat_tools.fill(east.url, tmp_path)
-        compat_tools.use(east.url, west.url, tmp_path)
+        # Below feature level 10, a schedule is unknown until its first tick.
+        compat_tools.use(east.url, west.url, tmp_path, without={"schedules"})
         assert levels(east, "n1") == {LAST_LEVEL}

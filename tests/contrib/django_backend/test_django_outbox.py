@@ -32,7 +32,7 @@ from support.withheld_quorum import CONTENT, check_waits_for_quorum
 
 import raftq
 from raftq.contrib.django import declared
-from raftq.contrib.django.api import TaskResultDoesNotExist, base, signals
+from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base, signals
 from raftq.contrib.django.encryption import RecordEncryption
 from raftq.contrib.django.enqueueing import OutgoingTask
 from raftq.contrib.django.log_records import LogRecords
@@ -62,7 +62,7 @@ def send_mail():
 
 
 def with_session(function):
-    return wraps(function)(lambda *args: function("session", *args))
+    return wraps(function)(lambda *args, **kwargs: function("session", *args, **kwargs))
 
 
 @base.task
@@ -358,11 +358,13 @@ def test_a_row_that_is_sent_twice_is_delivered_once(with_outbox, stored, options
     assert not rows.exists()
 
 
-def test_a_dedup_id_follows_its_argument_through_a_decorator(with_outbox, stored):
+def test_a_dedup_id_follows_its_argument_through_a_decorator(with_outbox, client, prefix):
     with with_outbox(tasks={greet.module_path: {"dedup_id": "{user}"}}):
+        with pytest.raises(InvalidTask, match="Pass them by keyword"):
+            greet.enqueue(1, "hello")
         for user in (1, 2, 1):
-            greet.enqueue(user, "hello")
-    assert stored() == [1, "hello", 2, "hello"]
+            greet.enqueue(user=user, template="hello")
+    assert client.describe_queue(prefix + "default").ready == 2
 
 
 def test_a_purged_task_gives_way_to_the_next_call_and_not_to_its_own_row(with_outbox, client, prefix, stored):
@@ -450,7 +452,7 @@ def test_relaying_ends_although_waiting_rows_are_due_again(with_outbox, monkeypa
         assert [relaying.relay_due_rows(), relaying.relay_due_rows()] == [True, False]
 
 
-@pytest.mark.parametrize("spoil", [lambda _: b"malformed", lambda body: body + b" " * 2000])
+@pytest.mark.parametrize("spoil", [lambda _: b"malformed", lambda body: body.replace(b"a1", b"a1" * 1000)])
 def test_a_key_goes_on_without_a_row_that_cannot_be_sent(with_outbox, stored, spoil):
     with with_outbox(**keyed_by_first_letter(ordering="key", max_message_bytes=1024)):
         with outage():
