@@ -23,10 +23,13 @@ def test_the_pins_are_names_and_versions_that_satisfy_the_project():
     assert [line for line in lines if not re.fullmatch(r"[a-z0-9-]+==[\w.]+", line)] == []
     pins = dict(line.split("==") for line in lines)
     project = install.read_project()
+    pinned_python = (install.ROOT / ".python-version").read_text().strip()
     declared = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
     for extra in install.EXTRAS:
         declared += project["project"]["optional-dependencies"][extra]
     for requirement in map(Requirement, [*declared, *install.INSTALL_TOOLS]):
+        if requirement.marker and not requirement.marker.evaluate({"python_version": pinned_python}):
+            continue
         pinned = pins.get(canonicalize_name(requirement.name), "0")
         assert pinned != "0", f"{requirement} has no pin; run tools/setup --update-pins"
         assert pinned in requirement.specifier, f"{requirement}: run tools/setup --update-pins"

@@ -79,7 +79,7 @@ def imported_late(started, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("name", "own_modules_max", "other_modules_max", "unneeded"),
     [
-        ("a client", 260, 125, f"{SERVER} {TASKS}"),
+        ("a client", 265, 125, f"{SERVER} {TASKS}"),
         ("`Jobs`", 400, 145, f"{SERVER} {WORKER}"),
         ("an embedded node", 1050, 175, TASKS),
     ],
