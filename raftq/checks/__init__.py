@@ -16,6 +16,7 @@
     report        the result, as text and as JSON
     remedies      writes the shell commands
     thresholds    when something becomes a risk
+    update_losses what a change of a queue's options would destroy, for the question before it
 
 A rule yields a `Risk` for each fault that it finds, and raises `Unknown` if it cannot see everything.
 """

@@ -16,6 +16,15 @@ def words(markup):
     return html.unescape(re.sub(r"(<[^>]*>|\s)+", " ", markup))
 
 
+def fields_of(page):
+    markup, fields = page.rpartition("<form")[2], {}
+    for tag in re.findall("<input[^>]*>", markup):
+        given = dict(re.findall(r'(\w+)="(.*?)"', tag))
+        if given.get("type") != "checkbox" or " checked" in tag:
+            fields[given["name"]] = html.unescape(given.get("value", ""))
+    return fields | dict(re.findall(r'<select name="(\w+)".*?value="(\w+)" selected', markup))
+
+
 class Visitor:
     """An HTTP client that keeps cookies and the last page's CSRF token."""
 
@@ -37,8 +46,15 @@ class Visitor:
     def get(self, path):
         return self.request("GET", path)
 
-    def post(self, path, headers=None, **fields):
+    def submit(self, path, headers=None, **fields):
         return self.request("POST", path, urlencode({"csrf": self.csrf, **fields}), headers)
+
+    def post(self, path, headers=None, **fields):
+        """Submit a form, and answer its question, if it has one, with yes."""
+        response = self.submit(path, headers, **fields)
+        if 'id="question"' in response.text:
+            return self.submit(path, headers, **fields_of(response.text))
+        return response
 
     def log_in(self, **fields):
         self.get("/ui/login")
@@ -59,12 +75,7 @@ class Visitor:
 
     def form(self, path):
         """The fields that a browser would submit from the page's last form, unedited."""
-        markup, fields = self.get(path).text.rpartition("<form")[2], {}
-        for tag in re.findall("<input[^>]*>", markup):
-            given = dict(re.findall(r'(\w+)="(.*?)"', tag))
-            if given.get("type") != "checkbox" or " checked" in tag:
-                fields[given["name"]] = html.unescape(given.get("value", ""))
-        return fields | dict(re.findall(r'<select name="(\w+)">.*?value="(\w+)" selected', markup))
+        return fields_of(self.get(path).text)
 
     def do(self, path, **fields):
         """Submit a form that must succeed, and return where it leads."""

@@ -98,19 +98,19 @@ def connect(endpoint, key="dummy", secret="dummy", *, query=False, **options):
 class Site:
     """Servers on a background event loop."""
 
-    def __init__(self, data, **options):
+    def __init__(self, data, nodes=1, **options):
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
         self._stack = AsyncExitStack()
-        self.cluster = self._enter(Cluster(1, data=data, groups=2, **options))
+        self.cluster = self._enter(Cluster(nodes, data=data, groups=2, **options))
         self.url = self.cluster.url
 
-    def _run(self, coroutine):
+    def run(self, coroutine):
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def _enter(self, context):
-        return self._run(self._stack.enter_async_context(context))
+        return self.run(self._stack.enter_async_context(context))
 
     def gateway(self, **settings):
         return self._enter(serving(Settings(url=self.url, port=0, **settings)))
@@ -121,7 +121,7 @@ class Site:
         return client
 
     def close(self):
-        self._run(self._stack.aclose())
+        self.run(self._stack.aclose())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()

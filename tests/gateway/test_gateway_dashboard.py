@@ -404,8 +404,8 @@ def test_a_visit_in_chromium(site, name, page):
     page.click("summary:has(time)")
     assert page.inner_text("pre") == MARKUP
     page.wait_for_load_state()
-    page.once("dialog", lambda dialog: dialog.accept())
     page.click("text=Redrive all")
+    page.click("#question button")
     page.wait_for_selector("text=Redrove 1 message.")
 
     page.click("text=Message history")

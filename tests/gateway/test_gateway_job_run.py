@@ -61,7 +61,7 @@ def test_the_command(shop):
 def test_the_buttons(shop):
     visitor = Visitor(shop.site.gateway())
     for path in ("/ui/jobs", f"/ui/jobs/job?id={shop.retrying[0].id}"):
-        assert re.search('/run" data-confirm="Run ', visitor.get(path).text)
+        assert '/run">' in visitor.get(path).text
     assert "Run now" in visitor.read(f"/ui/jobs/job?id={shop.behind.id}")
     page = visitor.read(visitor.do("/ui/jobs/job/run", id=shop.behind.id))
     assert re.search("Made 1 job ready.* earlier job of its key", page)

@@ -102,7 +102,7 @@ def test_the_dashboard_edits_and_pauses(site, name):
     assert policy_of(site, name) == {"paused": True, "delivery_limit": 3, "delivery_rate": 10}
     assert "Resume this subscription" in visitor.read(f"{page}?subscription=billing")
     overview = visitor.read(f"/ui/queues/{name}?subscription=billing")
-    assert "Pause deliveries" in overview
+    assert "Resume billing Pause all subscriptions" in overview
     assert "Its options" in overview
     assert visitor.post(f"{page}/resume", subscription="billing").status == 303
     assert "paused" not in policy_of(site, name)

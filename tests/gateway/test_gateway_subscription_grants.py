@@ -63,12 +63,12 @@ ROUTES = {
     ("POST", 303, 403, 403): """QUEUE/subscription/options QUEUE/subscription/pause QUEUE/subscription/resume
         QUEUE/subscription/skip QUEUE/subscription/redeliver QUEUE/redrive QUEUE/purge""",
     ("POST", 403, 403, 403): """/ui/create QUEUE/edit QUEUE/pause QUEUE/resume QUEUE/promote
-        QUEUE/delete QUEUE/send QUEUE/cancel QUEUE/move/one /ui/jobs/retry /ui/jobs/cancel
+        QUEUE/delete QUEUE/send QUEUE/cancel QUEUE/move QUEUE/move/one /ui/jobs/retry /ui/jobs/cancel
         /ui/jobs/run /ui/jobs/job/run /ui/jobs/job/abort
         /ui/jobs/job/retry /ui/jobs/job/cancel /ui/users USER/delete USER/grant USER/revoke
         USER/password USER/tokens USER/tokens/revoke USER/keys USER/keys/delete""",
     ("POST", 400, 403, 403): "QUEUE/subscription/seek QUEUE/subscription/seek/preview",
-    ("POST", 400, 400, 400): "QUEUE/move QUEUE/move/cancel",
+    ("POST", 400, 400, 400): "QUEUE/move/cancel",
 }
 """By method, and by the status for the user's subscription, for another, and for none."""
 OF_THE_LOGIN = {("POST", "/ui/login"), ("POST", "/ui/logout"), ("POST", "/ui/account")}

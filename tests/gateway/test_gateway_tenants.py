@@ -101,7 +101,7 @@ class TenantSite:
         async def scrape():
             return (await metrics_page(self.site.cluster.nodes["n1"]._runtime._node)()).body
 
-        return self.site._run(scrape())
+        return self.site.run(scrape())
 
     def user(self, name, *patterns):
         self.admin.create_user(name)

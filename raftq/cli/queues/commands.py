@@ -15,6 +15,7 @@ from raftq.base.text.durations import rounded_duration
 from raftq.base.text.parsing import exact_duration, exact_size
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
+from raftq.checks.update_losses import update_losses
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App, takes
 from raftq.cli.framework.options import (
@@ -31,6 +32,7 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import (
     iso,
     print_json,
+    print_note,
     print_result,
     print_text,
     printing_client_warnings,
@@ -59,7 +61,7 @@ from raftq.client.results import (
     QueueDescription,
     QueueSummary,
 )
-from raftq.errors import QueueExists, QueueNotEmpty
+from raftq.errors import InvalidArgument, QueueExists, QueueNotEmpty
 
 app = App(help="Create, inspect, update, pause, move, promote and delete queues.")
 app.command("at")(past.at)
@@ -105,9 +107,16 @@ def create(
 @app.command()
 @takes(UPDATE_FLAGS)
 def update(
-    name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False, **options: Any
+    name: QueueArgument,
+    yes: YesOption = False,
+    servers: ServerOptions = DEFAULT_SERVERS,
+    as_json: JsonOption = False,
+    **options: Any,
 ) -> None:
     """Change the given options of a queue and keep the others.
+
+    It asks before a change that can delete messages, such as a shorter retention, or that is final, such as more
+    partitions. Without a terminal, or with --json, such a change needs --yes.
 
     ```
     raftq queue update orders --visibility-timeout 2m
@@ -118,8 +127,30 @@ def update(
     changes = given(options)
     if not changes:
         raise typer.BadParameter("no option to change was given; see raftq queue update --help")
-    changed = with_client(servers, lambda client: client.update_queue(name, **changes))
-    _show_summary(changed, "updated", as_json=as_json)
+
+    async def plan(client: AsyncClient) -> tuple[int, list[str]]:
+        queue = await client.get_queue(name)
+        return queue.id, await update_losses(client, queue, changes)
+
+    queue_id, losses = (0, []) if yes else with_client(servers, plan)
+    if losses:
+        _confirm_update(name, losses, as_json=as_json)
+
+    async def work(client: AsyncClient) -> QueueSummary:
+        if losses and (await client.get_queue(name)).id != queue_id:
+            raise InvalidArgument(f"queue {name!r} was deleted and created again meanwhile; nothing was changed")
+        return await client.update_queue(name, **changes)
+
+    _show_summary(with_client(servers, work), "updated", as_json=as_json)
+
+
+def _confirm_update(name: str, losses: list[str], *, as_json: bool) -> None:
+    if as_json or not deletion.can_ask():
+        raise InvalidArgument(f"queue {name!r} was not changed. {' '.join(losses)} Confirm with --yes")
+    for each in losses:
+        print_note(each)
+    if not typer.confirm(f"Update {name}?", err=True):
+        raise InvalidArgument("not confirmed; nothing was changed")
 
 
 @app.command("list")

@@ -53,7 +53,7 @@ class ChosenMessages:
             QueueNotFound: The queue does not exist.
             UnsupportedVersion: The cluster is below feature level 10.
         """
-        return await _Change(self._router, self._seconds, ops.SKIP, name, subscription).run(receipts)
+        return await MessageChange(self._router, self._seconds, ops.SKIP, name, subscription).run(receipts)
 
     async def redeliver(
         self,
@@ -81,10 +81,10 @@ class ChosenMessages:
             QueueNotFound: The queue does not exist.
             UnsupportedVersion: The cluster is below feature level 10.
         """
-        return await _Change(self._router, self._seconds, ops.REDELIVER, name, subscription).run(receipts)
+        return await MessageChange(self._router, self._seconds, ops.REDELIVER, name, subscription).run(receipts)
 
 
-class _Change:
+class MessageChange:
     """The requests of one call."""
 
     def __init__(
@@ -101,12 +101,12 @@ class _Change:
         self._name = check_queue_name(name)
         self._subscription = check_subscription(subscription)
 
-    async def run(self, receipts: Receipt | Iterable[NamedMessage]) -> ChangedMessages:
+    async def run(self, receipts: Receipt | Iterable[NamedMessage], queue_id: int | None = None) -> ChangedMessages:
         references = read_references(receipts)
         check_positions(references)
         queue = await self._router.recent_queue(self._name, self._seconds)
         located = await locate(self._router, self._seconds, self._name, references)
-        if located.queue_id not in {None, queue.id}:
+        if not {located.queue_id, queue_id} <= {None, queue.id}:
             raise QueueNotFound(f"queue {self._name!r} was deleted and recreated")
         by_partition = defaultdict(list)
         for position in dict.fromkeys(filter(None, located.positions)):

@@ -4,14 +4,19 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from raftq.base.levels import Rule
+from raftq.base.message_outcomes import MessageOutcome
 from raftq.base.wire import operations as ops
+from raftq.client.administration import older_clusters
+from raftq.client.administration.chosen_messages import MessageChange
 from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.administration.listings import list_names, list_stats
+from raftq.client.administration.positions import NamedMessage
 from raftq.client.administration.queues import list_known_queues
 from raftq.client.administration.stats import QueueStats, with_dead_letter_depth
 from raftq.client.client import BaseClient
 from raftq.client.internal.originals import Original, find_original
 from raftq.client.lifetime import announce_outages
+from raftq.client.options import read_queue_options
 from raftq.client.results import Listing, QueueSummary
 from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.routing import Router
@@ -68,6 +73,26 @@ class ControlRequests:
             # A node of the last release cannot compare, so only the caller's look at the queue protects it.
             await self.call(ops.UPDATE_QUEUE(name=name, config=options))
         self._router.forget(name)
+
+    async def update_with_labels(self, name: str, options: dict[str, Any], labels: dict[str, str | None]) -> None:
+        """Change options and labels, also reserved ones, in one step. None removes a label."""
+        with older_clusters.explaining_newer_options():
+            config = read_queue_options(options) | {"labels": labels}
+            await older_clusters.update_merging_labels(self._router, name, config, self._seconds)
+        self._router.forget(name)
+
+    async def change_message(
+        self,
+        operation: ops.Operation[..., Any, ops.MessageOutcomes],
+        name: str,
+        subscription: str,
+        message: NamedMessage,
+        *,
+        queue_id: int,
+    ) -> MessageOutcome:
+        """Skip or redeliver a message, but only in the queue with this id."""
+        change = MessageChange(self._router, self._seconds, operation, name, subscription)
+        return (await change.run([message], queue_id)).outcomes[0]
 
     async def known_queues(self) -> Listing[QueueSummary]:
         """Return the queues that a node knows of. Unlike `list_queues`, it marks a list that may not be complete."""

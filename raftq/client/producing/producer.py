@@ -152,6 +152,8 @@ class Producer:
         self._ended: RaftqError | None = None
         self.keep_open: object = None
         """Keeps the client's connections open while the program holds only this producer."""
+        self.keyless_partition: Partition | None = None
+        """Internal: if it is set before `start`, the only partition for messages without a key."""
         self._thread = 0
         self._loop: asyncio.AbstractEventLoop
         """Set on opening."""
@@ -597,7 +599,8 @@ class Producer:
             send_queue.compression = known.compression
         self._max_message_bytes = known.max_message_bytes
         self._full = full_at(known.config, len(known.groups))
-        self._keyless = known.keyless_partitions(dead, len(self._send_queues))
+        only = self.keyless_partition
+        self._keyless = known.keyless_partitions(dead, len(self._send_queues)) if only is None else [only]
 
     def _refresh_metadata(self, now: int) -> None:
         """Start a refresh. `_follow_metadata` applies its result."""

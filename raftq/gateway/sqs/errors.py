@@ -60,8 +60,11 @@ _TOKEN: Final = re.compile(r"[!-~]{1,128}")
 class SqsError(Exception):
     """An error response. `name` is the error's shape in the service model."""
 
-    def __init__(self, name: str, message: str) -> None:
+    def __init__(self, name: str, message: str, *, parameter: str = "", reason: str = "") -> None:
         super().__init__(message[:1000])
+        self.parameter = parameter
+        self.reason = reason
+        """What is wrong with the `parameter`, if the error is about one."""
         self.name = name
         self.code = _QUERY_CODES.get(name, name)
         self.status = _STATUS.get(name, 400)
@@ -83,15 +86,18 @@ def invalid(message: str) -> SqsError:
 
 def invalid_value(parameter: str, value: object, reason: str) -> SqsError:
     """Return an `InvalidParameterValue` error in AWS's wording, because some clients match the reason."""
-    return invalid(f"Value {value!s:.600} for parameter {parameter} is invalid. Reason: {reason}")
+    message = f"Value {value!s:.600} for parameter {parameter} is invalid. Reason: {reason}"
+    return SqsError("InvalidParameterValue", message, parameter=parameter, reason=reason)
 
 
 def bad_attribute(name: str, reason: str) -> SqsError:
-    return SqsError("InvalidAttributeValue", f"Invalid value for the parameter {name}. Reason: {reason}")
+    message = f"Invalid value for the parameter {name}. Reason: {reason}"
+    return SqsError("InvalidAttributeValue", message, parameter=name, reason=reason)
 
 
 def missing(parameter: str) -> SqsError:
-    return SqsError("MissingParameter", f"The request must contain the parameter {parameter}.")
+    message = f"The request must contain the parameter {parameter}."
+    return SqsError("MissingParameter", message, parameter=parameter, reason="It needs a value.")
 
 
 def check_range(name: str, value: int | None, low: int, high: int) -> None:

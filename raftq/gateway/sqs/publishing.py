@@ -155,7 +155,7 @@ class _RoundSender:
         outcomes: list[Published]
         try:
             outcomes = list(
-                await first.client.send_many(first.queue.name, bodies, acks="quorum", **_options_of(messages))
+                await first.client.send_many(first.queue.name, bodies, acks="quorum", **send_options(messages))
             )
         except RaftqError as error:
             outcomes = _outcomes_in(error, len(messages))
@@ -180,7 +180,7 @@ async def _publish_alone(sending: _SendRound) -> list[Published]:
     client, queue, messages = sending
     bodies = [message.body for message in messages]
     try:
-        return list(await publish_bodies(client, queue, bodies, **_options_of(messages)))
+        return list(await publish_bodies(client, queue, bodies, **send_options(messages)))
     except RaftqError as error:
         return _outcomes_in(error, len(messages))
 
@@ -189,7 +189,7 @@ def _outcomes_in(error: RaftqError, count: int) -> list[Published]:
     return [error.by_position.get(position, error) for position in range(count)]
 
 
-def _options_of(messages: Sequence[OutgoingMessage]) -> dict[str, Any]:
+def send_options(messages: Sequence[OutgoingMessage]) -> dict[str, Any]:
     """The arguments of `send_many`, without the columns that no message uses."""
     columns: dict[str, list[Any]] = {
         "keys": [each.key for each in messages],

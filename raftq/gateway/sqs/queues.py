@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raftq import AsyncClient
 from raftq.base.filters import Filter, encode_filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.labels import OwnLabels, check_user_labels, user_labels
@@ -18,6 +19,7 @@ from raftq.base.observability.logs import logger
 from raftq.base.reserved_names import SQS_CREATED_LABEL, SQS_LABEL_PREFIX
 from raftq.base.security.permissions import User, names_subscription
 from raftq.base.text.commands import raftq_command
+from raftq.client.internal.requests import ControlRequests
 from raftq.client.internal.results import require_complete
 from raftq.errors import InvalidArgument, QueueExists, QueueNotEmpty, QueueNotFound
 from raftq.gateway.listing import queue_names
@@ -54,6 +56,15 @@ class _CreateQueueRequest(RequestShape):
 
 
 async def create_queue(call: SqsCall, request: _CreateQueueRequest) -> Json:
+    return await _declare(call, request, {})
+
+
+async def create_with_options(call: SqsCall, name: str, given: dict[str, str], options: Mapping[str, Any]) -> None:
+    """Do as CreateQueue does, and in the same step give the queue options for which SQS has no attribute."""
+    await _declare(call, _CreateQueueRequest(name, given), options)
+
+
+async def _declare(call: SqsCall, request: _CreateQueueRequest, further: Mapping[str, Any]) -> Json:
     name = request.queue_name
     if subscriptions.SEPARATOR in name:
         return await _subscribe(call, request)
@@ -74,7 +85,7 @@ async def create_queue(call: SqsCall, request: _CreateQueueRequest) -> Json:
     except QueueNotFound:
         is_new = True
         with suppress(QueueExists):
-            await _create(call, request, values, is_fifo=is_fifo)
+            await _create(call, request, values, further, is_fifo=is_fifo)
         queue = await call.queue(name)
     # Wait until no gateway caches a deleted queue of this name, with its DeduplicationScope.
     await scopes.outlast_predecessor(queue)
@@ -153,7 +164,9 @@ async def _require_same_filter(call: SqsCall, names: subscriptions.SubscriptionN
         raise _exists_with_other(filter_policy.POLICY)
 
 
-async def _create(call: SqsCall, request: _CreateQueueRequest, values: dict[str, str], *, is_fifo: bool) -> None:
+async def _create(
+    call: SqsCall, request: _CreateQueueRequest, values: dict[str, str], further: Mapping[str, Any], *, is_fifo: bool
+) -> None:
     name, settings = request.queue_name, call.settings
     defaults = {"MessageRetentionPeriod": str(attributes.DEFAULT_RETENTION), redrive.POLICY: ""}
     if settings.encrypt_by_default and settings.has_key(name):
@@ -179,7 +192,7 @@ async def _create(call: SqsCall, request: _CreateQueueRequest, values: dict[str,
         options["max_message_bytes"] = size
         await sse.prepare_targets(call, options["dead_letter_queue"], size, is_marked=is_marked)
     options["labels"] = OwnLabels(labels | request.tags)
-    await call.client.create_queue(name, semantics="sqs", **options)
+    await call.client.create_queue(name, semantics="sqs", **options, **further)
     call.cache.clear()
 
 
@@ -313,6 +326,22 @@ async def set_queue_attributes(call: SqsCall, request: _SetAttributesRequest) ->
     has_room = max(len({*each, scopes.CHANGED_LABEL}) for each in (kept, queue.labels)) <= MAX_LABELS
     await scopes.set_labels(call, queue, labels, has_room=has_room)
     await permissions.grant(call, queue.name, grants)
+
+
+async def set_with_options(call: SqsCall, queue: SqsQueue, given: dict[str, str], options: Mapping[str, Any]) -> None:
+    """Change attributes, and options for which SQS has none, all or nothing. Not for a Policy or DeduplicationScope."""
+    values = attributes.normalize(given, is_fifo=queue.is_fifo, is_new=False)
+    labels = attributes.labels_for(call, queue, values) | {_MODIFIED: str(int(time.time()))}
+    changed = await _changed_options(call, queue, values)
+    assert isinstance(call.client, AsyncClient), "a federation changes options and labels in several steps"
+    await ControlRequests(call.client).update_with_labels(queue.name, {**changed, **options}, labels)
+
+
+async def checked_options(call: SqsCall, queue: SqsQueue, given: dict[str, str]) -> dict[str, Any]:
+    """Validate attributes, and return the options that they stand for. It changes nothing."""
+    values = attributes.normalize(given, is_fifo=queue.is_fifo, is_new=False)
+    target = await redrive.target_of(call, queue.name, values.get(redrive.POLICY, ""), is_fifo=queue.is_fifo)
+    return attributes.options_for(values, target)
 
 
 async def _changed_options(call: SqsCall, queue: SqsQueue, values: dict[str, str]) -> dict[str, Any]:

@@ -4,6 +4,8 @@
     sessions        a client with the visitor's own credentials
     visit           the context of one request, including the gateway's SQS operations
     forms           parameters and CSRF protection
+    questions       what is asked before an action that cannot be undone
+    refusals        which field of a refused form is wrong
     page_memory     the memory in which pages read messages
     rendering       templates and security headers
 
@@ -18,7 +20,8 @@
 
     queue_settings  the names, units and form fields of queue options
     queue_forms     create, edit, purge and delete queues
-    messages        list, search, find and send messages
+    messages        list, search, find and cancel messages
+    sending         sends a message, once
     browse          reads a subscription's messages without delivering them
     filter_marker   which finished messages a subscription's filter had left out
     matching        whether a message contains a text

@@ -4,7 +4,7 @@ A queue's own dead letters are redriven in place. A separate dead-letter queue i
 """
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from urllib.parse import parse_qsl
 
 from raftq import DeadLetter
@@ -16,6 +16,7 @@ from raftq.gateway.sqs.moves import HISTORY
 from raftq.gateway.ui import pages, single_redrive
 from raftq.gateway.ui.browse import PAGE_BYTES, PeekedMessage, SearchPosition
 from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.refusals import blaming
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.jobs.calls.flows.advice import flows_of_dead
@@ -50,10 +51,9 @@ async def page(visit: Visit, params: Params) -> Context:
             offset = found[-1].offset
     size = _page_length(letters)
     return context | {
-        "queue_id": description.id,
         "letters": await with_member_errors(client, name, letters[:size]),
         "has_more": len(letters) > size,
-        "target": None if context["lost_target"] else description.config.get("dead_letter_queue"),
+        "forwarded_to": None if context["lost_target"] else description.config.get("dead_letter_queue"),
         "redriven": integer(params, "redriven"),
         "redriven_flows": integer(params, "flows"),
     }
@@ -106,7 +106,6 @@ async def redrive(visit: Visit, params: Params) -> str:
     if offsets is None and "all" not in params:
         raise InvalidArgument("give the partition and offset of a dead letter, or `all`")
     name, subscription = params["name"], params.get("subscription", DEFAULT_SUBSCRIPTION)
-    await visit.require_same_queue(name, integer(params, "queue_id"))
     origin = DeadLetterOrigin(name, subscription)
     flows = await flows_of_dead(visit.client, origin, positions=offsets)
     done = await visit.client.redrive(name, subscription=subscription, offsets=offsets)
@@ -119,7 +118,6 @@ async def move_one(visit: Visit, params: Params) -> str:
     if partition is None or offset is None:
         raise InvalidArgument("give the partition and offset of a message")
     subscription, position = (params.get("subscription", DEFAULT_SUBSCRIPTION), SearchPosition(partition, offset))
-    await visit.require_same_queue(params["name"], integer(params, "queue_id"))
     count = await single_redrive.redrive(visit, params["name"], subscription, position)
     return _after_redrive(params, count)
 
@@ -133,12 +131,13 @@ async def moves(visit: Visit, params: Params) -> Context:
 
 async def start_move(visit: Visit, params: Params) -> str:
     destination = params.get("destination", "").strip()
-    await visit.sqs(
-        "StartMessageMoveTask",
-        SourceArn=visit.call.arn(params["name"]),
-        DestinationArn=visit.call.arn(destination) if destination else None,
-        MaxNumberOfMessagesPerSecond=integer(params, "rate"),
-    )
+    with blaming("destination") if destination else nullcontext():
+        await visit.sqs(
+            "StartMessageMoveTask",
+            SourceArn=visit.call.arn(params["name"]),
+            DestinationArn=visit.call.arn(destination) if destination else None,
+            MaxNumberOfMessagesPerSecond=integer(params, "rate"),
+        )
     return queue_url(params["name"], "move")
 
 

@@ -10,8 +10,11 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
 from raftq.base.limits import KIB
+from raftq.base.text.display import in_quotes, shortened
+from raftq.base.text.parsing import exact_size
 from raftq.errors import InvalidArgument
 from raftq.gateway.memory import MemoryClaim, overloaded
+from raftq.gateway.ui.refusals import WrongField
 
 SESSION_COOKIE: Final = "raftq_session"
 CSRF_COOKIE: Final = "raftq_csrf"
@@ -25,6 +28,16 @@ def csrf_token(request: Request, nonce: str) -> str:
     return hmac.new(session.encode(), nonce.encode(), "sha256").hexdigest()
 
 
+class FormTooLarge(HTTPException):
+    """`fields` are those that fit, and `cut` is the one in which the limit was reached."""
+
+    def __init__(self, max_bytes: int, fields: dict[str, str], cut: str) -> None:
+        size = exact_size(max_bytes)
+        super().__init__(413, f"This is too long: a form can have {size} once it is encoded. Go back to get your text.")
+        self.fields = fields
+        self.cut = cut
+
+
 async def read_form(request: Request, public_url: str | None, max_bytes: int, claim: MemoryClaim) -> dict[str, str]:
     """The posted fields. Raises: HTTPException unless they come from one of our own pages; Busy."""
     if not _is_same_origin(request, public_url):
@@ -33,15 +46,22 @@ async def read_form(request: Request, public_url: str | None, max_bytes: int, cl
     async for chunk in request.stream():
         body += chunk
         if len(body) > max_bytes:
-            raise HTTPException(413, f"A form can have at most {max_bytes} bytes.")
+            break
         if not claim.try_resize(len(body)):
             raise overloaded()
+    is_cut, cut = len(body) > max_bytes, bytearray()
+    if is_cut:
+        body, _, cut = body[:max_bytes].rpartition(b"&")
     if body.count(b"&") >= _MAX_FIELDS:
         raise HTTPException(400, f"A form can have at most {_MAX_FIELDS} fields.")
     form = dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))
     nonce = request.cookies.get(CSRF_COOKIE)
     if not nonce or not hmac.compare_digest(form.get("csrf", "").encode(), csrf_token(request, nonce).encode()):
+        if is_cut:
+            raise HTTPException(413, f"A form can have at most {max_bytes} bytes.")
         raise HTTPException(403, "The form has expired. Allow cookies, reload it and try again.")
+    if is_cut:
+        raise FormTooLarge(max_bytes, form, cut[:100].partition(b"=")[0].decode(errors="replace"))
     return form
 
 
@@ -58,14 +78,14 @@ def integer(params: Mapping[str, str], name: str) -> int | None:
     if not params.get(name, "").strip():
         return None
     if not re.fullmatch("[0-9]{1,18}", text := params[name].strip()):
-        raise InvalidArgument(f"{name} must be a whole number, 0 or more, not {text!r:.40}")
+        raise InvalidArgument(f"{name} must be a whole number, 0 or more, not {in_quotes(shortened(text, 40))}")
     return int(text)
 
 
 def require_confirmation(params: Mapping[str, str], name: str) -> None:
-    """Check that the visitor has typed the name of what they are destroying. Raises: InvalidArgument."""
+    """Check that the visitor has typed the name of what they are destroying. Raises: WrongField."""
     if params.get("confirm", "").strip() != name:
-        raise InvalidArgument(f"type {name} to confirm; nothing was changed")
+        raise WrongField("confirm", InvalidArgument(f"type {name} to confirm; nothing was changed"))
 
 
 def return_path(params: Mapping[str, str]) -> str:

@@ -12,6 +12,7 @@ from raftq.gateway.ui.rendering import jobs_url
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.jobs.calls.aborting import abort_job
 from raftq.jobs.calls.job_actions import ACTS_ON, Action, RetryOrCancel
+from raftq.jobs.calls.scan import JobSelection
 
 
 async def change_one(action: Action, visit: Visit, params: Params) -> str:
@@ -32,12 +33,18 @@ async def abort_one(visit: Visit, params: Params) -> str:
     return jobs_url("job", id=details.id, action="abort")
 
 
-async def change_all(action: Action, visit: Visit, params: Params) -> str:
-    """Retry or cancel all selected jobs of a task. There is no time limit, which would leave some jobs out."""
+def selected(action: Action, visit: Visit, params: Params) -> JobSelection:
+    """The jobs of the task that a form names. Raises: AccessDenied, InvalidArgument."""
     selection = selection_of(params, ACTS_ON[action])
     if selection.task is None:
         raise InvalidArgument("give the task of the jobs")
     visit.require("manage" if action == "retry" else "send", selection.queue)
+    return selection
+
+
+async def change_all(action: Action, visit: Visit, params: Params) -> str:
+    """Retry or cancel all selected jobs of a task. There is no time limit, which would leave some jobs out."""
+    selection = selected(action, visit, params)
     operation = RetryOrCancel(visit.client, action)
     try:
         await operation.change_all(selection)

@@ -17,15 +17,21 @@ async def run_one(visit: Visit, params: Params) -> str:
     return jobs_url("job", id=details.id, **_result_params(request))
 
 
-async def run_all(visit: Visit, params: Params) -> str:
-    """Run a task's retrying jobs."""
+def selected(visit: Visit, params: Params) -> tuple[str, str]:
+    """The queue and the task that a form names. Raises: AccessDenied, InvalidArgument."""
     selection = selection_of(params, ("retrying",))
     if selection.task is None:
         raise InvalidArgument("give the task of the jobs")
     visit.require("manage", selection.queue)
+    return selection.queue, selection.task
+
+
+async def run_all(visit: Visit, params: Params) -> str:
+    """Run a task's retrying jobs."""
+    queue, task = selected(visit, params)
     request = RunNow(visit.client)
     try:
-        await request.run_retrying(selection.queue, selection.task)
+        await request.run_retrying(queue, task)
     except RaftqError as error:
         if not request.changed:
             raise

@@ -1,23 +1,23 @@
-"""The dashboard's pages and actions for a queue's messages: list, search, find, send and cancel.
+"""The dashboard's pages and actions for a queue's messages: list, search, find and cancel.
 
-Only the last two change the queue. A `Visit` is one request, with the visitor's user and client. Its `call` gives
+Only the last changes the queue. A `Visit` is one request, with the visitor's user and client. Its `call` gives
 access to the gateway's SQS API.
 """
 
 import re
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 from urllib.parse import urlencode
-from uuid import uuid4
 
 from raftq.base.bare_offsets import only_partition
 from raftq.base.endings import FILTERED
-from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MIB
-from raftq.base.text.units import parse_duration_with_unit
-from raftq.client.options import MessageOptions
+from raftq.base.text.display import in_quotes, shortened
+from raftq.base.wire import operations as ops
+from raftq.client.internal.requests import ControlRequests
 from raftq.errors import InvalidArgument, JobNotFound
-from raftq.gateway.sqs.message_ids import message_id, original_id
+from raftq.gateway.sqs.message_ids import original_id
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui import dead_letters, matching, pages
 from raftq.gateway.ui.browse import (
@@ -32,14 +32,12 @@ from raftq.gateway.ui.browse import (
 from raftq.gateway.ui.filter_marker import FilterMarker
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import found_in_time
-from raftq.gateway.ui.queue_settings import type_of
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.jobs.calls.job_actions import refuse_plans
 from raftq.jobs.calls.names import NamedPosition, SqsId, parse_name
 from raftq.jobs.calls.resolving import find_message, recent_position
 
-MAX_SEND_FORM_BYTES: Final = MIB
 FOUND_BODY_BYTES: Final = MIB
 
 VIEWS: Final = {
@@ -52,14 +50,13 @@ VIEWS: Final = {
     "log": ("Whole log", (*WAITING, "dead", FINISHED)),
 }
 _POSITION: Final = re.compile(r"([0-9]{1,4})[:/]([0-9]{1,18})")
-_MESSAGE_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 _Matcher = Callable[[PeekedMessage], Awaitable[bool]]
 
 
 def _position(text: str, queue: SqsQueue) -> SearchPosition:
     if (match := _POSITION.fullmatch(text)) is None:
-        raise InvalidArgument(f"{text!r:.60} is not a partition and offset such as 0:42")
+        raise InvalidArgument(f"{in_quotes(shortened(text, 60))} is not a partition and offset such as 0:42")
     if int(match[1]) >= queue.partitions:
         raise InvalidArgument(f"queue {queue.name!r} has no partition {match[1]}")
     return SearchPosition(int(match[1]), int(match[2]))
@@ -117,7 +114,6 @@ async def page(visit: Visit, params: Params) -> Context:
     query = {name: value for name, value in query.items() if value}
     following = found.next and {"from": f"{found.next.partition}:{found.next.offset}"}
     return context | {
-        "queue_id": queue.id,
         "is_only_read": pages.is_only_read(context["queue"], subscription),
         "views": VIEWS,
         "view": view,
@@ -185,74 +181,14 @@ async def cancel(visit: Visit, params: Params) -> str:
     partition, offset = integer(params, "partition"), integer(params, "offset")
     if partition is None or offset is None:
         raise InvalidArgument("give the partition and offset of a message")
-    await visit.require_same_queue(name, integer(params, "queue_id"))
     refuse_plans(name)  # A workflow's message must not be cancelled once the workflow has begun.
-    positions = [(partition, offset)]
+    requests = ControlRequests(visit.client)
+    request = partial(ops.CANCEL, name=name, id=await visit.queue_id(params), offsets=[[partition, offset]])
     # `ready=True` needs the permission `receive` too. A scheduled message does not, so try without it first.
-    cancelled = await visit.client.cancel(name, positions)
-    if not cancelled:
-        cancelled = await visit.client.cancel(name, positions, ready=True)
+    cancelled = (await requests.call(request()))["cancelled"] or (await requests.call(request(ready=True)))["cancelled"]
     return queue_url(
         name,
         "messages",
-        subscription=params.get("subscription", DEFAULT_SUBSCRIPTION),
         id=f"{partition}:{offset}",
         done="cancelled" if cancelled else "not_cancelled",
     )
-
-
-async def send_form(visit: Visit, params: Params) -> Context:
-    visit.require("send", params["name"])
-    queue, sent = await visit.call.queue(params["name"]), params.get("sent", "")
-    return await pages.queue_context(visit, params) | {
-        "target": queue,
-        "is_native": type_of(queue) == "native",  # Not an SQS queue.
-        # On a marked queue, the gateway encrypts.
-        "lacks_key": (queue.is_encrypted or queue.is_marked) and not visit.call.settings.has_key(queue.name),
-        "sent": sent if _MESSAGE_ID.fullmatch(sent) else None,
-        "is_duplicate": "duplicate" in params,
-    }
-
-
-def _attributes(text: str) -> dict[str, str]:
-    attributes = {}
-    for line in filter(str.strip, text.replace("\r\n", "\n").split("\n")):
-        name, equals, value = line.partition("=")
-        if not equals or not name.strip() or name.strip() in attributes:
-            raise InvalidArgument(f"write each attribute once, as name=value, not {line!r:.60}")
-        attributes[name.strip()] = value.strip()
-    return attributes
-
-
-def _sent_url(queue: SqsQueue, sent: str, *, is_duplicate: bool) -> str:
-    return queue_url(queue.name, "send", sent=sent) + "&duplicate=1" * is_duplicate
-
-
-async def send(visit: Visit, params: Params) -> str:
-    queue = await visit.call.queue(params["name"])
-    body = params.get("body", "").replace("\r\n", "\n")  # Browsers submit every newline as CRLF.
-    key, dedup_id = params.get("key", "").strip(), params.get("dedup_id", "").strip()
-    attributes, delay = _attributes(params.get("attributes", "")), params.get("delay", "").strip()
-    seconds = parse_duration_with_unit(delay, "the delay") if delay else None
-    if type_of(queue) == "native":
-        options: MessageOptions = {"delay": seconds, "dedup_id": dedup_id or None, "acks": "quorum"}
-        if priority := integer(params, "priority"):
-            options["priority"] = priority
-        receipt = await visit.client.send(
-            queue.name, body.encode(), key=key.encode() or None, headers=attributes, **options
-        )
-        return _sent_url(queue, message_id(queue, *receipt[:2]), is_duplicate=receipt.duplicate)
-    if seconds is not None and not float(seconds).is_integer():
-        raise InvalidArgument("the delay of an SQS message is a whole number of seconds")
-    if queue.is_fifo and not dedup_id and queue.setting("ContentBasedDeduplication") != "true":
-        dedup_id = str(uuid4())
-    result = await visit.sqs(
-        "SendMessage",
-        QueueUrl=queue.name,
-        MessageBody=body,
-        MessageGroupId=key or None,
-        MessageDeduplicationId=dedup_id or None,
-        DelaySeconds=None if seconds is None else int(seconds),
-        MessageAttributes={name: {"DataType": "String", "StringValue": text} for name, text in attributes.items()},
-    )
-    return _sent_url(queue, result["MessageId"], is_duplicate=visit.call.is_duplicate)

@@ -270,6 +270,8 @@ async def queue_context(
         "totals": totals,
         "lost_target": lost_target,
         "is_paused": await _is_paused(visit, stats),
+        # Each form posts these. A refused one keeps its queue's id, so that it never reaches a successor.
+        "target": {"queue_id": params.get("queue_id", stats.id), "subscription": subscription},
     }
 
 

@@ -1,19 +1,25 @@
 """The dashboard's forms and actions that create, edit, pause, purge and delete queues.
 
-SQS queues go through the gateway's SQS operations.
+SQS queues follow the rules of the gateway's SQS operations. All settings of a form reach the cluster in one request.
 """
 
 import json
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
+from raftq import QueueSummary
 from raftq.base import levels
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.retry_defaults import with_defaults
+from raftq.base.wire import operations as ops
+from raftq.checks.update_losses import update_losses
+from raftq.client.internal.requests import ControlRequests
 from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotFound
 from raftq.gateway.settings import ANY_QUEUE
+from raftq.gateway.sqs import queues as sqs_queues
+from raftq.gateway.sqs import redrive
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 from raftq.gateway.ui.forms import require_confirmation
 from raftq.gateway.ui.pages import queue_context
@@ -28,6 +34,7 @@ from raftq.gateway.ui.queue_settings import (
     type_of,
     values_of,
 )
+from raftq.gateway.ui.refusals import WrongField, blaming
 from raftq.gateway.ui.rendering import may_create, queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
 
@@ -60,7 +67,11 @@ def _edited(settings: Iterable[QueueSetting], params: Params, before: Options) -
     ]
     if "backoff" in names and params.get("max_backoff", "").strip():
         names.append("max_backoff")  # A backoff alone would reset what the form shows.
-    return {name: posted[name].parse(params[name]) for name in names if name in posted}
+    edited = {}
+    for name in filter(posted.__contains__, names):
+        with blaming(name):
+            edited[name] = posted[name].parse(params[name])
+    return edited
 
 
 def _split(visit: Visit, kind: str, edited: Options, before: Options) -> tuple[Options, Options]:
@@ -70,13 +81,15 @@ def _split(visit: Visit, kind: str, edited: Options, before: Options) -> tuple[O
         if each.attribute and each.attribute != "RedrivePolicy" and each.name in options:
             value = options.pop(each.name)
             if value is None or value != int(value):
-                raise InvalidArgument(f"{each.label} of an SQS queue is a whole number of seconds")
+                unit = "bytes" if each.kind == "size" else "seconds"
+                raise InvalidArgument(f"{each.name} of an SQS queue needs a value, in whole {unit}")
             attributes[each.attribute] = each.text(value) if each.kind == "flag" else str(int(value))
     if kind != "native" and edited.keys() & {"dead_letter_queue", "delivery_limit"}:
         target = options.pop("dead_letter_queue", before["dead_letter_queue"])
         limit = options.pop("delivery_limit", before["delivery_limit"])
         if bool(target) != bool(limit) and (target or "delivery_limit" in edited):
-            raise InvalidArgument("an SQS queue needs both a dead-letter queue and maximum deliveries, or neither")
+            problem = InvalidArgument("an SQS queue needs both a dead-letter queue and maximum deliveries, or neither")
+            raise WrongField("delivery_limit" if target else "dead_letter_queue", problem)
         policy = {"deadLetterTargetArn": visit.call.arn(target or ""), "maxReceiveCount": limit}
         attributes["RedrivePolicy"] = json.dumps(policy) if target else ""
     return attributes, options
@@ -97,76 +110,84 @@ async def create(visit: Visit, params: Params) -> str:
     settings, defaults = _creation_form(visit, kind)
     edited = _edited(settings, params, defaults)
     attributes, options = _split(visit, kind, edited, defaults)
-    with suppress(QueueNotFound):
+    with blaming("queue"), suppress(QueueNotFound):
         await visit.client.get_queue(name)
         raise QueueExists(f"a queue named {name!r} already exists")
     if kind == "native":
-        await visit.client.create_queue(name, **options)
+        with _blaming_target(options):
+            await visit.client.create_queue(name, **options)
     else:
         attributes |= {"FifoQueue": "true"} if kind == "fifo" else {}
-        await visit.sqs("CreateQueue", QueueName=name, Attributes=attributes)
-        if options:
-            await _limit_new_queue(visit, name, options)
+        with blaming("queue"):
+            await sqs_queues.create_with_options(visit.call, name, attributes, options)
     return queue_url(name, done="created")
 
 
-async def _limit_new_queue(visit: Visit, name: str, options: Options) -> None:
-    """SQS has no attributes for delivery limits, so they are set after the queue is created."""
+@contextmanager
+def _blaming_target(options: Options) -> Iterator[None]:
+    """Take a missing queue for the dead-letter queue, if the options name one."""
     try:
-        await visit.client.update_queue(name, **options)
-    except InvalidArgument as error:
-        raise InvalidArgument(
-            f"queue {name!r} was created without its limits, so edit it to set them: {error}"
-        ) from error
+        yield
+    except QueueNotFound as error:
+        if not options.get("dead_letter_queue"):
+            raise
+        raise WrongField("dead_letter_queue", error) from error
 
 
-async def _editable(visit: Visit, name: str) -> tuple[str, list[QueueSetting], Options]:
-    summary = await visit.client.get_queue(name)
-    queue = SqsQueue(summary)
-    can_switch = queue.is_from_gateway and not queue.is_encrypted and visit.call.settings.has_key(name)
-    settings = [
+def _editable(visit: Visit, queue: SqsQueue) -> list[QueueSetting]:
+    can_switch = queue.is_from_gateway and not queue.is_encrypted and visit.call.settings.has_key(queue.name)
+    return [
         each for each in applicable(type_of(queue)) if not each.is_fixed or (each.name == "encrypted" and can_switch)
     ]
-    return type_of(queue), settings, values_of(summary)
 
 
 async def edit_form(visit: Visit, params: Params) -> Context:
     visit.require("manage", params["name"])
-    _, settings, values = await _editable(visit, params["name"])
-    return await queue_context(visit, params) | {"settings": settings, "values": values}
+    summary = await visit.client.get_queue(params["name"])
+    settings = _editable(visit, SqsQueue(summary))
+    return await queue_context(visit, params) | {"settings": settings, "values": values_of(summary)}
+
+
+def _changes(visit: Visit, params: Params, summary: QueueSummary) -> tuple[Options, Options]:
+    queue, before = SqsQueue(summary), values_of(summary)
+    return _split(visit, type_of(queue), _edited(_editable(visit, queue), params, before), before)
+
+
+async def losses_of_edit(visit: Visit, params: Params) -> list[str]:
+    """Validate the whole form, and say what it would destroy or make final."""
+    visit.require("manage", params["name"])
+    summary = await visit.client.get_queue(params["name"])
+    attributes, options = _changes(visit, params, summary)
+    options |= await sqs_queues.checked_options(visit.call, SqsQueue(summary), attributes)
+    return await update_losses(visit.client, summary, options)
 
 
 async def edit(visit: Visit, params: Params) -> str:
-    name = params["name"]
-    kind, settings, before = await _editable(visit, name)
-    attributes, options = _split(visit, kind, _edited(settings, params, before), before)
+    summary = await visit.client.get_queue(params["name"])
+    attributes, options = _changes(visit, params, summary)
     if attributes:
-        await visit.sqs("SetQueueAttributes", QueueUrl=name, Attributes=attributes)
-    if options:
-        await visit.client.update_queue(name, **options)
-    return queue_url(name, done="saved" if attributes or options else "unchanged")
+        await sqs_queues.set_with_options(visit.call, SqsQueue(summary), attributes, options)
+    elif options:
+        with _blaming_target(options):
+            await visit.client.update_queue(summary.name, **options)
+    return queue_url(summary.name, done="saved" if attributes or options else "unchanged")
 
 
 async def pause(visit: Visit, params: Params) -> str:
     await visit.client.pause_queue(params["name"])
-    return _overview(params, "paused")
+    return queue_url(params["name"], done="paused")
 
 
 async def resume(visit: Visit, params: Params) -> str:
     await visit.client.resume_queue(params["name"])
-    return _overview(params, "resumed")
+    return queue_url(params["name"], done="resumed")
 
 
 async def promote(visit: Visit, params: Params) -> str:
     queue = await visit.client.get_queue(params["name"])  # A pattern would promote many.
     level = (await visit.client.status())["feature_level"]
     await visit.client.cluster.promote(queue.name)
-    return _overview(params, "promoted" if levels.JUMPS.at(level or 0) else "promoted_without_jump")
-
-
-def _overview(params: Params, done: str) -> str:
-    subscription = params.get("subscription", DEFAULT_SUBSCRIPTION)
-    return queue_url(params["name"], subscription=subscription, done=done)
+    return queue_url(queue.name, done="promoted" if levels.JUMPS.at(level or 0) else "promoted_without_jump")
 
 
 async def purge_form(visit: Visit, params: Params) -> Context:
@@ -180,7 +201,12 @@ async def delete_form(visit: Visit, params: Params) -> Context:
     summary = await visit.client.get_queue(params["name"])
     context, is_log = await queue_context(visit, params), summary.config.get("retain") == "log"
     retained = context["queue"].retained_messages
-    return context | {"is_protected": summary.config.get("protected"), "is_log": is_log, "retained": retained or 0}
+    return context | {
+        "is_protected": summary.config.get("protected"),
+        "is_log": is_log,
+        "retained": retained or 0,
+        "dead": sum(each.dead for each in context["queue"].subscriptions.values()),
+    }
 
 
 async def purge(visit: Visit, params: Params) -> str:
@@ -195,10 +221,18 @@ async def purge(visit: Visit, params: Params) -> str:
         count += await client.purge_queue(name, subscription=subscription)
     if params.get("dead"):
         count += await client.purge_dead(name, subscription=subscription)
-    return queue_url(name, subscription=subscription, purged=count)
+    return queue_url(name, purged=count)
 
 
 async def delete(visit: Visit, params: Params) -> str:
-    require_confirmation(params, params["name"])
-    await visit.sqs("DeleteQueue", QueueUrl=params["name"])
+    """Delete the queue with all that its form has counted. A queue that is gone already counts as deleted."""
+    name = params["name"]
+    visit.require("manage", name)
+    require_confirmation(params, name)
+    with suppress(QueueNotFound):
+        queue_id, queue = await visit.queue_id(params), await visit.client.get_queue(name)
+        if queue.id == queue_id and queue.config.get("dead_letter_queue") and not queue.config.get("protected"):
+            # Otherwise the cluster would move the remaining messages there.
+            await visit.client.update_queue(name, **redrive.options_for("", None))
+        await ControlRequests(visit.client).call(ops.DELETE_QUEUE(name=name, force=True, id=queue_id))
     return "/ui?done=deleted"

@@ -10,6 +10,7 @@ from raftq import QueueDescription, QueueSummary
 from raftq.base.labels import user_labels
 from raftq.base.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option
 from raftq.base.retry_defaults import spared_by_limit
+from raftq.base.text.display import in_quotes, shortened
 from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, parse_size
 from raftq.base.text.rates import exact_rate, parse_rate
 from raftq.base.text.units import OPTIONS_NEEDING_UNIT, parse_duration_with_unit
@@ -79,11 +80,11 @@ class QueueSetting(NamedTuple):
             return parse_size(text, self.label)
         if self.kind == "count":
             if not re.fullmatch("[0-9]{1,18}", text):
-                raise InvalidArgument(f"{self.label} is a whole number, not {text!r:.40}")
+                raise InvalidArgument(f"{self.label} is a whole number, not {in_quotes(shortened(text, 40))}")
             return int(text)
         if self.kind == "flag":
             if text not in ("true", "false"):
-                raise InvalidArgument(f"{self.label} is true or false, not {text!r:.40}")
+                raise InvalidArgument(f"{self.label} is true or false, not {in_quotes(shortened(text, 40))}")
             return text == "true"
         return text
 

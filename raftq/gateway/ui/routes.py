@@ -1,17 +1,22 @@
 """The HTTP layer of the dashboard: maps URLs to pages and actions, and handles logins and error pages.
 
-Every POST passes the CSRF check, and no GET changes anything.
+Every POST passes the CSRF check, and no GET changes anything. `_act` does for every form what they have in common:
+
+1. A form that was made for an earlier queue of the same name is refused.
+2. If its action has a question, it runs only once that is answered.
+3. The next page shows the subscription that was open.
+4. A refused form comes back as it was typed, also if the cluster does not respond.
 """
 
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from urllib.parse import urlencode
+from urllib.parse import parse_qs, quote, urlencode
 
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
@@ -40,15 +45,40 @@ from raftq.gateway.clients import GatewayClients
 from raftq.gateway.memory import GatewayMemory, MemoryClaim, MemoryOwner, counted, overloaded
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError
-from raftq.gateway.ui import dead_letters, job_actions, job_list, job_run, jobs, messages, pages, queue_forms, users
-from raftq.gateway.ui.forms import CSRF_COOKIE, MAX_FORM_BYTES, SESSION_COOKIE, csrf_token, read_form, return_path
+from raftq.gateway.ui import (
+    dead_letters,
+    job_actions,
+    job_list,
+    job_run,
+    jobs,
+    messages,
+    pages,
+    questions,
+    queue_forms,
+    sending,
+    users,
+)
+from raftq.gateway.ui.forms import (
+    CSRF_COOKIE,
+    MAX_FORM_BYTES,
+    SESSION_COOKIE,
+    FormTooLarge,
+    csrf_token,
+    integer,
+    read_form,
+    return_path,
+)
 from raftq.gateway.ui.history import ReplayLimiter
 from raftq.gateway.ui.page_memory import PageMemory
+from raftq.gateway.ui.questions import Question
+from raftq.gateway.ui.queue_settings import SETTINGS
+from raftq.gateway.ui.refusals import LABELS, PASSWORDS, PostedForm, WrongField, explain, labels_in
 from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
 from raftq.gateway.ui.sampler import StatsSampler
 from raftq.gateway.ui.sessions import SESSION_SECONDS, VisitorSessions
 from raftq.gateway.ui.subscription import page as subscription_page
 from raftq.gateway.ui.visit import Context, NewSession, Params, SecretPage, Visit, visit_of
+from raftq.jobs.calls.job_actions import ACTS_ON
 
 # `Params` are the fields of the URL or form. A `Visit` is one request, with the visitor's user and client.
 _Handler = Callable[[Request, Params], Awaitable[Response]]
@@ -106,6 +136,15 @@ class _DashboardPage(NamedTuple):
     works_without_quorum: bool = False
 
 
+class _Form(NamedTuple):
+    """An action, the path of the page that shows its form, and what to ask first."""
+
+    act: _Action
+    page: str
+    ask: Callable[[Visit, Params], Awaitable[Question | None]] | None = None
+    max_bytes: int = MAX_FORM_BYTES
+
+
 class Dashboard:
     """Serves everything under /ui. `shared_directory` is common to the gateway's workers.
 
@@ -159,7 +198,7 @@ class Dashboard:
             queue: _DashboardPage("queue", partial(pages.queue, self._sampler)),
             subscription: _DashboardPage("subscription", subscription_page.load),
             f"{queue}/messages": _DashboardPage("messages", messages.page),
-            f"{queue}/send": _DashboardPage("send", messages.send_form),
+            f"{queue}/send": _DashboardPage("send", sending.form),
             f"{queue}/dead": _DashboardPage("dead", dead_letters.page),
             f"{queue}/move": _DashboardPage("move", dead_letters.moves),
             f"{queue}/history": _DashboardPage("history", history.page),
@@ -173,46 +212,11 @@ class Dashboard:
             user: _DashboardPage("user", users.page),
             "/account": _DashboardPage("account", users.account),
         }
-        # Each action with the page that shows its form.
-        actions: dict[str, tuple[_Action, str]] = {
-            "/create": (queue_forms.create, "/create"),
-            f"{queue}/edit": (queue_forms.edit, f"{queue}/edit"),
-            f"{queue}/pause": (queue_forms.pause, queue),
-            f"{queue}/resume": (queue_forms.resume, queue),
-            f"{queue}/promote": (queue_forms.promote, queue),
-            f"{queue}/purge": (queue_forms.purge, f"{queue}/purge"),
-            f"{queue}/delete": (queue_forms.delete, f"{queue}/delete"),
-            f"{queue}/send": (messages.send, f"{queue}/send"),
-            f"{queue}/cancel": (messages.cancel, f"{queue}/messages"),
-            f"{queue}/redrive": (dead_letters.redrive, f"{queue}/dead"),
-            f"{queue}/move": (dead_letters.start_move, f"{queue}/move"),
-            f"{queue}/move/one": (dead_letters.move_one, f"{queue}/messages"),
-            f"{queue}/move/cancel": (dead_letters.cancel_move, f"{queue}/move"),
-            **{f"{subscription}/{path}": (act, subscription) for path, act in subscription_page.ACTIONS.items()},
-            "/jobs/retry": (partial(job_actions.change_all, "retry"), "/jobs/list"),
-            "/jobs/cancel": (partial(job_actions.change_all, "cancel"), "/jobs/list"),
-            "/jobs/run": (job_run.run_all, "/jobs/list"),
-            "/jobs/job/run": (job_run.run_one, "/jobs/job"),
-            "/jobs/job/abort": (job_actions.abort_one, "/jobs/job"),
-            "/jobs/job/retry": (partial(job_actions.change_one, "retry"), "/jobs/job"),
-            "/jobs/job/cancel": (partial(job_actions.change_one, "cancel"), "/jobs/job"),
-            "/users": (users.create, "/users"),
-            f"{user}/delete": (users.delete, user),
-            f"{user}/grant": (users.grant, user),
-            f"{user}/revoke": (users.revoke, user),
-            f"{user}/password": (users.set_password, user),
-            f"{user}/tokens": (users.create_token, user),
-            f"{user}/tokens/revoke": (users.revoke_token, user),
-            f"{user}/keys": (users.create_key, user),
-            f"{user}/keys/delete": (users.delete_key, user),
-            "/account": (partial(users.change_own_password, self._sessions), "/account"),
-        }
-        limits = {f"{queue}/send": messages.MAX_SEND_FORM_BYTES}
         return [
             *(route("GET", path, partial(self._page, page)) for path, page in shown.items()),
             *(
-                route("POST", path, partial(self._act, act, shown[form]), limits.get(path, MAX_FORM_BYTES))
-                for path, (act, form) in actions.items()
+                route("POST", path, partial(self._act, form, shown[form.page]), form.max_bytes)
+                for path, form in self._forms(queue, user).items()
             ),
             route("GET", "/login", self._login_form),
             route("POST", "/login", self._log_in),
@@ -220,6 +224,56 @@ class Dashboard:
             Mount(f"{root}/static", StaticFiles(packages=[("raftq.gateway.ui", "static")])),
             route("GET", "/{path:path}", self._not_found),
         ]
+
+    def _forms(self, queue: str, user: str) -> dict[str, _Form]:
+        subscription, job, ask_job = f"{queue}/subscription", "/jobs/job", questions.change_job
+        final = "This cannot be undone."
+        return {
+            "/create": _Form(queue_forms.create, "/create"),
+            f"{queue}/edit": _Form(queue_forms.edit, f"{queue}/edit", questions.edit),
+            f"{queue}/pause": _Form(queue_forms.pause, queue),
+            f"{queue}/resume": _Form(queue_forms.resume, queue),
+            f"{queue}/promote": _Form(queue_forms.promote, queue, questions.promote),
+            f"{queue}/purge": _Form(queue_forms.purge, f"{queue}/purge"),
+            f"{queue}/delete": _Form(queue_forms.delete, f"{queue}/delete"),
+            f"{queue}/send": _Form(sending.send, f"{queue}/send", max_bytes=sending.MAX_FORM_BYTES),
+            f"{queue}/cancel": _Form(messages.cancel, f"{queue}/messages", questions.cancel_message),
+            f"{queue}/redrive": _Form(dead_letters.redrive, f"{queue}/dead", questions.redrive),
+            f"{queue}/move": _Form(dead_letters.start_move, f"{queue}/move", questions.move),
+            f"{queue}/move/one": _Form(dead_letters.move_one, f"{queue}/messages", questions.move_one),
+            f"{queue}/move/cancel": _Form(dead_letters.cancel_move, f"{queue}/move"),
+            **{
+                f"{subscription}/{path}": _Form(act, subscription, questions.skip if path == "skip" else None)
+                for path, act in subscription_page.ACTIONS.items()
+            },
+            **{
+                f"/jobs/{verb}": _Form(
+                    partial(job_actions.change_all, verb), "/jobs/list", partial(questions.change_jobs, verb)
+                )
+                for verb in ACTS_ON
+            },
+            "/jobs/run": _Form(job_run.run_all, "/jobs/list", questions.run_jobs),
+            f"{job}/run": _Form(job_run.run_one, job, partial(ask_job, "Run", "It runs before it is due.")),
+            f"{job}/abort": _Form(
+                job_actions.abort_one, job, partial(ask_job, "Abort", f"It stops, as do the jobs of a flow. {final}")
+            ),
+            f"{job}/retry": _Form(partial(job_actions.change_one, "retry"), job),
+            f"{job}/cancel": _Form(partial(job_actions.change_one, "cancel"), job, partial(ask_job, "Cancel", final)),
+            "/users": _Form(users.create, "/users"),
+            f"{user}/delete": _Form(users.delete, user),
+            f"{user}/grant": _Form(users.grant, user),
+            f"{user}/revoke": _Form(users.revoke, user, questions.revoke),
+            f"{user}/password": _Form(users.set_password, user),
+            f"{user}/tokens": _Form(users.create_token, user),
+            f"{user}/tokens/revoke": _Form(
+                users.revoke_token, user, partial(questions.end_credential, "Revoke", "token")
+            ),
+            f"{user}/keys": _Form(users.create_key, user),
+            f"{user}/keys/delete": _Form(
+                users.delete_key, user, partial(questions.end_credential, "Delete", "access key")
+            ),
+            "/account": _Form(partial(users.change_own_password, self._sessions), "/account"),
+        }
 
     async def _handle(self, handler: _Handler, max_bytes: int, request: Request) -> Response:
         is_post = request.method == "POST"
@@ -235,7 +289,11 @@ class Dashboard:
         except AuthenticationFailed:
             response = self._to_login(request)
         except (RaftqError, SqsError) as error:
-            response = self._error(request, _status_of(error), _text_of(error, is_post=is_post))
+            response = self._error(request, _status_of(error), str(error))
+        except FormTooLarge as error:
+            fields = error.fields | request.path_params | ({error.cut: ""} if error.cut in LABELS else {})
+            posted = PostedForm(fields, action=self._path(request), problem=error.detail, wrong=error.cut)
+            response = self._bare_form(request, fields, posted, "/ui", error.status_code)
         except HTTPException as error:
             response = self._error(request, error.status_code, error.detail)
         except ClientDisconnect:
@@ -245,10 +303,13 @@ class Dashboard:
         response.headers.update(SECURITY_HEADERS)
         return counted(response, response_claim)  # The memory stays reserved until it is read.
 
+    def _path(self, request: Request) -> str:
+        """The path of a request as the browser knows it."""
+        path = quote(request.url.path)
+        return path if path.startswith(f"{self._prefix}/ui") else self._prefix + path
+
     def _to_login(self, request: Request) -> Response:
-        path = request.url.path
-        if path.startswith(f"{self._prefix}/ui"):
-            path = path.removeprefix(self._prefix)
+        path = self._path(request).removeprefix(self._prefix)
         back = "/ui" if request.method == "POST" else f"{path}?{request.url.query}".rstrip("?")
         # A request without the prefix lacks the cookie even if the visitor is logged in.
         session = "" if SESSION_COOKIE in request.cookies else None
@@ -286,25 +347,55 @@ class Dashboard:
             context["done"] = _DONE.get(params.get("done", ""))
             return self._html(request, page.template, context, 400 if "error" in context else 200)
 
-    async def _act(self, act: _Action, form: _DashboardPage, request: Request, params: Params) -> Response:
-        """Run a form's action. If it is refused, show the form again, with the error and what was typed."""
-        async with self._visit(request) as visit, self._reserving_memory(form, visit):
+    async def _act(self, form: _Form, page: _DashboardPage, request: Request, params: Params) -> Response:
+        async with AsyncExitStack() as stack:
+            visit = None
             try:
-                result = await act(visit, params)
+                visit = await stack.enter_async_context(self._visit(request))
+                await stack.enter_async_context(self._reserving_memory(page, visit))
+                await _require_same_queue(visit, form, params)
+                if form.ask and "confirmed" not in params and (question := await form.ask(visit, params)):
+                    return self._question(request, question, params, _page_url(form, params))
+                result = await form.act(visit, params)
             except AuthenticationFailed:
                 raise
-            except (RaftqError, SqsError) as error:
-                try:
-                    async with asyncio.timeout(_FORM_SECONDS):
-                        context = await form.load(visit, params)
-                except RaftqError, SqsError, HTTPException, TimeoutError:
-                    raise error from None
-                context |= {"error": _text_of(error, is_post=True), "posted": params}
-                return self._html(request, form.template, context, _status_of(error))
+            except (RaftqError, SqsError, WrongField) as refusal:
+                error, blamed = (refusal.error, refusal.field) if isinstance(refusal, WrongField) else (refusal, "")
+                wrong, problem = explain(error, params, blamed)
+                if isinstance(error, RaftqError) and error.outcome == "unknown":
+                    problem += ". The change may still have been made; check before you repeat it"
+                posted = PostedForm(params, action=self._path(request), problem=problem, wrong=wrong)
+                if visit is not None:
+                    with suppress(RaftqError, SqsError, HTTPException, TimeoutError):
+                        async with asyncio.timeout(_FORM_SECONDS):
+                            context = await page.load(visit, params)
+                        if page.template != "subscription" or not context["lacks_sections"]:
+                            context |= {"error": problem, "posted": posted}
+                            return self._html(request, page.template, context, _status_of(error))
+                return self._bare_form(request, params, posted, _page_url(form, params), _status_of(error))
         if isinstance(result, NewSession):
             return self._redirect(result.path, session=result.cookie)
-        # A `SecretPage` is rendered at once, to keep a new secret out of URLs.
-        return self._redirect(result) if isinstance(result, str) else self._html(request, *result)
+        if isinstance(result, SecretPage):  # It is rendered at once, to keep a new secret out of URLs.
+            return self._html(request, *result)
+        return self._redirect(_in_same_subscription(result, params))
+
+    def _question(self, request: Request, question: Question, params: Params, back: str) -> Response:
+        fields = {name: text for name, text in params.items() if name != "name"} | dict(question.fields)
+        context = {"question": question, "action": self._path(request), "fields": fields, "back": back}
+        return self._html(request, "question", context)
+
+    def _bare_form(self, request: Request, params: Params, posted: PostedForm, back: str, status: int) -> Response:
+        """Show a refused form without its page, and so without asking the cluster."""
+        context = {
+            "error": posted.problem,
+            "posted": posted,
+            "subject": " · ".join(request.url.path.partition("/ui/")[2].split("/")),
+            "typed": labels_in(params),
+            "settings": {each.name: each for each in SETTINGS},
+            "passwords": {name: LABELS[name] for name in PASSWORDS if name in params},
+            "back": back,
+        }
+        return self._html(request, "refused", context, status)
 
     async def _login_form(self, request: Request, params: Params) -> Response:
         try:
@@ -345,7 +436,7 @@ class Dashboard:
     def _html(self, request: Request, page: str, context: Context, status: int = 200) -> Response:
         nonce = request.cookies.get(CSRF_COOKIE) or secrets.token_hex(16)
         common = {"csrf": csrf_token(request, nonce), "user": getattr(request.state, "user", None)}
-        blank: Context = {"done": None, "error": None, "posted": {}}
+        blank: Context = {"done": None, "error": None, "posted": PostedForm({})}
         response = HTMLResponse(render(page, blank | context | common, self._prefix), status)
         if request.method == "GET" and nonce != request.cookies.get(CSRF_COOKIE):
             for prefix in dict.fromkeys((self._prefix, "")):
@@ -371,7 +462,29 @@ def _status_of(error: RaftqError | SqsError) -> int:
     return _STATUS.get(type(error), 503)
 
 
-def _text_of(error: RaftqError | SqsError, *, is_post: bool) -> str:
-    if is_post and isinstance(error, RaftqError) and error.outcome == "unknown":
-        return f"{error}. The change may still have been made; check before you repeat it"
-    return str(error)
+async def _require_same_queue(visit: Visit, form: _Form, params: Params) -> None:
+    """Raises: InvalidArgument if the form's queue has been replaced. One that is gone is the action's matter."""
+    if (shown_id := integer(params, "queue_id")) is None:
+        return
+    name = params["name"] if form.page.startswith("/queues/") else params.get("queue", "")
+    with suppress(QueueNotFound):
+        if (await visit.client.get_queue(name)).id != shown_id:
+            raise InvalidArgument(
+                f"the queue {name!r} was deleted and created again since this form was opened, so nothing was "
+                "changed; open its page anew"
+            )
+
+
+def _page_url(form: _Form, params: Params) -> str:
+    """The address of the page that has shown a form."""
+    names = ("queue", "task", "state", "id") if form.page.startswith("/jobs") else ("subscription",)
+    query = urlencode({name: params[name] for name in names if params.get(name)})
+    return f"/ui{form.page.format(name=quote(params.get('name', ''), safe=''))}?{query}".rstrip("?")
+
+
+def _in_same_subscription(url: str, params: Params) -> str:
+    """Add the subscription of a form to the address of its queue's next page."""
+    path, _, query = url.partition("?")
+    if "subscription" not in params or not path.startswith("/ui/queues/") or "subscription" in parse_qs(query):
+        return url
+    return f"{path}?{urlencode({'subscription': params['subscription']})}&{query}".rstrip("&")

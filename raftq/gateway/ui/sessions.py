@@ -19,6 +19,7 @@ from raftq.client.internal.serving import create_session_token
 from raftq.errors import AuthenticationFailed, InvalidArgument, Throttled, Timeout
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.ui.health import lacks_leader
+from raftq.gateway.ui.refusals import WrongField
 
 SESSION_SECONDS: Final = 12 * 3600
 _TIMEOUT_SECONDS: Final = 10.0
@@ -63,8 +64,8 @@ class VisitorSessions:
         return created.secret
 
     async def change_password(self, user: str, *, current: str, new: str) -> None:
-        """Change a user's own password. Raises: InvalidArgument if `current` is wrong; Throttled."""
-        wrong = InvalidArgument("the current password is wrong")
+        """Change a user's own password. Raises: WrongField if `current` is wrong; Throttled."""
+        wrong = WrongField("current", InvalidArgument("the current password is wrong"))
         if not user or not current or TOKEN.fullmatch(current):
             raise wrong
         async with self._client(user, current) as client:

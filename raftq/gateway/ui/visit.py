@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, get_type_hints
 import msgspec
 
 from raftq import AsyncClient
+from raftq.base.ids import QueueId
 from raftq.base.security.permissions import User
 from raftq.client.internal.settings import Keyring
 from raftq.errors import AccessDenied, InvalidArgument
@@ -15,6 +16,7 @@ from raftq.gateway.clients import GatewayClients
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.call import Json, QueueCache, SqsCall
 from raftq.gateway.sqs.requests import OPERATIONS
+from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.sessions import VisitorSession
 
 Context = dict[str, Any]
@@ -43,10 +45,9 @@ class Visit:
             where = f" on queue {queue!r}" if queue else ""
             raise AccessDenied(f"this page needs the {permission} permission{where}")
 
-    async def require_same_queue(self, name: str, shown_id: int | None) -> None:
-        """Refuse a position from a page of an earlier queue with this name. Raises: InvalidArgument."""
-        if shown_id is not None and shown_id != (await self.call.queue(name)).id:
-            raise InvalidArgument("the queue was deleted and created again; load its messages anew")
+    async def queue_id(self, params: Params) -> QueueId:
+        """The id of the queue that a form was made for, to pass to the cluster. Raises: QueueNotFound."""
+        return QueueId(integer(params, "queue_id") or (await self.call.queue(params["name"])).id)
 
     async def sqs(self, operation: str, **fields: object) -> Json:
         """Run an SQS operation as the gateway would. Raises: SqsError, RaftqError."""

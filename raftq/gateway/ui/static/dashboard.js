@@ -1,4 +1,4 @@
-// Refreshes the elements marked data-live, confirms forms marked data-confirm, and copies text.
+// Refreshes the elements marked data-live, submits each form once, and copies text.
 
 import { updateCharts } from "./charts.js";
 
@@ -95,12 +95,23 @@ document.addEventListener("visibilitychange", () => {
   if (!pause.hidden && stale.hidden && Date.now() - updated > STALE_MS) showStale("updating.");
 });
 
-// A change of many messages takes long, and a second click would start it again.
+// The gateway could not send back a text that is too long for it to read.
+function isTooLong(form) {
+  const size = new URLSearchParams(new FormData(form)).toString().replaceAll("%0A", "%0D%0A").length;
+  if (!(size > form.dataset.maxBytes)) return false;
+  const field = [...form.elements].reduce((a, b) => (b.value.length > a.value.length ? b : a));
+  field.setCustomValidity("This is too long for the dashboard. Shorten it, or use raftq send.");
+  field.setAttribute("aria-invalid", "true");
+  field.reportValidity();
+  form.addEventListener("input", () => field.setCustomValidity(""), { once: true });
+  return true;
+}
+
+// A second click would hide what came of the first.
 document.addEventListener("submit", (event) => {
   const form = event.target;
-  const question = form.dataset.confirm;
-  if (question === undefined) return;
-  if (form.matches(BUSY) || (question && !confirm(question))) return event.preventDefault();
+  if (form.method !== "post") return;
+  if (form.matches(BUSY) || isTooLong(form)) return event.preventDefault();
   form.setAttribute("aria-busy", "true");
   if (event.submitter) event.submitter.textContent = "Working…";
 });

@@ -6,6 +6,7 @@ from typing import Any, Final, NamedTuple
 from raftq.base.queue_options import OPTIONS
 from raftq.base.subscription_policy import POLICY_OPTIONS
 from raftq.gateway.ui.queue_settings import SETTINGS, QueueSetting
+from raftq.gateway.ui.refusals import blaming
 from raftq.gateway.ui.subscription.section import SubscriptionSection, page_url, subscription_of
 from raftq.gateway.ui.visit import Context, Params, Visit
 
@@ -50,7 +51,8 @@ async def _save(visit: Visit, params: Params) -> str:
         if text is None or text.strip() == params.get(f"was_{setting.name}"):
             continue
         if text.strip():
-            options[setting.name] = setting.parse(text)
+            with blaming(setting.name):
+                options[setting.name] = setting.parse(text)
         else:
             inherit.append(setting.name)
     if not (options or inherit):

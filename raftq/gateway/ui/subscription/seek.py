@@ -3,6 +3,7 @@
 from typing import Final
 
 from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.refusals import blaming
 from raftq.gateway.ui.subscription.section import SubscriptionSection, page_url, subscription_of
 from raftq.gateway.ui.visit import Context, Params, Visit
 
@@ -15,7 +16,6 @@ async def _load(visit: Visit, params: Params, _: Context) -> Context:
     preview = {name: integer(params, f"seek_{name}") or 0 for name in _COUNTS} if params.get("seek_to") else None
     return {
         "can_seek": queue.config.get("retain") == "log",
-        "seek_queue_id": queue.id,
         "seek_to": params.get("seek_to", ""),
         "seek_preview": preview,
     }
@@ -24,14 +24,14 @@ async def _load(visit: Visit, params: Params, _: Context) -> Context:
 async def _preview(visit: Visit, params: Params) -> str:
     visit.require("manage", params["name"], subscription_of(params))
     to = params.get("to", "").strip()
-    planned = await visit.client.seek(params["name"], subscription_of(params), to=to, dry_run=True)
+    with blaming("to"):
+        planned = await visit.client.seek(params["name"], subscription_of(params), to=to, dry_run=True)
     counts = {f"seek_{name}": int(getattr(planned, name)) for name in _COUNTS}
     return page_url(params, seek_to=to, **counts) + "#seek"
 
 
 async def _seek(visit: Visit, params: Params) -> str:
     visit.require("manage", params["name"], subscription_of(params))
-    await visit.require_same_queue(params["name"], integer(params, "queue_id"))
     await visit.client.seek(params["name"], subscription_of(params), to=params.get("to", ""), force="force" in params)
     return page_url(params, done="sought")
 
