@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, Protocol
 
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.reserved_names import NO_HANDLER_ERROR_PREFIX
+from raftq.base.text.display import start_of
 
 OVERDUE: Final = "handled for more than "
 """Is in the error of an attempt that has reached its `max_handling_time`."""
@@ -29,7 +30,7 @@ _ENCRYPTED: Final = re.compile(r"(?:(\w+): )?\[encrypted:((?:[\w-]{4})*(?:[\w-]{
 
 def cut_to(text: str, size: int) -> str:
     """Return as much of a text as fits `size` bytes of UTF-8, with lone surrogates escaped."""
-    return text[:size].encode(errors="backslashreplace")[:size].decode(errors="ignore")
+    return start_of(text[: size + 1].encode(errors="backslashreplace"), size)
 
 
 def without_given_up(error: str) -> str:

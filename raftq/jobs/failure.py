@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftq.base.text.display import start_of
 from raftq.jobs.calls.format import Call, FailedJob, encode
 from raftq.jobs.core.queues import OutgoingCall
 
@@ -40,7 +41,7 @@ def with_failure(outgoing: OutgoingCall, failure: Failure, bytes_max: int) -> Ou
 
     The arguments come first: a call that its queue refuses would keep the failed job in flight for ever.
     """
-    error = failure.error[:_ERROR_LENGTH_MAX]
+    error = start_of(failure.error, _ERROR_LENGTH_MAX)
     while True:
         failed = FailedJob(job_id=failure.job_id, task=failure.task, error=error)
         call = replace(outgoing.call, failed_job=failed)

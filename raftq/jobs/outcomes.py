@@ -15,7 +15,7 @@ import msgspec
 from raftq import MessageStatus
 from raftq.base.endings import CANCELLED, DELIVERY_LIMIT
 from raftq.base.failures import without_given_up
-from raftq.base.text.display import escape
+from raftq.base.text.display import end_of, escape, start_of
 from raftq.client.internal.results import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
 from raftq.jobs.calls.ids import not_found
@@ -134,7 +134,11 @@ class JobOutcome(msgspec.Struct, kw_only=True):
 
     def failed(self, reason: str, error: str, trace: str) -> "JobOutcome":
         return msgspec.structs.replace(
-            self, state="dead", reason=reason, error=error[:_TEXT_LENGTH_MAX], traceback=trace[-_TEXT_LENGTH_MAX:]
+            self,
+            state="dead",
+            reason=reason,
+            error=start_of(error, _TEXT_LENGTH_MAX),
+            traceback=end_of(trace, _TEXT_LENGTH_MAX),
         )
 
     def _without_value(self, error: str) -> "JobOutcome":
@@ -145,7 +149,7 @@ class JobOutcome(msgspec.Struct, kw_only=True):
         """Return the record without its value or traceback, for when it is too large for the log."""
         if self.state == "acked":
             return self._without_value(describe(error)).encode()
-        return msgspec.structs.replace(self, error=self.error[:200], traceback="").encode()
+        return msgspec.structs.replace(self, error=start_of(self.error, 200), traceback="").encode()
 
 
 class FinishedJob(NamedTuple):
@@ -178,7 +182,7 @@ def trace_of(error: BaseException) -> str:
     while first and str(first.tb_frame.f_globals.get("__name__")).startswith("raftq."):
         first = first.tb_next
     lines = traceback.format_exception(type(error), error, first or error.__traceback__)
-    return "".join(lines)[-_TEXT_LENGTH_MAX:]
+    return end_of("".join(lines), _TEXT_LENGTH_MAX)
 
 
 def decode_outcome(record: bytes) -> JobOutcome:

@@ -6,9 +6,10 @@ import unicodedata
 import pytest
 from support.texts import CHARACTERS, MISLEADING, ORDINARY
 
+from raftq.base.failures import cut_to
 from raftq.base.filters.text import filter_as_text
 from raftq.base.text.commands import quoted
-from raftq.base.text.display import escape, in_quotes, shortened, start_of
+from raftq.base.text.display import end_of, escape, in_quotes, shortened, start_of
 
 
 @pytest.mark.parametrize("text", ORDINARY, ids=ascii)
@@ -45,6 +46,11 @@ def test_a_cut_leaves_whole_characters(character):
     for one in (character, character.encode()):
         for limit in range(4 * len(one)):
             assert start_of(one * 3, limit) == character * (limit // len(one))
+    for limit in range(4 * len(character)):
+        assert end_of(character * 3, limit) == character * (limit // len(character))
+    size = len(character.encode())
+    for limit in range(4 * size):
+        assert cut_to(character * 3, limit) == character * (limit // size)
 
 
 def test_a_cut_keeps_invalid_bytes_and_the_start_of_a_pile_of_marks():

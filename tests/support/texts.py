@@ -12,7 +12,12 @@ CHARACTERS = (
     "e\u0301",
     "\u0915\u093f",
     "\u1112\u1161\u11ab",  # A Korean syllable in parts.
-    "\U0001fae8",  # Newer than the tables of Python 3.11.
+    "\U0001fae8",
+    "\U0001faea",  # Newer than the tables of Python 3.14, as is the next one's accent.
+    "a\u1acf",
+    "\u0915\u094d\u0937",  # A conjunct of Hindi.
+    "\u0e19\u0e49\u0e33",  # A syllable of Thai.
+    "\uff76\uff9e",
     "\U0001f1fa\U0001f1e6",  # A flag.
     "\U0001f3f3\ufe0f\u200d\U0001f308",
     "\U0001f642\u200d\u2194\ufe0f",

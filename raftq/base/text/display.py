@@ -38,8 +38,12 @@ _SUSPECT: Final = rf"(?=[{_CONTROLS}{_INVISIBLE}])(?:(?P<needed>{_NEEDED})|[\s\S
 _DIRECTION_MARKS: Final = "\u061c\u200e\u200f"
 """Unlike overrides, these do no more than a letter does. They are usual in text from right to left."""
 
-_ATTACHED: Final = r"[\u1160-\u11ff\u200c\u200d\U0001f3fb-\U0001f3ff\U000e0020-\U000e007f]"
-"""Besides marks, what belongs to the character before it: parts of a Korean syllable, joiners, skin tones and tags."""
+_ATTACHED: Final = (
+    r"[\u0e33\u0eb3\u1160-\u11ff\u1ab0-\u1aff\u200c\u200d\uff9e\uff9f\U0001f3fb-\U0001f3ff\U000e0020-\U000e007f]"
+)
+"""What else belongs to the character before it: parts of syllables, new accents, joiners, skin tones and tags."""
+_VIRAMA: Final = 9
+"""The combining class of the sign that joins two Indic consonants."""
 _FLAG_LETTERS: Final = "".join(map(chr, range(0x1F1E6, 0x1F200)))
 _CODE_POINTS_MAX: Final = 32
 """No character of any script has more. A longer pile of marks is cut anywhere."""
@@ -80,6 +84,14 @@ def start_of(value: str | bytes, limit: int) -> str:
     return start.encode(errors="surrogateescape").decode(errors="backslashreplace")
 
 
+def end_of(text: str, limit: int) -> str:
+    """Return the whole characters within the last `limit` code points."""
+    if len(text) <= limit:
+        return text
+    nearest = range(len(text) - limit, len(text) + 1)[:_CODE_POINTS_MAX]
+    return text[next((at for at in nearest if at == len(text) or not _continues(text, at)), nearest.start) :]
+
+
 def shortened(text: str, limit: int) -> str:
     """Return a text, or its start and three dots if it is longer than `limit`."""
     return text if len(text) <= limit else f"{start_of(text, limit)}..."
@@ -94,8 +106,9 @@ def _boundary(text: str, limit: int) -> int:
 
 
 def _continues(text: str, position: int) -> bool:
-    character = text[position]
+    before, character = text[position - 1], text[position]
     if character in _FLAG_LETTERS:  # Two of them are a flag.
         return (position - len(text[:position].rstrip(_FLAG_LETTERS))) % 2 == 1
     is_mark = unicodedata.category(character).startswith("M")
-    return is_mark or text[position - 1] in "\u200c\u200d" or re.match(_ATTACHED, character) is not None
+    is_joined = before in "\u200c\u200d" or (unicodedata.combining(before) == _VIRAMA and character.isalpha())
+    return is_mark or is_joined or re.match(_ATTACHED, character) is not None

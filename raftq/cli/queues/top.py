@@ -23,7 +23,7 @@ from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import iso, print_json
 from raftq.cli.framework.tables import console
-from raftq.client.administration.stats import QueueStats
+from raftq.client.administration.stats import QueueStats, SubscriptionStats, most_in_dead_letter_queue
 from raftq.client.client import AsyncClient
 from raftq.client.internal.requests import ControlRequests
 from raftq.client.results import POSSIBLY_INCOMPLETE, Lag, is_possibly_incomplete
@@ -188,7 +188,7 @@ def _queue_rows(queue: QueueStats) -> list[list[str]]:
         [
             (label if name == "default" else f"{label}/{name}") + _limit_label(each.held_by),
             *map(_number, (each.depth, each.in_flight, each.delayed)),
-            _dead(queue, each.dead),
+            _dead(queue, each),
             *_lag_cells(each.lag),
             *map(_number, (queue.publish_rate, each.settle_rate, each.consumers)),
             *_log_cells(queue),
@@ -214,11 +214,12 @@ def _limit_label(option: str | None) -> str:
     return "" if option is None else " (paused)" if option == "paused" else " (limited)"
 
 
-def _dead(queue: QueueStats, own: int) -> str:
-    """Format the DEAD cell, which includes the messages in the queue's dead-letter queue."""
-    if queue.dead_letter_queue and queue.dead_letter_queue_depth is None:
+def _dead(queue: QueueStats, subscription: SubscriptionStats) -> str:
+    """Format the DEAD cell, which includes what the subscription can have in the queue's dead-letter queue."""
+    own, forwarded = subscription.dead, most_in_dead_letter_queue(queue, subscription)
+    if forwarded is None:
         return f"{_number(own)}+?" if own else "?"
-    return _number(own + (queue.dead_letter_queue_depth or 0))
+    return _number(own + forwarded)
 
 
 def _number(value: float) -> str:

@@ -42,6 +42,10 @@ class SubscriptionStats:
     """The values that it accepts for each header; None if it gets every message."""
     lag: Lag = field(default=Lag(), kw_only=True)
     """How far it is behind. A flow that is in flight to a worker does not count."""
+    forwarded: int | None = field(default=None, kw_only=True)
+    """Those of `discarded` that have gone to a dead-letter queue. None if a node of 0.9.0 has counted."""
+    recently_dead: int = field(default=0, kw_only=True)
+    """A lower bound of the messages that became dead letters in the last five minutes, forwarded or not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +120,14 @@ def with_dead_letter_depth(queue: QueueStats, known: Mapping[str, QueueStats]) -
     return replace(queue, dead_letter_queue_depth=target.depth)
 
 
+def most_in_dead_letter_queue(queue: QueueStats, subscription: SubscriptionStats) -> int | None:
+    """Return how many of the messages in the queue's dead-letter queue can be this subscription's; None if unknown."""
+    depth, forwarded = queue.dead_letter_queue_depth, subscription.forwarded
+    if not queue.dead_letter_queue or forwarded == 0:
+        return 0
+    return depth if depth is None or forwarded is None else min(depth, forwarded)
+
+
 def standby_lag_of(row: ops.StandbyLag) -> float | None:
     micros = row.get("standby_lag_us")
     return None if micros is None else micros / 1e6
@@ -172,4 +184,6 @@ def _subscription_of(row: ops.SubscriptionSample) -> SubscriptionStats:
         is_failing=row["is_failing"],
         filter=decode_filter(row["filter"]) if row["filter"] else None,
         lag=Lag(age, behind),
+        forwarded=row.get("forwarded"),
+        recently_dead=row["died"],
     )

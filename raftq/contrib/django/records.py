@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
+from raftq.base.text.display import end_of
 from raftq.client.internal.messages import BaseMessage
 from raftq.contrib.django.api import base, normalize_json
 from raftq.contrib.django.fates import TaskPosition
@@ -88,7 +89,7 @@ def shortened(details: bytes, cause: object) -> bytes:
     """Return an encoded record without the parts that can be too large for its store."""
     record = decode_record(details)
     record.args, record.kwargs, record.return_value = [], {}, None
-    record.errors = [(path, trace[-_TRACEBACK_LENGTH_MAX:]) for path, trace in record.errors]
+    record.errors = [(path, end_of(trace, _TRACEBACK_LENGTH_MAX)) for path, trace in record.errors]
     if record.status == base.TaskResultStatus.SUCCESSFUL:
         note = task_error(MessageTooLarge(f"the result lacks its arguments and its return value: {cause}"))
         record.errors.append((note.exception_class_path, note.traceback))

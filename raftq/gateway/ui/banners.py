@@ -34,13 +34,16 @@ class Banner(NamedTuple):
     actions: tuple[str, ...]
 
 
-def banner(reason: Reason) -> Banner:
+def banner(reason: Reason, *, is_behind: bool = False) -> Banner:
+    """The banner of one reason. With `is_behind`, it does not suggest that all is well."""
     code, facts = reason.code, reason.facts
     oldest = facts.get("oldest", {})
     # A handler that is merely slow harms nobody.
     is_stuck = code == "oldest_message" and (oldest["followers"] or oldest["failures"])
     tone = "warn" if is_stuck or facts.get("growing") or facts.get("failing") else _TONES.get(code, "warn")
     title = _TITLES.get(code) or code.replace("_", " ").capitalize()
+    if is_behind and code in {"moving", "handing_out"}:
+        tone, title = "warn", f"{title}, but behind"
     quotes_an_error = code in {"failing", "delayed", "oldest_message"}
     text = reason.text if quotes_an_error else _ADVICE.sub("", reason.text)
     if code in _LIMITS:

@@ -24,7 +24,7 @@ from raftq.client.internal.requests import ControlRequests
 from raftq.client.internal.results import is_possibly_incomplete, without_unused_backlog
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
 from raftq.gateway.ui import many_queues, queue_settings
-from raftq.gateway.ui.attention import failing, most_urgent
+from raftq.gateway.ui.attention import dead_letters_of, failing, forwarded_by_target, is_behind, most_urgent
 from raftq.gateway.ui.banners import banner
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.health import lacks_leader, problems
@@ -185,6 +185,7 @@ async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context
         "status": status,
         "problems": list(problems(status)),
         "failing": failing(found),
+        "forwarded": forwarded_by_target(stats or ()),
         "search": search,
         "order": order,
         "has_many": has_many,
@@ -268,6 +269,8 @@ async def queue_context(
         "queue": stats,
         "subscription": subscription,
         "totals": totals,
+        "is_behind": bool(names) and is_behind(stats, names[subscription]),
+        "dead_letters": dead_letters_of(stats, names[subscription]) if names else None,
         "lost_target": lost_target,
         "is_paused": await _is_paused(visit, stats),
         # Each form posts these. A refused one keeps its queue's id, so that it never reaches a successor.
@@ -324,8 +327,9 @@ async def queue(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
     shown_anyway = {"restoring", "standby"}
     if context["queue"].dead_letter_sources:
         shown_anyway.add("no_consumer")
+    reasons = [each for each in reasons_in(findings) if each.code not in shown_anyway]
     return context | {
-        "banners": [banner(each) for each in reasons_in(findings) if each.code not in shown_anyway],
+        "banners": [banner(each, is_behind=context["is_behind"]) for each in reasons],
         "holders": findings["consumers"],
         "description": description,
         "settings": description and queue_settings.describe(description),

@@ -14,9 +14,10 @@ from raftq.base.filters.text import filter_as_text
 from raftq.base.limits import KIB
 from raftq.base.redaction import redact
 from raftq.base.security.permissions import User, names_subscription
-from raftq.base.text.display import RIGHT_TO_LEFT, escape, start_of
+from raftq.base.text.display import RIGHT_TO_LEFT, end_of, escape, is_plain, start_of
 from raftq.base.text.durations import rounded_duration
 from raftq.base.text.plurals import counted
+from raftq.gateway.ui import attention
 from raftq.gateway.ui.queue_settings import grouped
 from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.flows.overview import holds_plan, listed_arguments
@@ -134,6 +135,7 @@ def _templates(prefix: str) -> Environment:
     )
     templates.filters.update(
         plain=plain,
+        end_of=end_of,
         preview=preview,
         filter_text=filter_as_text,
         task_name=listed_task,
@@ -154,6 +156,7 @@ def _templates(prefix: str) -> Environment:
         split_commands=_split_commands,
     )
     templates.tests["subscription_pattern"] = names_subscription
+    templates.tests["form_text"] = lambda text: text.isprintable() or is_plain(text)  # A form carries it unchanged.
     templates.tests["flow"] = holds_plan  # A flow is a workflow of jobs, and its plan lists them.
     templates.tests["queue_of_flows"] = holds_flows
     templates.globals.update(
@@ -163,6 +166,7 @@ def _templates(prefix: str) -> Environment:
         jobs_url=prefixed_jobs_url,
         may_create=may_create,
         grouped=grouped,
+        attention=attention,
         PREVIEW_LENGTH=_PREVIEW_LENGTH,
     )
     return templates

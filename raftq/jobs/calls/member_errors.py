@@ -13,6 +13,7 @@ from typing import Any, Final, Self
 from raftq import DeadLetter, MessageStatus
 from raftq.base.failures import without_given_up
 from raftq.base.security.permissions import User
+from raftq.base.text.display import start_of
 from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.requests import BaseClient
 from raftq.client.internal.stored import read_stored
@@ -74,7 +75,7 @@ class MemberErrors:
         if user.may("receive", log):
             with suppress(RaftqError):
                 error = await self._recorded_error(log, job, status) or error
-        return error[:_ERROR_LENGTH_MAX]
+        return start_of(error, _ERROR_LENGTH_MAX)
 
     async def _status_of(self, job: JobId) -> MessageStatus:
         """Return the status at the job's position, unless that is seen to be another job's."""

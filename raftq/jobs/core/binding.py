@@ -14,6 +14,7 @@ from itertools import takewhile
 from operator import eq
 from typing import Any, Final, NamedTuple
 
+from raftq.base.text.display import start_of
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.worker.loading import signature_of
 
@@ -198,7 +199,7 @@ def binding_error(
     try:
         bind(*[None] * positional, **dict.fromkeys(keywords))
     except TypeError as error:
-        return str(error)[:200]
+        return start_of(str(error), 200)
     return None
 
 

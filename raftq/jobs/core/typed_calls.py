@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from raftq.base.text.display import start_of
 from raftq.errors import InvalidCall
 from raftq.jobs.calls.format import Call, argument_names, joint_digest
 from raftq.jobs.core.binding import parameters_of
@@ -308,4 +309,4 @@ def _with_values(call: Call, values: dict[_Slot, Any]) -> Call:
 
 
 def _problem(error: Exception) -> str:
-    return "it is nested too deeply" if isinstance(error, RecursionError) else str(error)[:200]
+    return "it is nested too deeply" if isinstance(error, RecursionError) else start_of(str(error), 200)

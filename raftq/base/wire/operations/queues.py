@@ -250,6 +250,7 @@ class SubscriptionSample(Counts):
     failed, and `repeating` those that did three times. `died` is a lower bound of the dead letters of the last
     five minutes. `is_failing` says that these need attention. `beyond_retention` and `is_losing` are as in
     `LogStatus`. Its lag is `lag_messages`, the unfinished messages that are due, and `oldest_age_us`.
+    `forwarded` of the discarded messages have gone to a dead-letter queue; null if a leader does not report that.
     """
 
     oldest_age_us: int
@@ -269,6 +270,7 @@ class SubscriptionSample(Counts):
     filter: str
     beyond_retention: NotRequired[int]
     is_losing: NotRequired[bool]
+    forwarded: NotRequired[int | None]
 
 
 class QueueSample(TypedDict):

@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from raftq.base.endings import FORWARDED
 from raftq.base.ids import QueueId
 from raftq.base.limits import KIB, SECOND
 from raftq.broker.presence import StatusTableRow
@@ -64,6 +65,8 @@ class SubscriptionSample(Struct, gc=False):
     filter: str = ""
     beyond_retention: int = 0
     is_losing: bool = False
+    forwarded: int | None = None
+    """Its dead letters that have ever gone to a dead-letter queue. None if a leader does not report them."""
 
     def add(self, other: "SubscriptionSample") -> None:
         self.ready += other.ready
@@ -88,6 +91,7 @@ class SubscriptionSample(Struct, gc=False):
         self.filter = self.filter or other.filter
         self.beyond_retention += other.beyond_retention
         self.is_losing |= other.is_losing
+        self.forwarded = None if self.forwarded is None or other.forwarded is None else self.forwarded + other.forwarded
 
 
 class QueueSample(Struct):
@@ -134,7 +138,7 @@ class QueueSample(Struct):
             self.add_subscription(name, subscription)
 
     def add_subscription(self, name: str, sample: SubscriptionSample) -> None:
-        self.subscriptions.setdefault(name, SubscriptionSample(is_unused=True)).add(sample)
+        self.subscriptions.setdefault(name, SubscriptionSample(is_unused=True, forwarded=0)).add(sample)
 
     @property
     def rows(self) -> int:
@@ -192,6 +196,7 @@ def sample_queue(
                 sample.beyond_retention = log.get("beyond_retention", {}).get(name, 0)
                 sample.is_losing = name in log.get("losing", ())
             sample.filter = subscription.filter
+            sample.forwarded = subscription.discarded.get(FORWARDED, 0)
             sample.failed_spans = subscription.failed_spans
             sample.deliverable = subscription.deliverable
             sample.limit = holding_limit(subscription, group.raft.log_time())

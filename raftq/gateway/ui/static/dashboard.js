@@ -1,6 +1,7 @@
 // Refreshes the elements marked data-live, submits each form once, and copies text.
 
 import { updateCharts } from "./charts.js";
+import { canMerge, isSelected, merge } from "./selection.js";
 
 const REFRESH_MS = 2000;
 const TIMEOUT_MS = 30_000;
@@ -26,27 +27,48 @@ async function refresh() {
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
   if (!response.ok) throw new Error(page.getElementById("error")?.textContent ?? `HTTP ${response.status}`);
   if (paused) return;
-  for (const old of document.querySelectorAll("[data-live]")) replace(old, page.getElementById(old.id));
+  labelCells(page);
+  const results = [...document.querySelectorAll("[data-live]")].map((old) => replace(old, page.getElementById(old.id)));
   updateCharts();
-  updated = new Date();
-  showStale("");
+  if (results.every(Boolean)) updated = new Date();
+  showStale(Date.now() - updated > STALE_MS ? "updates wait while text is selected." : "");
 }
 
 function showStale(reason) {
-  stale.textContent = reason && `These figures are from ${updated.toLocaleTimeString("en-GB")}: ${reason}`;
+  const text = reason && `These figures are from ${updated.toLocaleTimeString("en-GB")}: ${reason}`;
+  if (stale.textContent !== text) stale.textContent = text;
   stale.hidden = !reason;
   document.body.classList.toggle("stale", Boolean(reason));
 }
 
-// Keeps the keyboard focus and the horizontal scroll position of tables.
+// Keeps the selection, the keyboard focus and the horizontal scroll position of tables.
+// Returns false if the update must wait: the mouse button is down, or the selected text itself has changed.
 function replace(old, fresh) {
-  if (!fresh || old.isEqualNode(fresh) || old.querySelector(BUSY)) return;
+  if (!fresh || old.isEqualNode(fresh) || old.querySelector(BUSY)) return true;
+  if (old.matches(":active") || (isSelected(old) && !canMerge(old, fresh))) return false;
   const cards = (root) => [root, ...root.querySelectorAll(".card")];
   const scrolled = cards(old).map((card) => card.scrollLeft);
   const focused = old.contains(document.activeElement) && document.activeElement.href;
-  old.replaceWith(fresh);
-  cards(fresh).forEach((card, index) => { card.scrollLeft = scrolled[index] ?? 0; });
-  [...fresh.querySelectorAll("a")].find((link) => link.href === focused)?.focus({ preventScroll: true });
+  if (isSelected(old)) merge(old, fresh);
+  else old.replaceWith(fresh);
+  const shown = document.getElementById(old.id);
+  cards(shown).forEach((card, index) => { card.scrollLeft = scrolled[index] ?? 0; });
+  if (shown !== old) [...shown.querySelectorAll("a")].find((link) => link.href === focused)?.focus({ preventScroll: true });
+  return true;
+}
+
+// On a phone, the rows of a wide table wrap, so each cell needs its column's heading. A table that sorts keeps its head.
+function labelCells(root) {
+  for (const table of root.querySelectorAll("table:has(th:nth-child(4)):not(:has(th a))")) {
+    table.classList.add("stacked");
+    for (const row of table.querySelectorAll("tbody tr")) {
+      let column = 0;
+      for (const cell of row.cells) {
+        if (cell.colSpan === 1) cell.dataset.label = table.rows[0].cells[column].textContent;
+        column += cell.colSpan;
+      }
+    }
+  }
 }
 
 // A page that is costly to compute asks for a longer pause.
@@ -127,6 +149,7 @@ pause.addEventListener("click", () => {
   showStale(paused ? "updates are paused." : "updating.");
 });
 
+labelCells(document);
 if (document.querySelector("[data-retry]")) setTimeout(retry, REFRESH_MS);
 // The address of a refused form may not be a page.
 if (document.querySelector("[data-live]") && !("refused" in document.body.dataset)) {

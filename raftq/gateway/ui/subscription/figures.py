@@ -10,7 +10,7 @@ from raftq.gateway.ui.visit import Context, Params, Visit
 
 async def _load(visit: Visit, params: Params, context: Context) -> Context:
     findings = await findings_of(visit, params["name"], context["subscription"])
-    return {"banners": [banner(each) for each in reasons_in(findings)]}
+    return {"banners": [banner(each, is_behind=context["is_behind"]) for each in reasons_in(findings)]}
 
 
 SECTION: Final = SubscriptionSection(template="figures", load=_load)
