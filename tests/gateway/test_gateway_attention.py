@@ -16,6 +16,8 @@ from typer.testing import CliRunner
 import raftq
 from raftq.base.wire import operations as ops
 from raftq.cli.main import app
+from raftq.gateway.ui.attention import DeadLetterShare, dead_letters_of, forwarded_by_target, is_behind
+from raftq.gateway.ui.banners import banner
 
 FORKING = """
 import os, sys, raftq
@@ -62,6 +64,58 @@ def test_the_front_page_explains_a_failing_queue_that_has_forwarded_its_dead_let
     notice = "pay is failing: messages have just gone to its dead-letter queue."
     until(lambda: notice in site.visitor.read("/ui"))
     client.delete_queue("pay")
+
+
+def subscription(**fields):
+    return raftq.SubscriptionStats(*[0] * 11, **fields)
+
+
+def queue_of(*subscriptions, **fields):
+    return raftq.QueueStats("q", 1, 0, 0, 0, 0, dict(zip("abc", subscriptions, strict=False)), **fields)
+
+
+@pytest.mark.parametrize(
+    ("forwarded", "recently_dead", "by_others", "depth", "share"),
+    [
+        (0, 0, 3, 3, (0, False, False, False)),
+        (0, 0, 3, None, (0, False, False, False)),
+        (2, 0, 3, None, (0, False, True, False)),
+        (2, 0, 3, 5, (2, False, False, True)),
+        (9, 0, 0, 3, (3, False, False, True)),
+        (9, 9, 9, 0, (0, False, False, False)),
+        (9, 0, 3, 3, (3, True, False, False)),
+        (9, 3, 9, 3, (3, True, False, True)),
+        (9, 0, 2, 3, (3, True, False, True)),
+        (None, 0, 0, 3, (3, False, False, True)),
+    ],
+)
+def test_a_subscription_has_its_share_of_a_dead_letter_queue(forwarded, recently_dead, by_others, depth, share):
+    own, other = subscription(forwarded=forwarded, recently_dead=recently_dead), subscription(forwarded=by_others)
+    target = {"dead_letter_queue": "failed", "dead_letter_queue_depth": depth}
+    assert dead_letters_of(queue_of(own, other, **target), own) == DeadLetterShare(*share)
+    queues = [queue_of(own, **target), queue_of(other, **target)]
+    assert dead_letters_of(queues[0], own, forwarded_by_target(queues)) == DeadLetterShare(*share)
+
+
+def test_only_the_subscription_that_has_failed_has_dead_letters_in_top(site):
+    client = site.client
+    client.create_queue("unsent")
+    client.create_queue("news", partitions=2, dead_letter_queue="unsent")
+    client.subscribe("news", "mail")
+    client.send_many("news", [b"x"] * 7)
+    for _ in range(7):
+        client.nack(client.receive("news", subscription="mail", max_messages=1, wait=30), reject=True)
+    until(lambda: client.queue_stats("news")[0].subscriptions["mail"].forwarded == 7)
+    rows = {words[0]: words for line in command(site, "top", "--once").splitlines() if (words := line.split())}
+    assert (rows["news"][4], rows["news/mail"][4]) == ("0", "7")
+
+
+def test_a_subscription_that_moves_but_is_behind_is_not_green():
+    late = subscription(lag=raftq.Lag(600, 1))
+    assert is_behind(queue_of(late), late)
+    assert not is_behind(queue_of(late, is_standby=True), late)
+    assert not is_behind(queue_of(late, dead_letter_sources=("pay",)), late)
+    assert banner(raftq.Reason("moving", "", {}), is_behind=True)[:2] == ("warn", "Moving, but behind")
 
 
 def test_a_failing_queue_leads_from_the_front_page_to_its_retries(site):

@@ -38,20 +38,21 @@ PAGES = {
     "job_list-foreign": f"/jobs/list?{urlencode({'queue': 'default', 'task': TEXT})}",
     "job": "/jobs/job?id={job}",
     "job-flow": "/jobs/job?id={flow}",
+    "job-waiting": "/jobs/job?id={waiting}",
     "users": "/users",
     "user": "/users/admin",
     "account": "/account",
     "error": "/queues/missing",
 }
 WITH_TEXT = {"queue", "subscription", "messages", "dead", "history", "jobs", "job_list", "job", "job-flow"}
-REFRESHING = ("queues", "cluster", "queue", "subscription", "move", "jobs", "job-flow")
+REFRESHING = ("queues", "cluster", "queue", "subscription", "move", "jobs", "job-waiting")
 
 
 def fill_queue(client):
     client.create_queue(QUEUE, partitions=1, visibility_timeout=3600)
     client.subscribe(QUEUE, "filtered", filter={"to": TEXT})
     for text in (f"{TEXT} {DISGUISED}", LONG) * 2:
-        client.send(QUEUE, text.encode(), key=text[:40].encode(), headers={TEXT: text[:2_001]})
+        client.send(QUEUE, text.encode(), key=text[:41].encode(), headers={TEXT: text[:2_001]})
     for text in (f"{TEXT} {DISGUISED}", LONG):
         client.receive(QUEUE, max_messages=1, wait=30)[0].nack(reject=True, reason=text)
     client.receive(QUEUE, max_messages=1, wait=30)
@@ -65,7 +66,7 @@ def fill_queue(client):
 def fill_jobs(site):
     with closing(Jobs(site.url, **LOGIN)) as jobs:
 
-        @jobs.task(name="shop.billing.invoices.send_reminder_to_the_customer", delivery_limit=1, result=True)
+        @jobs.task(name="shop.billing.invoices.send_reminder_to_the_customer", delivery_limit=1, keep_result=True)
         def remind(text):
             raise ValueError(text)
 
@@ -75,8 +76,9 @@ def fill_jobs(site):
         with jobs.flow() as flow:
             flow.add(remind, f"{TEXT} {DISGUISED}")
         jobs.worker(burst=True).run()
+        waiting = remind.enqueue("later")
     site.admin.send("default", json.dumps({"task": TEXT, "args": [HEBREW, PERSIAN]}).encode())
-    return {"job": job.id, "flow": flow.job.id}
+    return {"job": job.id, "flow": flow.job.id, "waiting": waiting.id}
 
 
 @pytest.fixture(scope="module")
@@ -188,7 +190,7 @@ def test_a_phone_shows_dead_jobs_and_their_errors(page, visit):
 SELECT = """(element) => {
     const texts = document.createTreeWalker(element, NodeFilter.SHOW_TEXT);
     while (texts.nextNode() && !texts.currentNode.data.trim());
-    getSelection().selectAllChildren(texts.currentNode.parentNode);
+    getSelection().setBaseAndExtent(texts.currentNode, 0, texts.currentNode, texts.currentNode.length);
 }"""
 
 

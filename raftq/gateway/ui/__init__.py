@@ -12,7 +12,7 @@
     pages           the queue list, a queue's overview and the cluster
     subscription/   the page of one subscription
     banners         why a queue is not moving, with the buttons that help
-    attention       ranks subscriptions by how much they need an operator
+    attention       which subscriptions need an operator, and in which order
     many_queues     statistics in pages, for clusters with very many queues
     health          what is wrong with the cluster
     sampler         records every queue's figures, whether or not anybody looks
@@ -35,5 +35,5 @@
     job_run         makes waiting jobs ready
     users           users, permissions and credentials
 
-Pages are rendered on the server. `static/dashboard.js` refreshes them and draws the charts.
+Pages are rendered on the server. `static/dashboard.js` refreshes them, with `selection.js` and `charts.js`.
 """

@@ -13,7 +13,6 @@ import msgspec
 from raftq.base.ids import Partition, ProducerId, QueueId, SessionId
 from raftq.base.limits import FORMAT_VERSION, MAX_REASON_BYTES, MAX_RECEIVE_BYTES
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, SubscriptionSpec
-from raftq.base.text.display import start_of
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.origin import CommandSender, encode_named, session_prefix
 from raftq.broker.queue.commands.packing import NameTable, packed, packed_items, packed_names, packed_ranges
@@ -348,7 +347,7 @@ def encode_nack(
     reject: bool = False,
 ) -> bytes:
     """Encode a NACK. With `count=False` it is not a failure; `reject` dead-letters the messages at once."""
-    text = start_of(reason.encode(errors="replace"), MAX_REASON_BYTES).encode()
+    text = reason.encode(errors="replace")[:MAX_REASON_BYTES]
     extra = packed(layout.NACK_STRUCT, delay_us, count | reject << 1, len(text))
     return _ranges(layout.NACK, by, extra, items, text)
 

@@ -59,12 +59,12 @@ function replace(old, fresh) {
 
 // On a phone, the rows of a wide table wrap, so each cell needs its column's heading. A table that sorts keeps its head.
 function labelCells(root) {
-  for (const table of root.querySelectorAll("table:has(th:nth-child(4)):not(:has(th a))")) {
+  for (const table of root.querySelectorAll("table:has(th:nth-child(3)):not(:has(th a))")) {
     table.classList.add("stacked");
     for (const row of table.querySelectorAll("tbody tr")) {
       let column = 0;
       for (const cell of row.cells) {
-        if (cell.colSpan === 1) cell.dataset.label = table.rows[0].cells[column].textContent;
+        if (cell.colSpan === 1 && cell.textContent.trim()) cell.dataset.label = table.rows[0].cells[column].textContent;
         column += cell.colSpan;
       }
     }
