@@ -180,7 +180,7 @@ def test_a_phone_shows_dead_jobs_and_their_errors(page, visit):
     task = page.locator("tbody", has_text="send_reminder_to_the_customer").filter(has_text="Retry all dead").first
     dead = task.locator("[data-label=Dead]")
     assert dead.inner_text() == "3"
-    for each in (dead, task.locator("code", has_text=TEXT).first, task.locator("button")):
+    for each in (dead, task.locator("code", has_text=TEXT).first, task.locator("button").first):
         box = each.bounding_box()
         assert 0 < box["x"] < box["x"] + box["width"] < PHONE["width"]
 
