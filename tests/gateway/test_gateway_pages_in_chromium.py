@@ -124,6 +124,12 @@ def open_details(page):
     page.evaluate("document.querySelectorAll('details').forEach((each) => { each.open = true; })")
 
 
+def too_wide(page):
+    return page.locator("html, .card, .notice, .tiles, .tabs, pre").evaluate_all(
+        "all => all.filter((each) => each.scrollWidth > each.clientWidth).map((each) => each.innerText.slice(0, 80))"
+    )
+
+
 # --- Text ---------------------------------------------------------------------------------------
 
 
@@ -140,9 +146,19 @@ def test_text_is_shown_as_text(page, visit, name):
         assert DISGUISED_AS_SHOWN in shown
 
 
-def test_a_task_with_a_half_space_in_its_name_has_its_buttons(page, visit):
-    visit("job_list-foreign")
-    assert page.locator(".bar button", has_text="Cancel all").count() == 1
+def test_a_question_names_a_task_that_has_a_half_space(page, visit):
+    visit("job_list-foreign", PHONE)
+    page.click(".bar button:has-text('Cancel all')")
+    assert TEXT in page.inner_text("#question h2")
+    assert too_wide(page) == []
+
+
+def test_a_refused_form_quotes_text_as_text(page, visit):
+    visit("send", PHONE)
+    page.fill("[name=attributes]", f"{TEXT} {DISGUISED}")
+    page.click("button:text-is('Send')")
+    assert f"'{TEXT} {DISGUISED_AS_SHOWN}'" in page.inner_text("#problem")
+    assert too_wide(page) == []
 
 
 def test_text_from_right_to_left_does_not_move_its_neighbors(page, visit):
@@ -169,10 +185,7 @@ def test_text_from_right_to_left_does_not_move_its_neighbors(page, visit):
 def test_a_page_fits_a_phone(page, visit, name):
     visit(name, PHONE)
     open_details(page)
-    too_wide = page.locator("html, .card, .notice, .tiles, .tabs, pre").evaluate_all(
-        "all => all.filter((each) => each.scrollWidth > each.clientWidth).map((each) => each.innerText.slice(0, 80))"
-    )
-    assert too_wide == []
+    assert too_wide(page) == []
 
 
 def test_a_phone_shows_dead_jobs_and_their_errors(page, visit):

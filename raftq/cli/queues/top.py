@@ -78,7 +78,7 @@ def top(
     """Watch nodes and queues: depth, lag, rates and consumers.
 
     LAG is the age of a subscription's or cursor's oldest unfinished message, and BEHIND counts it and those that
-    follow. DEAD includes those that it has in a dead-letter queue. A log adds RETAINED.
+    follow. DEAD includes a subscription's share of a dead-letter queue. A log adds RETAINED.
     Updates until Ctrl+C. In a pipe or with --json it prints once, unless --interval is given.
 
     ```

@@ -15,6 +15,7 @@ from raftq import KeyBacklog, Lag, QueueStats, Reason, SubscriptionStats
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.queue_options import KEY_OPTIONS
 from raftq.base.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, SYSTEM_QUEUES, User
+from raftq.base.text.display import in_quotes, shortened
 from raftq.base.wire import operations as ops
 from raftq.base.wire.operations import Status
 from raftq.checks.assess import assess
@@ -263,7 +264,7 @@ async def queue_context(
     names = stats.subscriptions
     subscription = params.get("subscription", choose(_own_part(visit.user, stats)))
     if names and subscription not in names:
-        raise InvalidArgument(f"queue {stats.name!r} has no subscription {subscription!r:.100}")
+        raise InvalidArgument(f"queue {stats.name!r} has no subscription {in_quotes(shortened(subscription, 100))}")
     totals = _totals([stats], [names[subscription]] if names else [])
     return {
         "queue": stats,
