@@ -25,7 +25,7 @@ import gc
 import heapq
 import random
 import sys
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from typing import Any, Self, TypeVar
 
 from raftq.base.ids import Micros
@@ -156,12 +156,13 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def create_task(
         self,
-        coro: Generator[Any, None, Result] | Coroutine[Any, Any, Result],
+        coro: Coroutine[Any, Any, Result],
         *,
         name: str | None = None,
         context: contextvars.Context | None = None,
+        eager_start: bool | None = None,
     ) -> "asyncio.Task[Result]":
-        assert asyncio.iscoroutine(coro), "generator-based coroutines are not supported"
+        assert not eager_start, "eager tasks are not supported"
         self._tasks_created += 1
         serial = self._tasks_created
         if context is None:

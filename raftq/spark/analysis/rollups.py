@@ -56,7 +56,8 @@ def _hashes(column: pa.ChunkedArray) -> np.ndarray:
     if pa.types.is_integer(column.type):
         return columns.integers(column)
     distinct = column.unique().cast(pa.binary()).to_pylist()
-    return np.fromiter(map(zlib.crc32, distinct), np.int64).take(columns.codes(column))
+    hashes: np.ndarray = np.fromiter(map(zlib.crc32, distinct), np.int64)
+    return hashes[columns.codes(column)]
 
 
 def added(shares: Iterable[Rollups]) -> Rollups:
