@@ -126,9 +126,9 @@ async def _resource(call: SqsCall, name: str, parameter: str = "SourceArn") -> S
     try:
         return await fetch(call.client, name)
     except QueueNotFound:
-        raise SqsError(
-            "ResourceNotFoundException", f"The resource that you specified for the {parameter} parameter doesn't exist."
-        ) from None
+        message = f"The resource that you specified for the {parameter} parameter doesn't exist."
+        reason = "There is no such queue."
+        raise SqsError("ResourceNotFoundException", message, parameter=parameter, reason=reason) from None
 
 
 class _MoveTaskRunner:
@@ -345,9 +345,24 @@ class _StartMoveRequest(RequestShape):
     max_number_of_messages_per_second: int | None = None
 
 
+def check_rate(rate: int | None) -> None:
+    check_range("MaxNumberOfMessagesPerSecond", rate, 1, 500)
+
+
+async def check_destination(call: SqsCall, source: SqsQueue, destination: str) -> None:
+    if names_subscription(destination):
+        raise invalid(
+            "The destination cannot be a subscription. Leave out DestinationArn, and each "
+            "letter returns only to the subscription that failed it."
+        )
+    target = await _resource(call, destination, "DestinationArn")
+    if target.is_fifo != source.is_fifo or target.name == source.name:
+        raise invalid("The destination must be another queue of the same type.")
+
+
 async def start_message_move_task(call: SqsCall, request: _StartMoveRequest) -> Json:
     rate = request.max_number_of_messages_per_second
-    check_range("MaxNumberOfMessagesPerSecond", rate, 1, 500)
+    check_rate(rate)
     if subscription_moves.is_subscription(call, request.source_arn):  # Such as `orders~billing`.
         return await subscription_moves.start(call, request.source_arn, request.destination_arn, rate)
     source = await _resource(call, call.name_in_arn(request.source_arn))
@@ -356,14 +371,7 @@ async def start_message_move_task(call: SqsCall, request: _StartMoveRequest) -> 
         raise invalid("Source queue must be configured as a Dead Letter Queue.")
     destination = call.name_in_arn(request.destination_arn) if request.destination_arn else None
     if destination is not None:
-        if names_subscription(destination):
-            raise invalid(
-                "The destination cannot be a subscription. Leave out DestinationArn, and each "
-                "letter returns only to the subscription that failed it."
-            )
-        target = await _resource(call, destination, "DestinationArn")
-        if target.is_fifo != source.is_fifo or target.name == source.name:
-            raise invalid("The destination must be another queue of the same type.")
+        await check_destination(call, source, destination)
     if call.user:
         _check_permissions(await call.client.whoami(), source.name, destination, origins)
     parts = await describe_parts(call.client, source.name)

@@ -4,7 +4,7 @@ A queue's own dead letters are redriven in place. A separate dead-letter queue i
 """
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from urllib.parse import parse_qsl
 
 from raftq import DeadLetter
@@ -16,7 +16,6 @@ from raftq.gateway.sqs.moves import HISTORY
 from raftq.gateway.ui import pages, single_redrive
 from raftq.gateway.ui.browse import PAGE_BYTES, PeekedMessage, SearchPosition
 from raftq.gateway.ui.forms import integer
-from raftq.gateway.ui.refusals import blaming
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.jobs.calls.flows.advice import flows_of_dead
@@ -131,13 +130,12 @@ async def moves(visit: Visit, params: Params) -> Context:
 
 async def start_move(visit: Visit, params: Params) -> str:
     destination = params.get("destination", "").strip()
-    with blaming("destination") if destination else nullcontext():
-        await visit.sqs(
-            "StartMessageMoveTask",
-            SourceArn=visit.call.arn(params["name"]),
-            DestinationArn=visit.call.arn(destination) if destination else None,
-            MaxNumberOfMessagesPerSecond=integer(params, "rate"),
-        )
+    await visit.sqs(
+        "StartMessageMoveTask",
+        SourceArn=visit.call.arn(params["name"]),
+        DestinationArn=visit.call.arn(destination) if destination else None,
+        MaxNumberOfMessagesPerSecond=integer(params, "rate"),
+    )
     return queue_url(params["name"], "move")
 
 

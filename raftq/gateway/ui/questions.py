@@ -9,11 +9,13 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from raftq.base.text.plurals import counted
+from raftq.gateway.sqs import moves
 from raftq.gateway.ui import job_actions, job_run
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import find_requested_job
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.queue_forms import losses_of_edit
+from raftq.gateway.ui.refusals import blaming
 from raftq.gateway.ui.subscription import chosen
 from raftq.gateway.ui.subscription.section import subscription_of
 from raftq.gateway.ui.visit import Params, Visit
@@ -75,9 +77,13 @@ async def redrive(visit: Visit, params: Params) -> Question | None:
 
 async def move(visit: Visit, params: Params) -> Question:
     visit.require("manage", params["name"])
+    moves.check_rate(integer(params, "rate"))
+    if destination := params.get("destination", "").strip():
+        with blaming("destination"):
+            await moves.check_destination(visit.call, await visit.call.queue(params["name"]), destination)
     context = await queue_context(visit, params)
     sources = ", ".join(context["queue"].dead_letter_sources or ())
-    where = params.get("destination", "").strip() or f"the queues where they failed ({sources})"
+    where = destination or f"the queues where they failed ({sources})"
     title = f"Move {_count(context['totals']['ready'], 'message')} from {params['name']} to {where}?"
     return Question(title, "Start redrive")
 

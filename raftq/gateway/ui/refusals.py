@@ -42,6 +42,7 @@ _PARAMETERS: Final = {each.attribute: each.name for each in SETTINGS if each.att
     "MessageBody": "body",
     "MessageGroupId": "key",
     "MessageDeduplicationId": "dedup_id",
+    "DestinationArn": "destination",
     "MaxNumberOfMessagesPerSecond": "rate",
 }
 _NAMED: Final = {each.name for each in SETTINGS} | {"dedup_id", "priority", "rate", "expires_in"}

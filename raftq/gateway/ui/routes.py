@@ -413,12 +413,13 @@ class Dashboard:
         user = params.get("user", "").strip()
         try:
             cookie = await self._sessions.log_in(user, params.get("password", ""))
-        except Throttled:
-            request.state.metrics.login_failures.inc()
-            raise
-        except AuthenticationFailed:
-            request.state.metrics.login_failures.inc()
-            return self._html(request, "login", {"next": return_path(params), "failed": user}, 401)
+        except RaftqError as error:
+            if isinstance(error, AuthenticationFailed | Throttled):
+                request.state.metrics.login_failures.inc()
+            context = {"next": return_path(params), "failed": user}
+            if isinstance(error, AuthenticationFailed):
+                return self._html(request, "login", context, 401)
+            return self._html(request, "login", context | {"error": str(error)}, _status_of(error))
         return self._redirect(return_path(params), session=cookie)
 
     async def _log_out(self, request: Request, _params: Params) -> Response:
