@@ -69,11 +69,11 @@ def convert(value: Any, kind: Any, settings: Any) -> Any:
 
     Raises: ValueError or typer.BadParameter for a value that typer has to convert or refuse.
     """
-    if get_origin(kind) is list and isinstance(value, list | tuple | None):
-        [item] = get_args(kind)
-        return () if value is None else [convert(each, item, settings) for each in value]
     if value is None:
         return None
+    if get_origin(kind) is list and isinstance(value, list | tuple):
+        [item] = get_args(kind)
+        return [convert(each, item, settings) for each in value]
     if settings.parser is not None:
         return settings.parser(value)
     if kind in {str, bool} and type(value) is kind:
