@@ -128,7 +128,15 @@ async def moves(visit: Visit, params: Params) -> Context:
     return context | {"tasks": listed.get("Results", [])}
 
 
+async def latest_move(visit: Visit, params: Params) -> str:
+    """When the queue's latest redrive began, or "" if it has had none."""
+    listed = await visit.sqs("ListMessageMoveTasks", SourceArn=visit.call.arn(params["name"]))
+    return "".join(str(each["StartedTimestamp"]) for each in listed.get("Results", []))
+
+
 async def start_move(visit: Visit, params: Params) -> str:
+    if "latest" in params and params["latest"] != await latest_move(visit, params):
+        raise InvalidArgument("nothing was started: a redrive has begun since you were asked")
     destination = params.get("destination", "").strip()
     await visit.sqs(
         "StartMessageMoveTask",

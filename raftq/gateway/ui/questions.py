@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from raftq.base.text.plurals import counted
 from raftq.gateway.sqs import moves
-from raftq.gateway.ui import job_actions, job_run
+from raftq.gateway.ui import dead_letters, job_actions, job_run
 from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import find_requested_job
 from raftq.gateway.ui.pages import queue_context
@@ -85,7 +85,7 @@ async def move(visit: Visit, params: Params) -> Question:
     sources = ", ".join(context["queue"].dead_letter_sources or ())
     where = destination or f"the queues where they failed ({sources})"
     title = f"Move {_count(context['totals']['ready'], 'message')} from {params['name']} to {where}?"
-    return Question(title, "Start redrive")
+    return Question(title, "Start redrive", fields={"latest": await dead_letters.latest_move(visit, params)})
 
 
 async def move_one(visit: Visit, params: Params) -> Question:
