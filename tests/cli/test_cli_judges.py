@@ -4,7 +4,10 @@ Method: the judges themselves are replaced; they have tests of their own.
 """
 
 import json
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
+from functools import partial
+from multiprocessing import get_context
 
 import pytest
 
@@ -80,8 +83,10 @@ def test_the_hint_repeats_the_options_of_the_run(simulated, run):
     assert f"raftq simulate {options} --table" in run("simulate", *options.split()).stderr
 
 
-def test_runs_for_a_time_are_summed_up(simulated, run):
+def test_runs_for_a_time_are_summed_up(simulated, run, monkeypatch):
     """The runs are in processes of their own, so what is seen here is what they answered."""
+    forking = partial(ProcessPoolExecutor, mp_context=get_context("fork"))  # The children need the stand-in.
+    monkeypatch.setattr("raftq.cli.simulate.ProcessPoolExecutor", forking)
     result = run("simulate", "--for", 1, "--first", 1, "--jobs", 2, "--json")
     assert result.exit_code == 1
     total = json.loads(result.stdout.splitlines()[-1])

@@ -26,6 +26,11 @@ def test_calls_of_0_9_0_share_keys_and_ids_with_ours(raftq_cluster, tmp_path, gr
     assert without_bodies(send(raftq_cluster.url, "new.", group)) == without_bodies(stored)
 
 
+def without_pythons_words(reading):
+    """Each version of Python refuses a keyword for a positional-only parameter in its own words."""
+    return [re.sub(r"(?<=this call: ).*positional.only.*", "", str(part)) for part in reading]
+
+
 @pytest.mark.parametrize("group", ["plain", "typed"])
 @pytest.mark.parametrize("commit", [EIGHTH, NINTH])
 def test_only_an_argument_for_a_parameter_of_another_name_is_read_differently(tmp_path, commit, group):
@@ -35,7 +40,7 @@ def test_only_an_argument_for_a_parameter_of_another_name_is_read_differently(tm
     differences = [
         (sender, own, before, now)
         for (sender, own), before, now in zip(pairs, released, read(stored, group), strict=True)
-        if before != now
+        if without_pythons_words(before) != without_pythons_words(now)
     ]
     assert bool(differences) == (group == "plain")
     for sender, own, before, now in differences:
