@@ -3,7 +3,6 @@
 `raftq queue update` and the dashboard both use it. A count that cannot be exact is an upper bound, and says so.
 """
 
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
@@ -120,7 +119,7 @@ async def _older_than(client: AsyncClient, stats: QueueStats, micros: int) -> st
     retained = stats.retained_messages or 0
     if not stats.unavailable_partitions:
         with suppress(AccessDenied):
-            since = max(time.time_ns() // 1000 - micros, 0)
+            since = max(client._outside.clock.wall() - micros, 0)  # noqa: SLF001 - the simulator supplies it.
             found = await ControlRequests(client).call(ops.OFFSETS_AT(name=stats.name, time=since))
             first = {row.partition: row.first_offset for row in (await client.describe_queue(stats.name)).partitions}
             older = sum(max(offset - first[partition], 0) for partition, offset, _ in found["offsets"])

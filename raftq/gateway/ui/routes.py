@@ -464,7 +464,7 @@ def _status_of(error: RaftqError | SqsError) -> int:
 
 
 async def _require_same_queue(visit: Visit, form: _Form, params: Params) -> None:
-    """Raises: InvalidArgument if the form's queue has been replaced. One that is gone is the action's matter."""
+    """Refuse a form whose queue has been replaced. One that is gone is the action's matter."""
     if (shown_id := integer(params, "queue_id")) is None:
         return
     name = params["name"] if form.page.startswith("/queues/") else params.get("queue", "")
