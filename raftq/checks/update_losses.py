@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
+from raftq.base.env.ambient import wall_seconds
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import STORED
 from raftq.base.text.parsing import exact_duration, exact_size
@@ -119,7 +120,7 @@ async def _older_than(client: AsyncClient, stats: QueueStats, micros: int) -> st
     retained = stats.retained_messages or 0
     if not stats.unavailable_partitions:
         with suppress(AccessDenied):
-            since = max(client._outside.clock.wall() - micros, 0)  # noqa: SLF001 - the simulator supplies it.
+            since = max(int(wall_seconds() * SECOND) - micros, 0)
             found = await ControlRequests(client).call(ops.OFFSETS_AT(name=stats.name, time=since))
             first = {row.partition: row.first_offset for row in (await client.describe_queue(stats.name)).partitions}
             older = sum(max(offset - first[partition], 0) for partition, offset, _ in found["offsets"])
