@@ -64,6 +64,7 @@ class Subject:
     def dead_letter_queue(self, count=2):
         source = f"{self.name}-source"
         with suppress(raftq.QueueNotFound):
+            self.admin.update_queue(source, dead_letter_queue=None)
             self.admin.delete_queue(source, force=True)
         create(self.site.admin_sqs, self.name)
         self.admin.create_queue(source, partitions=1, dead_letter_queue=self.name)
