@@ -16,6 +16,7 @@ from raftq.version import VERSION
 
 LOST_HISTORY: Final = "a restore, a promotion or a recovery has lost them"
 """Why acknowledged messages whose offsets are in a jump are missing."""
+_NO_ROW_CHECKED: Final = "no row of the ledger could be checked"
 FINDINGS_MAX: Final = 100
 """Findings listed per audit; all are counted."""
 
@@ -91,6 +92,17 @@ class Finding(NamedTuple):
         return f"{where}: {self.detail}" if where else self.detail
 
 
+class UncheckedRows(NamedTuple):
+    """The rows of the ledgers that could not be checked, wholly or in part, and their unchecked messages."""
+
+    rows: int = 0
+    messages: int = 0
+
+    def __str__(self) -> str:
+        rows = counted(self.rows, "row", grouped=True)
+        return f"{rows} of the ledger ({counted(self.messages, 'message', grouped=True)}) could not be checked"
+
+
 @dataclass(frozen=True, slots=True)
 class AuditSummary:
     """One audit's result. `violations` counts all of them; `findings` has only the first ones."""
@@ -161,19 +173,34 @@ class AuditReport:
     @property
     def is_whole(self) -> bool:
         """Nothing was compacted or is missing, so the verdict covers the whole history."""
-        if self.coverage.missing:
+        if self.coverage.missing or self.unchecked.rows:
             return False
-        if self.archive is None:
-            return not self.history
-        ledger_checks = (each for each in self.audits if each.name == "acknowledged")
-        has_unchecked_rows = any(each.figures.get("unchecked") for each in ledger_checks)
-        return not self.archive.is_truncated and not has_unchecked_rows
+        return not self.history if self.archive is None else not self.archive.is_truncated
+
+    @property
+    def _ledger_audit(self) -> AuditSummary | None:
+        return next((each for each in self.audits if each.name == "acknowledged"), None)
+
+    @property
+    def unchecked(self) -> UncheckedRows:
+        figures = {} if self._ledger_audit is None else self._ledger_audit.figures
+        return UncheckedRows(rows=figures.get("unchecked_rows", 0), messages=figures.get("unchecked", 0))
+
+    @property
+    def has_checked_no_row(self) -> bool:
+        """The ledgers have rows, and the source could confirm or refute none of them."""
+        return self._ledger_audit is not None and self.unchecked.rows > 0 and not self._ledger_audit.checked
+
+    @property
+    def _whole_coverage(self) -> Coverage:
+        return self.coverage.plus(Coverage(missing=(_NO_ROW_CHECKED,))) if self.has_checked_no_row else self.coverage
 
     @property
     def verdict(self) -> Verdict:
-        # An audit that found no data at all never passes.
-        allow_partial = self.allow_partial and (self.groups > 0 or self.backup is not None)
-        return self.coverage.verdict(has_violations=self.violations > 0, allow_partial=allow_partial)
+        # An audit that found no data at all, or checked none of its ledger, never passes.
+        has_data = self.groups > 0 or self.backup is not None
+        allow_partial = self.allow_partial and has_data and not self.has_checked_no_row
+        return self._whole_coverage.verdict(has_violations=self.violations > 0, allow_partial=allow_partial)
 
     @property
     def violations(self) -> int:
@@ -195,14 +222,15 @@ class AuditReport:
                 f", {self.copies:,} with all copies, on {counted(len(self.nodes), 'node')} in "
                 f"{counted(self.groups, 'group')}"
             )
+        unchecked = f"; {self.unchecked}" if self.unchecked.rows else ""
         return (
             f"{self.verdict}{extent}: {counted(self.messages, 'message', grouped=True)}{source}, "
             f"in {self.seconds:.1f} s "
-            f"(engine: {self.engine})"
+            f"(engine: {self.engine}){unchecked}"
         )
 
     def finding_lines(self) -> list[str]:
-        lines = self.coverage.lines()
+        lines = self._whole_coverage.lines()
         for audit in self.audits:
             for finding in audit.findings:
                 kind = "note" if finding.is_note else "VIOLATION"
@@ -238,7 +266,8 @@ class AuditReport:
             "engine": self.engine,
             "seconds": round(self.seconds, 3),
             "is_whole": self.is_whole,
-            **self.coverage.to_map(),
+            "unchecked": self.unchecked._asdict(),
+            **self._whole_coverage.to_map(),
             "history": list(self.history),
             "activity": list(self.activity),
             "audits": [

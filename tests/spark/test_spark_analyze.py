@@ -312,6 +312,17 @@ def test_an_archive_whose_groups_end_far_apart_has_a_gap(ends_at_1000, tmp_path)
     ]
 
 
+@pytest.mark.parametrize("output", [[], ["--json"]], ids=["text", "json"])
+@pytest.mark.parametrize(("archive_end", "status"), [(990, 0), (600, 1)])
+def test_a_gap_sets_the_exit_status_after_the_report(ends_at_1000, tmp_path, monkeypatch, archive_end, status, output):
+    report = ends_at_1000(tmp_path, archive_end=archive_end)
+    monkeypatch.setattr(analyze_module, "analyze", lambda *_, **__: report)
+    result = CliRunner().invoke(app, ["analyze", str(tmp_path), "--html", str(tmp_path / "page"), *output])
+    assert (result.exit_code, "AnalysisIncomplete" in result.stderr) == (status, bool(status))
+    assert "jobs" in result.stdout
+    assert "jobs" in (tmp_path / "page").read_text("utf-8")
+
+
 def test_a_source_that_ends_before_the_span_has_a_gap(ends_at_1000, tmp_path):
     assert ends_at_1000(tmp_path, since=2000).gaps == [f"the source has nothing from {at(2000):%Y-%m-%dT%H:%M:%SZ} on"]
 

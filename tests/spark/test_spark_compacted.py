@@ -16,9 +16,11 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from spark_audits import audited, figures, scanned
 from spark_compacted import BODIES, PRODUCER, Leader, Replica, build, released_leader
 from spark_replicas import QUEUE, read, rows, write_replica
+from typer.testing import CliRunner
 from xxhash import xxh3_64_intdigest
 
 from raftq.base import batch
+from raftq.cli.main import app
 from raftq.errors import Corrupted
 from raftq.past.verify import read_directory
 from raftq.spark.audits import history as histories
@@ -275,6 +277,26 @@ def told(answer):
         if not row.detail.startswith("checked only")
     )
     return tuple([row[1:] for row in found if row[0] is wanted] for wanted in (False, True))
+
+
+def test_the_verdict_counts_unchecked_rows_and_needs_a_checked_one(copy, leader, tmp_path):
+    shutil.rmtree(copy / "n3")
+    shutil.rmtree(copy / "n1")
+    good = ledger_rows(leader)
+    below = [row for row in good if row["index"] <= RELEASED]
+    stated = f"{len(below)} rows of the ledger ({COUNT * len(below)} messages) could not be checked"
+    for recorded, verdict, status in (good, "passed", 0), (below, "incomplete", 1):
+        ledger = write_ledger(tmp_path / "ledger", recorded)
+        command = ["audit", str(copy), "--ledger", str(ledger), "--only", "acknowledged", "--allow-partial"]
+        text = CliRunner().invoke(app, [*command, "--html", str(tmp_path / "page")])
+        last_line = text.stdout.splitlines()[-1]
+        assert (text.exit_code, last_line.startswith(verdict), last_line.endswith(stated)) == (status, True, True)
+        page = (tmp_path / "page").read_text("utf-8")
+        assert f"raftq audit: {verdict}" in page
+        assert stated in page
+        report = json.loads(CliRunner().invoke(app, [*command, "--json"]).stdout)
+        assert (report["verdict"], report["is_whole"]) == (verdict, False)
+        assert report["unchecked"] == {"rows": len(below), "messages": COUNT * len(below)}
 
 
 def test_each_outcome_of_what_is_gone(copy, leader, tmp_path):

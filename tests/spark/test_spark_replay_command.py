@@ -40,7 +40,7 @@ def test_the_command_begins_before_the_backlog_and_explains_its_slots():
     command, reason = replay_command("/archive", [tripled()], slo_seconds=30)
     assert command == (
         "raftq replay /archive --since 2030-01-01T00:01:00Z --until 2030-01-01T00:05:51Z --backlog "
-        "--consumers 'jobs~default=4x' --allow-gaps --prefix 'replay-{run}-' --to TEST_CLUSTER_URL"
+        "--consumers 'jobs~default=4x' --prefix 'replay-{run}-' --to TEST_CLUSTER_URL"
     )
     assert "120 attempts became due and 40 were handled. With 4 times the usual slots" in reason
 

@@ -20,7 +20,7 @@ from raftq.cli.framework.options import (
     TimeoutOption,
     given_source,
 )
-from raftq.cli.framework.output import print_json, print_text, print_warning
+from raftq.cli.framework.output import print_error, print_json, print_text, print_warning
 from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
@@ -37,6 +37,9 @@ _FINDINGS_MAX: Final = 10
 _EXPLAINED_MAX: Final = 3
 """Later findings get a heading and one line each, so that they do not push the table off the screen."""
 _GAPS_MAX: Final = 10
+_INCOMPLETE: Final = (
+    "the source has gaps, so the report covers only the rest; give a whole source, or a span without them"
+)
 
 SourceArgument = Annotated[
     list[str] | None,
@@ -91,8 +94,8 @@ def analyze(
     """Explain how long messages waited, why they waited too long, and what failed.
 
     It replays the log, on Spark if it is large, and reports on each queue and subscription. Time in flight includes
-    prefetching. Gaps in the source are listed. Findings do not change the exit status. Needs the
-    extra `spark`.
+    prefetching. Exits with status 1 if the source has a gap, after it has reported on the rest. Findings do not
+    change the exit status. Needs the extra `spark`.
 
     ```
     raftq analyze raftq-data
@@ -130,6 +133,9 @@ def analyze(
         show(report)
     if html is not None:
         html.write_text(render_html(report), "utf-8")
+    if report.gaps:
+        print_error("AnalysisIncomplete", _INCOMPLETE)
+        raise typer.Exit(1)
 
 
 def _check_writable(path: Path) -> None:

@@ -29,6 +29,9 @@ INCOMPLETE = (
     "evidence is missing, so data may be lost; include every node, or pass --allow-partial to check only what is there"
 )
 _INCOMPLETE_COPY = "not everything could be checked; pass --allow-partial to accept that"
+_NO_ROW_CHECKED = (
+    "no row of the ledger could be checked; audit a source that covers the time of its sends, such as a log archive"
+)
 _INCOMPLETE_ARCHIVE = (
     "evidence is missing; to accept an old gap and still notice a new one, pass --since with a time after it"
 )
@@ -188,7 +191,9 @@ def audit(
 
 
 def _exit_unless_passed(report: "AuditReport") -> None:
-    if report.verdict == "incomplete":
+    if report.verdict == "incomplete" and report.has_checked_no_row:
+        print_error("AuditIncomplete", _NO_ROW_CHECKED)
+    elif report.verdict == "incomplete":
         for_copy = _INCOMPLETE_COPY if report.backup else _INCOMPLETE_ARCHIVE
         print_error("AuditIncomplete", for_copy if report.backup or report.archive else INCOMPLETE)
     elif report.verdict == "failed":

@@ -108,8 +108,7 @@ def replay_command(archive: str, overloads: Sequence[Overload], *, slo_seconds: 
     words += ["--since", _time(period.start), "--until", _time(period.stop), "--backlog"]
     for name, factor in sorted(factors.items()):
         words += ["--consumers", f"{name}={factor:.1f}".removesuffix(".0") + "x"]
-    # The finding was drawn from whatever the archive has. The replay lists the same gaps.
-    words += ["--allow-gaps", "--prefix", _PREFIX, "--to", TARGET_PLACEHOLDER]
+    words += ["--prefix", _PREFIX, "--to", TARGET_PLACEHOLDER]
     return ReplayCommand(command=standalone(words), reason=_reason(shortfalls, period))
 
 

@@ -223,6 +223,8 @@ class _IncompleteRow(NamedTuple):
         tally.count(NAME, checked, present=present, released=released, unchecked=unchecked)
         if removed:  # Only users of removal see this figure.
             tally.count(NAME, 0, removed=removed)
+        if unchecked:
+            tally.count(NAME, 0, unchecked_rows=1)
         if unchecked and extent.is_newer_than_archive(row):
             # The report names these apart, because the archive may just not have caught up with them.
             tally.count(NAME, 0, beyond_end=unchecked)

@@ -118,5 +118,7 @@ def check_receipts(
         if contents := saved.get(key[:2]):
             contents.check(_distinct(items), tally, are_before_cut=are_before_cut)
         elif key[0] != _SCAN:
-            unsaved[key[:2]] += sum(each.stop - each.start for each in _distinct(items))
+            for receipt in _distinct(items):
+                unsaved[key[:2]] += receipt.stop - receipt.start
+                tally.leave_unchecked(receipt)
     return tally, unsaved

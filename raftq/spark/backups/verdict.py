@@ -41,6 +41,9 @@ class AuditTally:
             found = Finding(audit, False, None, group, queue, partition, offset, detail)
             self.findings[audit].append(found)
 
+    def leave_unchecked(self, receipt: LedgerReceipt) -> None:
+        self.figures["acknowledged"].update(unchecked=receipt.stop - receipt.start, unchecked_rows=1)
+
     def merge(self, other: "AuditTally") -> None:
         self.checked.update(other.checked)
         self.violations.update(other.violations)
@@ -81,6 +84,7 @@ class PartitionContents(NamedTuple):
             start, stop = receipt.start, receipt.stop
             if start >= self.end and not are_before_cut:
                 figures["after_cut"] += stop - start
+                tally.leave_unchecked(receipt)
                 continue
             tally.checked["acknowledged"] += stop - start
             absent = list(self.intact.missing(start, stop))

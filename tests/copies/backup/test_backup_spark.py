@@ -268,6 +268,7 @@ def test_later_sends_are_violations_only_if_the_ledger_is_said_to_be_older(backu
     first = backups.repository.backups()[0]
     report = backups.audit(backup=first)
     assert (report.verdict, figures(report)["after_cut"]) == ("passed", 20)
+    assert report.summary_line().endswith("rows of the ledger (20 messages) could not be checked")
     assert "20 acknowledged messages have offsets after the cut" in report.coverage.notes[1]
     report = backups.audit(backup=first, ledger_is_before_cut=True)
     assert (report.verdict, figures(report)["missing"]) == ("failed", 20)
@@ -278,6 +279,7 @@ def test_a_queue_that_the_backup_lacks_is_missing_evidence(backups):
     name = manifest.queues.pop().name
     backups.repository.commit(manifest)
     assert "2 acknowledged messages were not checked" in backups.audit().coverage.notes[1]
+    assert backups.audit().unchecked.messages == 2
     assert backups.audit(ledger_is_before_cut=True).verdict == "incomplete"
     backups.repository.commit(replace(manifest, incomplete=[name]))
     assert backups.audit(ledger=None).verdict == "incomplete"

@@ -329,7 +329,6 @@ class ArchiveAudit:
         for audit in audits:
             if audit.name != "acknowledged":
                 continue
-            unchecked = audit.figures.get("unchecked", 0)
             beyond_end = audit.figures.get("beyond_end", 0)
             # An archive lags behind its cluster, so some newer rows are normal. They matter if the user
             # wants every row accounted for, or if a pass would rest on no row at all.
@@ -338,9 +337,6 @@ class ArchiveAudit:
                     f"{counted(beyond_end, 'message in the ledger is', 'messages in the ledger are', grouped=True)} "
                     "newer than the archive's end"
                 )
-                return coverage.plus(Coverage(missing=(text,)))
-            if unchecked and not audit.checked:
-                text = f"none of the {counted(unchecked, 'message', grouped=True)} in the ledger is in the audited span"
                 return coverage.plus(Coverage(missing=(text,)))
         return coverage
 
