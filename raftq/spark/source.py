@@ -25,7 +25,7 @@ from raftq.errors import InvalidArgument
 from raftq.spark import time_zones
 from raftq.spark.files.options import parse_options
 from raftq.spark.files.reader import RaftqReader
-from raftq.spark.options import is_live
+from raftq.spark.options import DataSourceOptions, is_live
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.writing import identity, sink
 from raftq.spark.tables import arrow_schema, schema_of
@@ -57,6 +57,8 @@ class RaftqDataSource(DataSource):
 
     def reader(self, schema: StructType) -> DataSourceReader:
         self._check_options_arrived()
+        if DataSourceOptions(self.options).text("cursor") is not None:
+            raise InvalidArgument("option cursor follows a stream's checkpoint: use readStream, or leave it out")
         if is_live(self.options):
             return live.LiveReader(self.options, schema, self.registered_zone)
         return RaftqReader(self.options, schema)

@@ -52,6 +52,7 @@ from raftq.spark.headers import header_maps
 from raftq.spark.options import EARLIEST, LATEST, LIVE, DataSourceOptions, TimestampOption
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.duplicate_filter import DuplicateFilter
+from raftq.spark.pipeline.stream_cursor import QueueProgress, StreamCursor
 from raftq.spark.tables import arrow_schema
 from raftq.spark.time_zones import parse_zone, zone_of_task
 from raftq.spark.versions import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
@@ -81,6 +82,7 @@ _OPTIONS: Final = (
     "minPartitions",
     "failOnDataLoss",
     "skipDuplicates",
+    "cursor",
     "table",
     "since",
     "until",
@@ -549,6 +551,10 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
             if self._options.text(name) is not None:
                 raise InvalidArgument(f"option {name} is for batch reads; end a stream with trigger(availableNow=True)")
         self._limit = self._options.number("maxOffsetsPerTrigger")
+        cursor = self._options.text("cursor")
+        self._cursor = None if cursor is None else StreamCursor(cursor)
+        self._followed: tuple[StreamOffset, StreamOffset] | None = None
+        """The micro-batch at whose start the cursor is."""
         self._initial: StreamOffset | None = None
         self._from_backlog: set[tuple[str, int]] = set()
         """Partitions that start at "earliest" and had messages when the stream began."""
@@ -643,7 +649,21 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
                 last["next"] += start[name]["next"][len(last["next"]) :]
         end = {name: start[name] for name in self._names if name in start} | end  # Deleted ones.
         self._is_idle = end == start
+        self._move_cursor(start, end)
         return end
+
+    def _move_cursor(self, start: StreamOffset, end: StreamOffset) -> None:
+        """Commit the option `cursor` where the micro-batch from `start` to `end` begins."""
+        if self._cursor is None or self._followed == (start, end):
+            return
+        unread = _first_offsets(start, end)
+        queues = [
+            QueueProgress(queue.info, queue.held, queue.jumps, unread[name]["next"])
+            for name, queue in self._queues.items()
+            if name in end and end[name]["id"] == queue.id
+        ]
+        if self._poll(partial(self._cursor.follow, queues=queues, is_new=start == self._initial)):
+            self._followed = start, end
 
     def reportLatestOffset(self) -> StreamOffset:  # noqa: N802
         return {
@@ -704,6 +724,10 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
                     self._check_survived(name, partition, position, jumps)
                 since = last.get("since")
                 ranges.append(LiveOffsetRange(queue.info, partition, range(*bounds), from_earliest, since, jumps=jumps))
+        # A restart repeats an unfinished micro-batch without `latestOffset`. Spark also announces that
+        # batch's end as an empty range, before it is processed.
+        if start != end:
+            self._move_cursor(start, end)
         return [piece for pieces in self._split(ranges) for piece in pieces]
 
 
