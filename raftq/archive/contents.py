@@ -18,7 +18,7 @@ Rules:
 The head file stores `ArchiveContents` as JSON, so the names of the fields here are part of the format.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import Self
 
 from msgspec import Struct, field
@@ -107,9 +107,14 @@ class ArchiveContents(Struct):
     @property
     def until(self) -> int:
         """The log time up to which all groups are archived, or 0."""
-        ends = [self.logs[group].until for group in self.listing.followed if group in self.logs]
+        return self.until_of(None)
+
+    def until_of(self, groups: Collection[int] | None) -> int:
+        """Like `until`, for only these groups. None stands for all."""
+        ends = [(group, self.logs[group].until) for group in self.listing.followed if group in self.logs]
+        chosen = (end for group, end in (*ends, *self.pending.items()) if groups is None or group in groups)
         # An unknown group may have been created at any time after the listing.
-        return min([self.listing.listed_at, *ends, *self.pending.values()])
+        return min([self.listing.listed_at, *chosen])
 
     @property
     def names(self) -> dict[int, str]:

@@ -30,6 +30,7 @@ Logs to replay, with `raftq.log.log_replay`
 Checks of data directories
 
     inventory        finds and scans the nodes and replicas in data directories
+    recent           hides the older files of a replica from such a scan
     catalog          the groups and queues, replayed from the metadata group
     coverage         compares the replicas found with those that must exist
     verify           checks hash chains, and replicas against each other

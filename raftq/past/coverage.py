@@ -12,7 +12,7 @@ evidence makes the verdict "incomplete", and directories of different clusters m
 """
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from raftq.base.ids import METADATA_GROUP
@@ -95,10 +95,17 @@ class ChosenCluster(NamedTuple):
     """One sentence if some nodes belong to another cluster; otherwise empty."""
 
 
-def assess(nodes: Sequence[NodeFiles], replicas: Sequence[ReplicaFiles], *, whole_cluster: bool = True) -> Evidence:
+def assess(
+    nodes: Sequence[NodeFiles],
+    replicas: Sequence[ReplicaFiles],
+    *,
+    whole_cluster: bool = True,
+    groups: Collection[int] | None = None,
+) -> Evidence:
     """Select the replicas that count, and list what is missing.
 
-    Without `whole_cluster`, only the replicas of the given nodes are expected.
+    Without `whole_cluster`, only the replicas of the given nodes are expected. With `groups`, only theirs are
+    selected and expected, and a majority of the metadata group's, which says where each queue is.
     """
     missing = [f"{node.directory} {node.problem}" for node in nodes if node.problem]
     cluster = one_cluster(nodes)
@@ -106,19 +113,22 @@ def assess(nodes: Sequence[NodeFiles], replicas: Sequence[ReplicaFiles], *, whol
     ignored = _ignored_nodes(cluster.nodes, replicas, catalog)
     members = [node for node in cluster.nodes if node.label not in ignored]
     notes = tuple(f"{label} {why} and is not counted" for label, why in ignored.items())
+    if groups is not None:  # Such a node matters only by the replicas that are absent with it.
+        notes, missing = (*missing, *notes), []
 
     usable = []
     for files in replicas:
         if files.node not in members:
             continue
         reason = _why_unusable(files)
-        if reason:
-            missing.append(f"node {files.node.label}, group {files.group}: {reason}")
-        else:
+        if not reason:
             usable.append(files)
+        elif groups is None or files.group in groups:
+            missing.append(f"node {files.node.label}, group {files.group}: {reason}")
     if not catalog.groups:
         missing.append("the metadata (group 0) cannot be read, so the full list of groups is unknown")
-    missing += _absent_replicas(members, usable, catalog, whole_cluster=whole_cluster)
+    missing += _absent_replicas(members, usable, catalog, whole_cluster=whole_cluster, groups=groups)
+    usable = [files for files in usable if groups is None or files.group in groups]
     missing += lost_tails(usable)
     missing += _emptied_groups(usable, catalog)
     missing += _lost_metadata_tail(usable, catalog)
@@ -206,20 +216,26 @@ def _expected_nodes(nodes: list[NodeFiles], catalog: Catalog) -> dict[int, set[s
 
 
 def _absent_replicas(
-    nodes: list[NodeFiles], replicas: list[ReplicaFiles], catalog: Catalog, *, whole_cluster: bool
+    nodes: list[NodeFiles],
+    replicas: list[ReplicaFiles],
+    catalog: Catalog,
+    *,
+    whole_cluster: bool,
+    groups: Collection[int] | None,
 ) -> Iterator[str]:
     given_names = {node.identity.name for node in nodes if node.identity}
     present = {(files.group, files.node.identity.name) for files in replicas if files.node.identity}
     for group, names in sorted(_expected_nodes(nodes, catalog).items()):
         wanted = names if whole_cluster else names & given_names
         absent = sorted(name for name in wanted if (group, name) not in present)
-        if not absent:
+        present_count = len(names) - len(absent)
+        is_majority = 2 * present_count > len(names)
+        is_wanted = groups is None or group in groups or (group == METADATA_GROUP and not is_majority)
+        if not absent or not is_wanted:
             continue
         text = f"group {group}: no replica from {', '.join(absent)}"
         if whole_cluster:
-            present_count = len(names) - len(absent)
             text += f"; found {present_count} of {len(names)}"
-            is_majority = 2 * present_count > len(names)
             if present_count > 0 and not is_majority:
                 text += ", a minority"
         queues = sorted({queue.name for queue in catalog.queues.values() if group in queue.groups})

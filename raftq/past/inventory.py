@@ -25,12 +25,13 @@ from typing import Final, NamedTuple
 import cbor2
 
 from raftq.base.env.process import is_alive
-from raftq.base.ids import METADATA_GROUP
+from raftq.base.ids import METADATA_GROUP, Index
 from raftq.base.limits import MIB
 from raftq.base.process_names import process_name, process_of_directory
 from raftq.base.text.parsing import LOST_AND_FOUND
 from raftq.errors import Busy, Corrupted, InvalidArgument
 from raftq.log.host import identity as identities
+from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.file_cache import FileCache
 from raftq.log.storage.kept.files import KeptFiles
 from raftq.log.storage.kept.format import file_name
@@ -42,6 +43,7 @@ from raftq.log.storage.walk import Condition
 from raftq.past.kept import open_kept
 from raftq.past.kept_checks import KeptBatches, KeptCheck, KeptListing, check_kept
 from raftq.past.location import CachedDirectory, Location, list_names, open_file, read_small_file
+from raftq.past.recent import continues, recent_view
 from raftq.past.steps import Divided, JobStep, Load, RunTasks, attempt_all, finish_all, portions, run_here, then
 
 _SEARCH_DEPTH: Final = 2
@@ -79,6 +81,8 @@ class ReplicaFiles(NamedTuple):
     lost_after: int
     """The sequence number of a sealed segment whose successor is missing, or 0."""
     kept: KeptBatches = KeptBatches()
+    is_narrowed: bool = False
+    """Whether the scan began at a snapshot, which is then the replica's base, and left all that is older unread."""
 
 
 class _ManifestRow(NamedTuple):
@@ -100,6 +104,8 @@ class _ScanTarget(NamedTuple):
     node: NodeFiles
     group: int
     directory: Location
+    keep_snapshots: bool = False
+    since: int | None = None
 
 
 def group_of(name: str) -> int | None:
@@ -204,11 +210,17 @@ def scan(node: NodeFiles, group: int, *, keep_snapshots: bool = False) -> Replic
 
 
 def scan_all(
-    replicas: Iterable[tuple[NodeFiles, int]], run: RunTasks, *, keep_snapshots: bool = False
+    replicas: Iterable[tuple[NodeFiles, int]], run: RunTasks, *, keep_snapshots: bool = False, since: int | None = None
 ) -> list[ReplicaFiles]:
-    """Like `scan` for each node and group, in tasks of bounded size."""
-    targets = [_ScanTarget(node, group, node.directory / f"{GROUP_PREFIX}{group}") for node, group in replicas]
-    return _scan_with_retries(targets, run, keep_snapshots=keep_snapshots)
+    """Like `scan` for each node and group, in tasks of bounded size.
+
+    With the log time `since`, a replica that has a snapshot before it is scanned only from the newest such.
+    """
+    targets = [
+        _ScanTarget(node, group, node.directory / f"{GROUP_PREFIX}{group}", keep_snapshots, since)
+        for node, group in replicas
+    ]
+    return _scan_with_retries(targets, run)
 
 
 def scan_directory(path: Path) -> ReplicaFiles:
@@ -220,15 +232,13 @@ def scan_directory(path: Path) -> ReplicaFiles:
     return files
 
 
-def _scan_with_retries(
-    targets: Sequence[_ScanTarget], run: RunTasks, *, keep_snapshots: bool = False
-) -> list[ReplicaFiles]:
+def _scan_with_retries(targets: Sequence[_ScanTarget], run: RunTasks) -> list[ReplicaFiles]:
     """Scan replicas of running nodes until they show no problem, or the attempts are used up.
 
     A running node appends and removes files during a scan, which can look like damage. Real damage
     shows again, and the last attempt reports it. For a stopped node, that is the only attempt.
     """
-    pending = {number: partial(_scan, target, keep_snapshots=keep_snapshots) for number, target in enumerate(targets)}
+    pending = {number: partial(_scan, target) for number, target in enumerate(targets)}
     scanned: dict[int, ReplicaFiles] = {}
     for _ in range(_SCAN_ATTEMPTS - 1):
         running = [number for number in pending if targets[number].node.running]
@@ -247,9 +257,12 @@ def _looks_damaged(files: ReplicaFiles) -> bool:
     return bool(files.replica.problems) or files.lost_after != 0
 
 
-def _scan(target: _ScanTarget, *, keep_snapshots: bool = False) -> JobStep[ReplicaFiles]:
+def _scan(target: _ScanTarget) -> JobStep[ReplicaFiles]:
     directory = target.directory
     names = list_names(directory)
+    view = None if target.since is None else recent_view(directory, names, target.since)
+    if view is not None:
+        directory, names = view, view.names()
     kept_files = open_kept(directory, names)
     has_kept_files = kept_files.manifest is not None
     if target.node.running and has_kept_files:
@@ -257,17 +270,17 @@ def _scan(target: _ScanTarget, *, keep_snapshots: bool = False) -> JobStep[Repli
         # The log is listed again, so that it has the settlement of all that the kept files leave out.
         names = list_names(directory)
     # The check of the kept files replays the log, so it needs a snapshot too.
-    if target.node.running and (keep_snapshots or has_kept_files):
+    if target.node.running and (target.keep_snapshots or has_kept_files):
         snapshots = [name for name in names if index_of(name) is not None]
         directory = CachedDirectory(directory, snapshots, _CACHED_BYTES)
     with FileCache(partial(open_file, directory), OPEN_FILES) as cache:
         plan = plan_scan(names, cache.open)
         begun = _BegunScan(
-            node=target.node,
-            group=target.group,
+            target=target,
             directory=directory,
             lost_after=_lost_after(directory, names),
             kept_listing=KeptListing.of(kept_files),
+            narrowed_to=None if view is None else view.horizon.base,
         )
         join = partial(begun.join, plan)
         tasks = portions(plan.files.values(), lambda file_scan: Load(size=file_scan.size, rows=1))
@@ -285,35 +298,41 @@ def _scan_files(directory: Location, file_scans: Iterable[FileScan]) -> list[Fil
 class _BegunScan(NamedTuple):
     """What a scan knows once it has listed the files. Its methods are the remaining steps."""
 
-    node: NodeFiles
-    group: int
+    target: _ScanTarget
     directory: Location
     lost_after: int
     kept_listing: KeptListing
+    narrowed_to: SnapshotMeta | None
 
     def join(self, plan: ScanPlan, summaries: Iterable[FileSummary]) -> JobStep[ReplicaFiles]:
         """Combine the summaries of the log's files, and go on to check the kept files."""
         with FileCache(partial(open_file, self.directory), OPEN_FILES) as cache:
             replica = join_scan(plan, summaries, cache.open)
-        if self.group == METADATA_GROUP:  # It stores no messages, so it has no kept files.
+        if self.narrowed_to is not None:
+            if not continues(self.directory, replica, self.narrowed_to):
+                return _scan(self.target._replace(since=None))
+            # The node has not truncated what the view hides.
+            return self.finish(replace(replica, released=Index(0)), KeptCheck(problems=[], kept=KeptBatches()))
+        if self.target.group == METADATA_GROUP:  # It stores no messages, so it has no kept files.
             return self.finish(replica, KeptCheck(problems=[], kept=KeptBatches()))
         kept_check = check_kept(self.directory, replica, self.kept_listing)
         return then(kept_check, partial(self.finish, replica))
 
     def finish(self, replica: Replica, checked: KeptCheck) -> ReplicaFiles:
         """Add the problems of the kept files to those of the log. Raises: Busy."""
-        if checked.problems and self.node.running and self._kept_files_changed():
+        if checked.problems and self.target.node.running and self._kept_files_changed():
             raise Busy(f"the kept files of {self.directory} changed while they were read; try again")
         if checked.problems and replica.condition is Condition.OK:
             replica = replace(replica, condition=Condition.DAMAGED)
         replica = replace(replica, problems=(*replica.problems, *checked.problems))
         return ReplicaFiles(
-            node=self.node,
-            group=self.group,
+            node=self.target.node,
+            group=self.target.group,
             directory=self.directory,
             replica=replica,
             lost_after=self.lost_after,
             kept=checked.kept,
+            is_narrowed=self.narrowed_to is not None,
         )
 
     def _kept_files_changed(self) -> bool:

@@ -5,6 +5,7 @@ or on the user's Spark cluster.
 
     run.py       `audit`; report.py is its result; ledger.py reads clients' records of acknowledged
                  sends, whose files ledger_files.py describes
+    scope.py     the queues and the time that an audit covers
     engines.py   whether an audit runs in Spark tasks or in this process
     source.py    the data source; tables.py has its schemas, and options.py and time_span.py
                  parse its options

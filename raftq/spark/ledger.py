@@ -67,6 +67,8 @@ class LedgerSummary:
     producers: set[int] = field(default_factory=set)
     queues: dict[int, bool] = field(default_factory=dict)
     """Whether any row of the queue names its producer."""
+    other_rows: int = 0
+    """The rows that were left out, because their queues were not chosen."""
 
     def speaks_for(self, queue: int, producer: int | None) -> bool:
         """Whether the ledgers record this producer's sends. If they name no producer of a queue, they record all."""
@@ -87,6 +89,7 @@ class LedgerSummary:
     def append(self, later: "LedgerSummary") -> None:
         self.torn_lines += [self.lines + number for number in later.torn_lines]
         self.rows += later.rows
+        self.other_rows += later.other_rows
         self.lines += later.lines
         self.clusters |= later.clusters
         self.has_gaps |= later.has_gaps
@@ -106,6 +109,8 @@ class LedgerSplit(NamedTuple):
     stop: int
     lines_before: int = 0
     rows_before: int = 0
+    queues: frozenset[int] | None = None
+    """The queues whose rows it yields; None for all."""
 
     def rows(self, survey: LedgerSummary) -> Iterator[LedgerRow]:
         """Yield the split's rows, and fill `survey`, which must be new. Raises: InvalidArgument."""
@@ -114,8 +119,11 @@ class LedgerSplit(NamedTuple):
             for number, fields in enumerate(source, self.rows_before + 1):
                 fields.update(self.file.columns)
                 row = _row(fields, number, self.file.name)
-                survey.add(row)
-                yield row
+                if self.queues is None or row.queue in self.queues:
+                    survey.add(row)
+                    yield row
+                else:
+                    survey.other_rows += 1
 
     def _parquet(self, file: IO[bytes]) -> Iterator[dict[str, Any]]:
         table, end = parquet.ParquetFile(file, buffer_size=MIB, pre_buffer=False), 0
@@ -178,6 +186,11 @@ class Ledgers:
                     self._pinned[file.name] = pinned(file, self._open)
                     self._surveys[file.name] = LedgerSummary()
 
+    def choose(self, queues: Iterable[int] | None) -> None:
+        """Leave out the rows of all other queues. None chooses all."""
+        chosen = None if queues is None else frozenset(queues)
+        self.splits = [split._replace(queues=chosen) for split in self.splits]
+
     @property
     def is_small(self) -> bool:
         """Whether all of them together would fit one task."""
@@ -187,7 +200,8 @@ class Ledgers:
     def numbered(self, split: LedgerSplit) -> LedgerSplit:
         """The next split, for this process. Its errors count lines and rows from the file's start."""
         before = self._surveys[split.file.name]
-        return LedgerSplit(self._pinned[split.file.name], split.start, split.stop, before.lines, before.rows)
+        rows = before.rows + before.other_rows
+        return split._replace(file=self._pinned[split.file.name], lines_before=before.lines, rows_before=rows)
 
     def include(self, split: LedgerSplit, survey: LedgerSummary) -> None:
         """Record that the next split has been read."""
@@ -224,7 +238,7 @@ class Ledgers:
             for name, survey in self._surveys.items()
             for number in survey.torn_lines
         ]
-        if not self.survey.rows:
+        if not self.survey.rows and not self.survey.other_rows:
             notes.append("the ledger has no rows, so no acknowledgement was checked")
         missing = [
             f"the ledger {name} lacks rows that its client could not write"

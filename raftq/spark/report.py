@@ -4,13 +4,14 @@
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
 from raftq.base.text.plurals import counted
 from raftq.past.accounting.balance import Balance
 from raftq.past.coverage import Coverage, Verdict
 from raftq.past.record import utc
+from raftq.spark.scope import EVERYTHING_HELD, Scope
 from raftq.spark.timeline import Timeline
 from raftq.version import VERSION
 
@@ -155,6 +156,17 @@ class AuditReport:
     """By the ids that findings have."""
     balance: tuple[Balance, ...] = ()
     """What became of each subscription's messages. It is empty for a backup, and if no log was replayed."""
+    scope: Scope = EVERYTHING_HELD
+    """The queues and the time that the verdict is about."""
+
+    def within(self, scope: Scope) -> "AuditReport":
+        """The report for a scope, without the rows of the queues that only share its groups."""
+        return replace(
+            self,
+            scope=scope,
+            activity=tuple(row for row in self.activity if scope.has_queue(row["queue"])),
+            balance=tuple(row for row in self.balance if scope.has_queue(row.queue)),
+        )
 
     @property
     def digest(self) -> str | None:
@@ -168,14 +180,21 @@ class AuditReport:
         return self.archive.unbroken() if self.archive and is_proof else []
 
     def proven_lines(self) -> list[str]:
-        return [f"proven from {utc(since)} to {utc(until)}" for since, until in self.proven]
+        return [f"proven{self.scope.queues_text()} from {utc(since)} to {utc(until)}" for since, until in self.proven]
 
     @property
     def is_whole(self) -> bool:
         """Nothing was compacted or is missing, so the verdict covers the whole history."""
+        is_narrow_in_time = self.scope.span.is_bounded if self.archive is None else self.archive.is_truncated
+        return self._has_all_of_scope and self.scope.queues is None and not is_narrow_in_time
+
+    @property
+    def _has_all_of_scope(self) -> bool:
         if self.coverage.missing or self.unchecked.rows:
             return False
-        return not self.history if self.archive is None else not self.archive.is_truncated
+        if self.archive is None:
+            return not self.history
+        return self.scope.span.since is not None or not self.archive.is_truncated  # It must be whole from `since` on.
 
     @property
     def _ledger_audit(self) -> AuditSummary | None:
@@ -187,9 +206,18 @@ class AuditReport:
         return UncheckedRows(rows=figures.get("unchecked_rows", 0), messages=figures.get("unchecked", 0))
 
     @property
+    def outside_rows(self) -> int:
+        """The rows of the ledgers that are of other queues, or older than the audited time."""
+        return 0 if self._ledger_audit is None else self._ledger_audit.figures.get("outside_rows", 0)
+
+    @property
     def has_checked_no_row(self) -> bool:
         """The ledgers have rows, and the source could confirm or refute none of them."""
-        return self._ledger_audit is not None and self.unchecked.rows > 0 and not self._ledger_audit.checked
+        return (
+            self._ledger_audit is not None
+            and self.unchecked.rows + self.outside_rows > 0
+            and not self._ledger_audit.checked
+        )
 
     @property
     def _whole_coverage(self) -> Coverage:
@@ -208,7 +236,7 @@ class AuditReport:
 
     def summary_line(self) -> str:
         extent = ""
-        if self.verdict == "passed" and not self.is_whole:
+        if self.verdict == "passed" and not self._has_all_of_scope:
             extent = " (partial)" if self.coverage.missing else " as far as history is held"
         if self.archive is not None:
             source = (
@@ -223,8 +251,10 @@ class AuditReport:
                 f"{counted(self.groups, 'group')}"
             )
         unchecked = f"; {self.unchecked}" if self.unchecked.rows else ""
+        if self.outside_rows:
+            unchecked += f"; {counted(self.outside_rows, 'row', grouped=True)} of the ledger outside the scope"
         return (
-            f"{self.verdict}{extent}: {counted(self.messages, 'message', grouped=True)}{source}, "
+            f"{self.verdict}{self.scope}{extent}: {counted(self.messages, 'message', grouped=True)}{source}, "
             f"in {self.seconds:.1f} s "
             f"(engine: {self.engine}){unchecked}"
         )
@@ -253,6 +283,7 @@ class AuditReport:
         """Plain values, for JSON."""
         return {
             "verdict": self.verdict,
+            "scope": self.scope.to_map(),
             "violations": self.violations,
             "balance": [each.to_map() for each in self.balance],
             "directories": list(self.directories),

@@ -15,8 +15,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftq.archive.repository import ArchiveRepository
+from raftq.base.env.clock import RealClock
 from raftq.base.text.parsing import Duration, normalize_choice
 from raftq.errors import InvalidArgument
+from raftq.past.record import utc
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.scanned_logs import ScannedLogs
 from raftq.spark.backups.location import BackupLocation
@@ -25,6 +27,7 @@ from raftq.spark.java import SparkUnavailableError
 from raftq.spark.opening import open_source
 from raftq.spark.paths import local_path, source_path
 from raftq.spark.report import AUDITS, AuditReport, AuditSummary, Finding
+from raftq.spark.scope import Scope
 from raftq.spark.session import is_local, session
 from raftq.spark.tasks import IN_PROCESS, TaskRunner, no_progress
 from raftq.spark.time_span import Moment
@@ -73,6 +76,7 @@ class _AuditRequest:
     passphrase: str | Sequence[str] | None
     expectations: Expectations
     """`since`, `until`, `max_age` and `extends`."""
+    queues: list[str]
     logs: ScannedLogs | None = None
 
 
@@ -97,6 +101,7 @@ def audit(
     until: Moment | None = None,
     max_age: Duration | None = None,
     extends: str | None = None,
+    queues: str | Sequence[str] | None = None,
 ) -> AuditReport:
     """Audit a cluster, a log archive or a backup.
 
@@ -117,13 +122,14 @@ def audit(
         passphrase: That of a log archive, or several to try; without it, encrypted files are checked by checksum.
         engine: "spark" starts Spark, runs the scans and checks as its tasks, and stops it.
             "in-process" needs no Java. "auto" chooses by size. The report's `engine` says which ran.
-        since: Audit a log archive from this time on, and demand that it is whole from there. It is a datetime,
-            seconds since 1970, ISO 8601 text, or a duration before now such as "24h".
-        until: Likewise, up to this time.
+        since: Read each log only from its last snapshot before this time. A log archive must be whole from there.
+            It is a datetime, seconds since 1970, ISO 8601 text, or a duration before now such as "24h".
+        until: Audit a log archive up to this time, which it must reach.
         max_age: Fail if the log archive ends longer ago than this, in seconds or as text such as "1h".
         extends: Fail unless the log archive continues the state that had this `digest` in an earlier report.
+        queues: Audit only these queues, by name or id, and read only the groups that hold them.
 
-    Raises: InvalidArgument, SparkUnavailableError, SparkQueryError, OSError; with `url`, what a
+    Raises: InvalidArgument, QueueNotFound, SparkUnavailableError, SparkQueryError, OSError; with `url`, what a
     client raises; Busy when a node stops or compacts a file during the audit.
     """
     engine = engine_for_master(engine, master)
@@ -142,6 +148,7 @@ def audit(
         full=full,
         passphrase=passphrase,
         expectations=Expectations.parse(since, until, max_age, extends),
+        queues=_listed(queues or ()),
     )
     with _opened(request) as opened, ExitStack() as stack:
         if engine == "auto":
@@ -177,6 +184,7 @@ def audit_with(
     until: Moment | None = None,
     max_age: Duration | None = None,
     extends: str | None = None,
+    queues: str | Sequence[str] | None = None,
 ) -> AuditReport:
     """Like `audit`, in the session `spark`, which the engine "auto" uses whatever the size.
 
@@ -196,6 +204,7 @@ def audit_with(
         full=full,
         passphrase=passphrase,
         expectations=Expectations.parse(since, until, max_age, extends),
+        queues=_listed(queues or ()),
         logs=logs,
     )
     with _opened(request) as opened:
@@ -243,8 +252,14 @@ def _opened(request: _AuditRequest) -> Iterator[_SourceAudit]:
             ) from error
     paths = [] if request.url else list(map(source_path, request.directories))
     source = open_source(paths, request.backup)
-    if request.expectations != Expectations() and not isinstance(source, ArchiveRepository):
-        raise InvalidArgument("--since, --until, --max-age and --extends need a log archive")
+    expected = request.expectations
+    if expected._replace(since=None) != Expectations() and not isinstance(source, ArchiveRepository):
+        raise InvalidArgument("--until, --max-age and --extends need a log archive")
+    if request.queues or expected.since is not None:
+        if isinstance(source, BackupLocation):
+            raise InvalidArgument("a backup is audited whole: leave out --queue and --since")
+        if request.logs is not None:
+            raise InvalidArgument("queues and since choose what is scanned: leave out logs")
     has_cut_and_ledger = isinstance(source, BackupLocation) and request.ledger is not None
     if request.ledger_is_before_cut and not has_cut_and_ledger:
         raise InvalidArgument("--before-cut needs a backup and a ledger")
@@ -273,6 +288,7 @@ def _archive_audit(repository: ArchiveRepository, request: _AuditRequest) -> _So
         is_complete=request.ledger_is_complete,
         is_full=request.full,
         expectations=request.expectations,
+        queues=request.queues,
         passphrases=_listed(request.passphrase or ()),
     )
 
@@ -294,17 +310,16 @@ def _opened_logs(request: _AuditRequest) -> Iterator[_SourceAudit]:
     from raftq.spark.audits.runner import AuditOptions  # noqa: PLC0415
     from raftq.spark.connection import Connection  # noqa: PLC0415
     from raftq.spark.logs.nodes import open_nodes  # noqa: PLC0415
+    from raftq.spark.logs.plan import catalog_of  # noqa: PLC0415
 
     chosen = _chosen(request.only)
     if bool(request.directories) == bool(request.url):
         raise InvalidArgument("give either data directories or the URL of a cluster (--url)")
+    span = request.expectations.span
+    if span.since is not None and span.since > RealClock().wall():
+        raise InvalidArgument(f"--since is in the future, at {utc(span.since)}; a time without an offset is in UTC")
     # Ledgers are measured first, so that a running client's newest rows are in the logs too.
-    options = AuditOptions(
-        chosen=chosen,
-        ledgers=_ledgers(request),
-        ledger_is_complete=request.ledger_is_complete,
-        machine_entries_max=request.machine_entries_max,
-    )
+    ledgers = _ledgers(request)
     place: Connection | tuple[str, ...]
     if request.url:
         place = Connection.resolve(request.url, tls_ca=request.tls_ca, encryption_keys={})
@@ -313,4 +328,14 @@ def _opened_logs(request: _AuditRequest) -> Iterator[_SourceAudit]:
     sources = place if isinstance(place, tuple) else (str(place),)
     with ExitStack() as log_leases:
         nodes = open_nodes(place, log_leases, keep_empty=True)
+        scope = Scope.of(request.queues, catalog_of(nodes), span) if request.queues else Scope(span=span)
+        if ledgers is not None:
+            ledgers.choose(scope.queues)
+        options = AuditOptions(
+            chosen=chosen,
+            ledgers=ledgers,
+            ledger_is_complete=request.ledger_is_complete,
+            machine_entries_max=request.machine_entries_max,
+            scope=scope,
+        )
         yield LogAudit(sources, nodes, options, request.logs)

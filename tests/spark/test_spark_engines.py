@@ -179,9 +179,9 @@ def test_only_auto_chooses_by_size(losses, monkeypatch, limit):
 def test_spark_scans_again_what_auto_has_measured(losses, monkeypatch):
     scans, read_logs = [], log_audit.read_logs
 
-    def scan(nodes, tasks):
+    def scan(nodes, tasks, scope):
         scans.append("here" if tasks is IN_PROCESS else "session")
-        return read_logs(nodes, tasks)
+        return read_logs(nodes, tasks, scope)
 
     monkeypatch.setattr(log_audit, "read_logs", scan)
     monkeypatch.setattr(run, "session", lambda **_: nullcontext())

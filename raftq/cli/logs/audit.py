@@ -15,7 +15,7 @@ from raftq.cli.backup.passphrases import PassphraseOption, possible_passphrases
 from raftq.cli.framework.options import DURATION, FILE, JsonOption, choice, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
-from raftq.cli.framework.spark_jobs import BackupOption
+from raftq.cli.framework.spark_jobs import BackupOption, QueuesOption
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument, NotInstalled
 
@@ -30,7 +30,7 @@ INCOMPLETE = (
 )
 _INCOMPLETE_COPY = "not everything could be checked; pass --allow-partial to accept that"
 _NO_ROW_CHECKED = (
-    "no row of the ledger could be checked; audit a source that covers the time of its sends, such as a log archive"
+    "no row of the ledger could be checked; choose a source and a scope that cover its sends, such as a log archive"
 )
 _INCOMPLETE_ARCHIVE = (
     "evidence is missing; to accept an old gap and still notice a new one, pass --since with a time after it"
@@ -89,7 +89,7 @@ SinceOption = Annotated[
     typer.Option(
         metavar="TIME",
         help=(
-            "Audit a log archive from this time, from which it must be whole: ISO 8601 (UTC), seconds since 1970, "
+            "Audit from this time on, from which a log archive must be whole: ISO 8601 (UTC), seconds since 1970, "
             "or a duration before now."
         ),
     ),
@@ -116,6 +116,7 @@ def audit(
     complete: CompleteOption = False,
     backup: BackupOption = None,
     before_cut: BeforeCutOption = False,
+    queues: QueuesOption = None,
     only: OnlyOption = None,
     allow_partial: AllowPartialOption = False,
     engine: EngineOption = "auto",
@@ -141,6 +142,7 @@ def audit(
     raftq audit raftq-data --engine spark --master 'local[8]'
     raftq audit --url raftq://127.0.0.1:7400 --ledger ledger.jsonl --html audit.html
     raftq audit raftq-data/n1 raftq-data/n2 --allow-partial --only replicas --json
+    raftq audit raftq-data --queue orders --since 1h
     raftq audit /archives/raftq --full
     raftq audit /archives/raftq --since 30d --max-age 1h --extends "$(cat last-digest)"
     raftq audit /backups/raftq --ledger ledger.jsonl
@@ -177,6 +179,7 @@ def audit(
                 until=until,
                 max_age=max_age,
                 extends=extends,
+                queues=queues,
             )
     except (SparkUnavailableError, SparkQueryError) as error:
         print_error(type(error).__name__, str(error))

@@ -109,6 +109,8 @@ class LogExtent:
     """By group, where an archive ends. It is None in an audit of replicas."""
     removed: Mapping[tuple[int, int], RangeSet] = field(default_factory=dict)
     """By queue and partition, the offsets that `keep_last` or `delete_key` has removed."""
+    unread: Mapping[tuple[int, int], Sequence[CompactionBound]] = field(default_factory=dict)
+    """By queue and partition, how far `--since` has left each replica unread."""
 
     @classmethod
     def of(
@@ -120,11 +122,8 @@ class LogExtent:
         held: dict[int, RangeSet] = {}
         for log in logs:
             held[log.group] = union([*held.get(log.group, ()), *log.held])
-        by_partition: dict[tuple[int, int], list[CompactionBound]] = {}
-        for bound in bounds:
-            by_partition.setdefault((bound.queue, bound.partition), []).append(bound)
         loads = {load for log in logs for load in log.loads}
-        return cls(held=held, loads=loads, bounds=by_partition, unkept=unkept)
+        return cls(held=held, loads=loads, bounds=by_partition(bounds), unkept=unkept)
 
     def holds(self, group: int, index: int) -> bool:
         return group in self.held and self.held[group].overlaps(index, index + 1)
@@ -144,7 +143,15 @@ class LogExtent:
 
     def may_lack_entry(self, row: LedgerRow) -> bool:
         """Whether the row's entry may rightly be gone. A row without a group may be from any group."""
-        for bound in self.bounds_of(row):
+        return self._is_below(row, self.bounds_of(row))
+
+    def is_before_scope(self, row: LedgerRow) -> bool:
+        """Whether the row's entry was left unread, or was lost before the audited time."""
+        bounds = self.unread.get((row.queue, row.partition), ())
+        return self._is_below(row, bounds) or any(bound.jumps.covers(row.offset) for bound in bounds)
+
+    def _is_below(self, row: LedgerRow, bounds: Iterable[CompactionBound]) -> bool:
+        for bound in bounds:
             is_its_group = row.group < 0 or row.group == bound.group
             truncation_point = bound.released_index
             first_untruncated_offset = bound.released
@@ -181,6 +188,13 @@ class LogExtent:
     def has_unkept_offsets(self, row: LedgerRow) -> bool:
         unkept = self.unkept.get((row.queue, row.partition))
         return unkept is not None and unkept.overlaps(row.offset, row.offset + row.count)
+
+
+def by_partition(bounds: Iterable[CompactionBound]) -> dict[tuple[int, int], list[CompactionBound]]:
+    found: dict[tuple[int, int], list[CompactionBound]] = {}
+    for bound in bounds:
+        found.setdefault((bound.queue, bound.partition), []).append(bound)
+    return found
 
 
 class _NoteKey(NamedTuple):
@@ -262,6 +276,8 @@ def acknowledged(shuffle: Shuffle, extent: LogExtent, ledger: LedgerSummary, *, 
     for incomplete in total.crossing:
         stored = incomplete.stored + later_singles.get(_send_of(incomplete.row), [])
         incomplete._replace(stored=stored).count_outcomes(extent, tally)
+    if ledger.other_rows:
+        tally.count(NAME, 0, outside_rows=ledger.other_rows)
     unchecked = tally.figures[NAME, "unchecked"]
     if unchecked:
         tally.add(_note(_UNCHECKED.format(unchecked)))
@@ -556,7 +572,7 @@ class _BucketCheck:
             return "the cluster went on without that entry, as after a restore"
         if any(bound.jumps.covers(row.offset) for bound in self._extent.bounds_of(row)):
             return LOST_HISTORY
-        if self._may_be_absent(row, has_copy=copy_digest is not None):
+        if self._extent.is_before_scope(row) or self._may_be_absent(row, has_copy=copy_digest is not None):
             return None
         if match.at_index >= row.count:
             return "the entry has another chain value than was acknowledged"
@@ -566,6 +582,9 @@ class _BucketCheck:
         count = row.count
         copy_digest = self._copy_digest(row)
         match = _match(row, batches)
+        if match.in_entry < count and copy_digest is None and self._extent.is_before_scope(row):
+            self._tally.count(NAME, 0, outside_rows=1)
+            return
         if (problem := self._problem(row, sent_digests, match, copy_digest)) is not None:
             # Several groups may have the batch at this index. The finding names any one, but always the same.
             group = max((batch.group for batch in batches), default=row.group)

@@ -57,6 +57,7 @@ class LogStart(NamedTuple):
     node: str
     group: int
     first_index: int
+    """It is 1 if nothing of the audited time was truncated."""
     until: str | None
     """When the last truncated entry was written; None if that is unknown or nothing was truncated."""
     is_released: bool
@@ -317,6 +318,8 @@ def _examine(
 
 
 def _log_start(member: PlannedReplica, gone: _GoneBodies) -> LogStart:
+    if member.is_narrowed:  # A truncation before the audited time limits nothing.
+        return LogStart(member.node, member.group, 1, until=None, is_released=False, bodies_released=gone.messages)
     base = member.replica.base
     return LogStart(
         node=member.node,

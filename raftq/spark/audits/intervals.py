@@ -56,11 +56,12 @@ from raftq.spark.logs.copies import choose
 from raftq.spark.logs.events import steps_of
 from raftq.spark.logs.offset_buckets import send_ledgers
 from raftq.spark.report import AuditSummary, Finding
+from raftq.spark.scope import EVERYTHING_HELD, Scope
 from raftq.spark.shuffle import Shuffle, ShuffleOutput
 from raftq.spark.tasks import TaskRunner
 from raftq.version import VERSION
 
-_FORMAT: Final = f"raftq-audit-summary 6 {VERSION}".encode()
+_FORMAT: Final = f"raftq-audit-summary 7 {VERSION}".encode()
 """This is hashed into a summary's checksum, so that another release's summary fails it (rule 2)."""
 _CHECKSUM_BYTES: Final = 16
 _AUDITS_OF_NODES: Final = ("replicas", "released")
@@ -263,6 +264,7 @@ def audit_intervals(
     tasks: TaskRunner,
     chosen: Sequence[str],
     against: LedgerCheck | None = None,
+    scope: Scope = EVERYTHING_HELD,
 ) -> JoinedResults:
     """Join intervals as they arrive, which must be in the order of group and index.
 
@@ -301,9 +303,10 @@ def audit_intervals(
         tally.merge(join.moves.check(tasks))
     seconds = time.monotonic() - begun
     audits = tuple(
-        skipped(name, skip_reasons[name]) if name in skip_reasons else tally.summary(name, seconds) for name in chosen
+        skipped(name, skip_reasons[name]) if name in skip_reasons else tally.summary(name, seconds, scope)
+        for name in chosen
     )
-    messages = sum(log.messages for log in join.logs)
+    messages = sum(log.messages_in(scope) for log in join.logs)
     return JoinedResults(
         audits=audits, messages=messages, activity=join.activity, failed=tally.failed, stretches=join.stretches
     )

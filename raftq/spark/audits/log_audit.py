@@ -7,15 +7,20 @@ is worth starting, and then calls `run`. The checks themselves are scheduled by 
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
+from operator import attrgetter
 from typing import Final
 
 from raftq.base.limits import MIB
 from raftq.errors import Busy
 from raftq.log.storage.offline import GROUP_PREFIX
+from raftq.past.coverage import Coverage
 from raftq.past.inventory import NodeFiles
 from raftq.past.location import Location, list_names, open_file
+from raftq.past.recent import recent_view
+from raftq.past.record import utc
 from raftq.spark.audits.runner import AuditOptions, AuditRunner
-from raftq.spark.audits.scanned_logs import ScannedLogs, read_logs
+from raftq.spark.audits.scanned_logs import ScannedLogs, read_logs, replicas_in
+from raftq.spark.logs.plan import by_group
 from raftq.spark.report import AuditReport
 from raftq.spark.tasks import IN_PROCESS, TaskRunner
 
@@ -56,18 +61,18 @@ class LogAudit:
             stored_bytes += size
             if stored_bytes > SMALL_BYTES:
                 return False
-        logs = read_logs(self._nodes, IN_PROCESS)
+        logs = read_logs(self._nodes, IN_PROCESS, self._options.scope)
         if logs.entries > SMALL_ENTRIES:
             return False
         self._logs = logs
         return True
 
     def _file_sizes(self) -> Iterator[int]:
-        for node in self._nodes:
-            for group in node.groups:
-                # A running node may delete a file meanwhile. The scan reports what is missing.
-                with suppress(FileNotFoundError, Busy):
-                    yield from _log_sizes(node.directory / f"{GROUP_PREFIX}{group}")
+        scope = self._options.scope
+        for node, group in replicas_in(self._nodes, scope):
+            # A running node may delete a file meanwhile. The scan reports what is missing.
+            with suppress(FileNotFoundError, Busy):
+                yield from _log_sizes(node.directory / f"{GROUP_PREFIX}{group}", scope.span.since)
 
     def run(self, tasks: TaskRunner, progress: Callable[[str, int, int], None]) -> AuditReport:
         """Run the audits. `progress` gets the name of each step as it begins, its number, and the number of steps."""
@@ -76,12 +81,13 @@ class LogAudit:
         def begins(step: str) -> None:
             progress(step, steps.index(step) + 1, len(steps))
 
+        scope = self._options.scope
         begins("reading headers")
-        logs = read_logs(self._nodes, tasks) if self._logs is None else self._logs
+        logs = read_logs(self._nodes, tasks, scope) if self._logs is None else self._logs
         runner = AuditRunner(logs, self._options, tasks)
         summaries = tuple(runner.run(begins))
         begins("done")
-        coverage = logs.evidence.coverage
+        coverage = logs.evidence.coverage.plus(Coverage(notes=tuple(_starts_of_reading(logs))))
         if (ledgers := self._options.ledgers) is not None:
             coverage = coverage.plus(ledgers.coverage(logs.evidence.cluster_ids))
         return AuditReport(
@@ -97,11 +103,20 @@ class LogAudit:
             activity=runner.activity.rows(logs.evidence.catalog.names),
             balance=runner.stretches.balances(logs.evidence.catalog.names),
             queue_names=logs.evidence.catalog.names,
-        )
+        ).within(scope)
 
 
-def _log_sizes(replica: Location) -> Iterator[int]:
-    for name in list_names(replica):
+def _starts_of_reading(logs: ScannedLogs) -> Iterator[str]:
+    """A note for each group, which says from where on all its replicas were read."""
+    for group, members in by_group(one for one in logs.planned if one.is_narrowed).items():
+        base = max((one.replica.base for one in members), key=attrgetter("index"))
+        yield f"group {group}: audited from its snapshot of {utc(base.log_time)}, at entry {base.index}"
+
+
+def _log_sizes(replica: Location, since: int | None) -> Iterator[int]:
+    names = list_names(replica)
+    view = None if since is None else recent_view(replica, names, since)
+    for name in names if view is None else view.names():
         if name.endswith((".log", ".kept")):
             with suppress(FileNotFoundError), closing(open_file(replica, name)) as file:
                 yield file.size()

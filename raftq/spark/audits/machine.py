@@ -181,7 +181,7 @@ def _replayable(
             continue
         replicas.append(_ReplayableReplica(member, own_starts))
         earliest = own_starts[0]
-        if earliest:
+        if earliest > (member.replica.base.index if member.is_narrowed else 0):
             detail = f"can be replayed from its snapshot at entry {earliest} on; earlier entries were compacted"
             findings.append(_finding(member.node, member.group, detail, is_note=True))
     return replicas

@@ -29,7 +29,7 @@ from raftq.client.reading.absent import may_remove
 from raftq.past.accounting.stretches import History
 from raftq.past.kept_comparison import ComparedReplica, differences
 from raftq.spark.audits import integrity, lifecycle, moves, offsets, replicas, sequences
-from raftq.spark.audits.acknowledged import LogExtent, acknowledged
+from raftq.spark.audits.acknowledged import LogExtent, acknowledged, by_partition
 from raftq.spark.audits.activity import HourlyActivity
 from raftq.spark.audits.copied_batches import SplitOffsets, compare_copies, send_portion
 from raftq.spark.audits.cuts import ReplicaInterval, cut_group
@@ -43,6 +43,7 @@ from raftq.spark.audits.scanned_logs import ScannedLogs
 from raftq.spark.audits.stored import StoredSummary
 from raftq.spark.audits.stored_matches import check_log
 from raftq.spark.audits.tally import FindingTally, skipped, violation
+from raftq.spark.audits.unread import UnreadEntries, read_unread
 from raftq.spark.ledger import Ledgers
 from raftq.spark.logs.absent import find_absent
 from raftq.spark.logs.copies import CopyChoice, GroupCopies, choose, find_copies
@@ -51,6 +52,7 @@ from raftq.spark.logs.offset_buckets import send_ledgers
 from raftq.spark.logs.plan import PlannedReplica, by_group, portions
 from raftq.spark.logs.spans import ReplaySpan
 from raftq.spark.report import AuditSummary
+from raftq.spark.scope import EVERYTHING_HELD, Scope
 from raftq.spark.shuffle import Shuffle, ShuffleOutput
 from raftq.spark.tasks import TaskRunner, task_errors
 
@@ -65,6 +67,7 @@ class AuditOptions(NamedTuple):
     ledgers: Ledgers | None
     ledger_is_complete: bool
     machine_entries_max: int
+    scope: Scope = EVERYTHING_HELD
 
 
 class AuditRunner:
@@ -75,7 +78,9 @@ class AuditRunner:
         self._options = options
         self._tasks = tasks
         self._groups = by_group(logs.planned)
-        self._moved = find_copies(logs.planned, logs.evidence.catalog, tasks)
+        # A replica that ends before the others are read from would leave a hole, in which a move may lack a part.
+        current = [member for member in logs.planned if member.marked_through >= logs.read_after(member.group)]
+        self._moved = find_copies(current, logs.evidence.catalog, tasks)
         """What each group that took part in a move stores of the moved partitions."""
         self._tally = FindingTally()
         self._stored: list[StoredSummary] = []
@@ -83,6 +88,7 @@ class AuditRunner:
         self._replayed = {log.group: ReplayedMoves() for log in self._moved}
         self._bounds: list[CompactionBound] = []
         """For each partition, the offsets that a log truncation may rightly have removed."""
+        self._unread: dict[tuple[int, str], UnreadEntries] = {}
         self.history = CompactionHistory(beginnings=(), groups=(), checked=0)
         self.activity = HourlyActivity()
         self.stretches = History()
@@ -105,7 +111,7 @@ class AuditRunner:
                     yield skipped(name, "no ledger was given")
                 else:
                     self._finish(name, shuffle)
-                    yield self._tally.summary(name, time.monotonic() - begun)
+                    yield self._tally.summary(name, time.monotonic() - begun, self._options.scope)
                     begun = time.monotonic()
 
     def _check_intervals(self, shuffle: Shuffle) -> None:
@@ -139,6 +145,7 @@ class AuditRunner:
         # The survey sums up what the ledgers cover, without their rows.
         named_partitions = [] if ledgers is None else list(ledgers.survey.offsets)
         self.history = read_history(self._logs.planned, named_partitions, self._tasks)
+        self._unread = read_unread(self._logs.planned, named_partitions, self._tasks)
         activations = {log.group: log.activations() for log in self._moved}
         self._bounds = self.history.bounds_after(activations)
         for group, cuts in cuts_by_group.items():
@@ -157,7 +164,7 @@ class AuditRunner:
                 if not result.events.last_digest:
                     self._replayed_whole.discard(group)
                 after = result.events.after
-                if span is spans[0] and after:
+                if span is spans[0] and after > self._logs.read_after(group):
                     note = f"checked from entry {after + 1} on; earlier history was compacted"
                     joined.report_in_each_audit(note, is_note=True)
                 if checks_events:
@@ -175,6 +182,10 @@ class AuditRunner:
         comparison = replicas.ReplicaComparison()
         joined = {member.node: StoredSummary(group) for member in members}
         producers = {member.node: sequences.ProducerIntervals(group) for member in members}
+        for member in members:
+            if (unread := self._unread.get((group, member.node))) is not None:
+                joined[member.node].spans |= unread.spans
+                self._tally.extend(unread.findings)
         for interval, compared in parts:
             comparison.append(compared.comparison)
             for node, summary in compared.copies.items():
@@ -187,8 +198,8 @@ class AuditRunner:
         # In such groups, the replicas that were found may lack a voter or include a learner.
         has_all = group not in self._logs.evidence.unknown_majorities
         self._tally.merge(replicas.conclude(members, comparison, recoveries, has_all=has_all))
-        self.messages += max(log.messages for log in logs)
-        self.copies += sum(log.copies for log in logs)
+        self.messages += max(log.messages_in(self._options.scope) for log in logs)
+        self.copies += sum(log.copies_in(self._options.scope) for log in logs)
         self._stored += logs
 
     def _check_replica(
@@ -199,7 +210,7 @@ class AuditRunner:
             member.group,
             joined.spans,
             member.replica.base.index,
-            self._bounds,
+            () if member.is_narrowed else self._bounds,  # Its spans go on from those of its snapshot.
             floors=joined.floors,
             # Whether its truncations go past needed messages, which are copied to kept files beside the log.
             is_passing=member.group in self.history.passing,
@@ -240,7 +251,10 @@ class AuditRunner:
         self._tally.count(offsets.NAME, 0, partitions=len(ends))
         if (ledgers := self._options.ledgers) is not None:
             acked_ends = {key: stop for key, (_, stop) in ledgers.survey.offsets.items()}
-            self._tally.extend(offsets.check_ends(ends, acked_ends, self._bounds))
+            self._tally.extend(offsets.check_ends(ends, acked_ends, [*self._bounds, *self._unread_bounds()]))
+
+    def _unread_bounds(self) -> list[CompactionBound]:
+        return [bound for unread in self._unread.values() for bound in unread.bounds]
 
     def _compare_kept(self) -> None:
         groups = {
@@ -278,7 +292,7 @@ class AuditRunner:
                     for start, stop in stored.whole:
                         unkept[series.queue, series.partition].take(start, stop)
         extent = LogExtent.of(self._stored, self._bounds, unkept)
-        extent = replace(extent, removed=self._removed(ledgers))
+        extent = replace(extent, removed=self._removed(ledgers), unread=by_partition(self._unread_bounds()))
         is_complete = self._options.ledger_is_complete
         self._tally.merge(acknowledged(shuffle, extent, ledgers.survey, is_complete=is_complete))
 
@@ -298,9 +312,10 @@ class AuditRunner:
     def _check_moves(self) -> None:
         for group, replayed in self._replayed.items():
             # A replica that began with a snapshot may not have fetched the older entries yet. If no replica
-            # reaches back to the truncation point, a needed message may thus rightly be in none.
+            # reaches back to the truncation point, a needed message may thus rightly be in none. The same holds
+            # if the older entries and the kept files were left unread.
             first_index = min(member.replica.first_index for member in self._groups[group])
-            if first_index > replayed.released + 1:
+            if first_index > replayed.released + 1 or self._logs.read_after(group):
                 replayed.final_needs = []
         compared = compare_copies(self._send_copies, self._tasks)
         logs = [moves.MoveLog(log, self._replayed[log.group]) for log in self._moved]

@@ -4,9 +4,11 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
+from raftq.base.ids import METADATA_GROUP
 from raftq.past.coverage import Evidence, assess
 from raftq.past.inventory import NodeFiles, ReplicaFiles, scan_all
 from raftq.spark.logs.plan import PlannedReplica, plan_group
+from raftq.spark.scope import EVERYTHING_HELD, Scope
 from raftq.spark.tasks import TaskRunner, task_errors
 
 
@@ -15,6 +17,12 @@ class ScannedLogs(NamedTuple):
 
     planned: list[PlannedReplica]
     evidence: Evidence
+
+    def read_after(self, group: int) -> int:
+        """The last entry of a group that is known to precede the audited time, or 0."""
+        return max(
+            (one.replica.base.index for one in self.planned if one.group == group and one.is_narrowed), default=0
+        )
 
     @property
     def entries(self) -> int:
@@ -26,12 +34,18 @@ class ScannedLogs(NamedTuple):
         return entries
 
 
-def read_logs(nodes: Sequence[NodeFiles], tasks: TaskRunner) -> ScannedLogs:
-    """Scan all replicas. A long one is divided among several tasks."""
-    replicas = [(node, group) for node in nodes for group in node.groups]
+def replicas_in(nodes: Sequence[NodeFiles], scope: Scope) -> list[tuple[NodeFiles, int]]:
+    """The nodes and groups to scan. The metadata group says which replicas must exist."""
+    return [
+        (node, group) for node in nodes for group in node.groups if group == METADATA_GROUP or scope.has_group(group)
+    ]
+
+
+def read_logs(nodes: Sequence[NodeFiles], tasks: TaskRunner, scope: Scope = EVERYTHING_HELD) -> ScannedLogs:
+    """Scan the replicas in a scope. A long one is divided among several tasks."""
     with task_errors():
-        scanned = scan_all(replicas, tasks.stream, keep_snapshots=True)
-    evidence = assess(nodes, scanned)
+        scanned = scan_all(replicas_in(nodes, scope), tasks.stream, keep_snapshots=True, since=scope.span.since)
+    evidence = assess(nodes, scanned, groups=scope.groups)
     groups: dict[int, list[ReplicaFiles]] = {}
     for replica in evidence.replicas:
         groups.setdefault(replica.group, []).append(replica)

@@ -5,6 +5,7 @@ finds the producers that `sequences` must read again. Each applies one rule, fir
 interval and then to the summaries of successive intervals, so a boundary hides nothing.
 """
 
+from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -21,6 +22,7 @@ from raftq.spark.audits.tally import FindingTally
 from raftq.spark.bigint import signed
 from raftq.spark.logs.copies import CopyChoice
 from raftq.spark.logs.rows import KINDS
+from raftq.spark.scope import Scope
 
 
 class StateLoad(NamedTuple):
@@ -56,10 +58,16 @@ class StoredSummary:
     loads: list[StateLoad] = field(default_factory=list)
     recoveries: list[int] = field(default_factory=list)
     """The indexes of forced recoveries."""
-    messages: int = 0
-    """Each message counts once here, however many copies moves have made of it."""
-    copies: int = 0
+    messages: Counter[int] = field(default_factory=Counter)
+    """By queue. Each message counts once here, however many copies moves have made of it."""
+    copies: Counter[int] = field(default_factory=Counter)
     """Every stored copy of a message counts here."""
+
+    def messages_in(self, scope: Scope) -> int:
+        return sum(count for queue, count in self.messages.items() if scope.has_queue(queue))
+
+    def copies_in(self, scope: Scope) -> int:
+        return sum(count for queue, count in self.copies.items() if scope.has_queue(queue))
 
     def append(self, later: "StoredSummary") -> None:
         """Check the boundary with a later interval, and include that interval.
@@ -76,8 +84,8 @@ class StoredSummary:
         self.held = list(union(self.held + later.held))
         self.loads += later.loads
         self.recoveries += later.recoveries
-        self.messages += later.messages
-        self.copies += later.copies
+        self.messages.update(later.messages)
+        self.copies.update(later.copies)
 
     def plain(self) -> dict[str, Any]:
         """The summary as values that CBOR can encode."""
@@ -101,6 +109,8 @@ class StoredSummary:
                 for producer, numbers in values["numbers"].items()
             },
             "loads": [StateLoad._make(load) for load in values["loads"]],
+            "messages": Counter(values["messages"]),
+            "copies": Counter(values["copies"]),
         }
         return cls(**(values | records))
 
@@ -168,13 +178,13 @@ class StoredCheck:
         partition = stamp.partition
         count = stamp.count
         arrival = stamp.arrival  # It rises each time that the partition moves into the group.
-        summary.copies += count
+        summary.copies[queue] += count
         if self._choice.includes(summary.group, stamp):
             if batch.is_compacted:  # One-message copies in another log may stand for some messages.
                 supplied = self._choice.supplied_by(summary.group, stamp)
-                summary.messages += sum(stop - start for start, stop in supplied)
+                summary.messages[queue] += sum(stop - start for start, stop in supplied)
             else:
-                summary.messages += count
+                summary.messages[queue] += count
         if read.entry is not None:  # Batches that outlived their entries have gaps by design.
             self._batches += 1
             stop = stamp.base_offset + count

@@ -48,6 +48,8 @@ class PlannedReplica(NamedTuple):
     lost_after: int = 0
     """A sealed segment whose successor is missing, or 0."""
     kept: KeptBatches = KeptBatches()
+    is_narrowed: bool = False
+    """See `ReplicaFiles`."""
 
     def chunks(self) -> Iterator["SegmentChunk"]:
         for live in self.replica.ranges:
@@ -182,6 +184,7 @@ def plan_group(members: Sequence[ReplicaFiles]) -> list[PlannedReplica]:
             max(each.replica.commit_index, _common(best, own, best.replica.commit_index)),
             each.lost_after,
             each.kept,
+            each.is_narrowed,
         )
         for each, own in zip(members, chains, strict=True)
     ]

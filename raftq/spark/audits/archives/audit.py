@@ -36,6 +36,7 @@ from raftq.base.env.clock import RealClock
 from raftq.base.limits import MIB
 from raftq.base.text.plurals import counted
 from raftq.errors import Corrupted
+from raftq.past.catalog import Metadata, catalog_from
 from raftq.past.coverage import Coverage
 from raftq.spark.archived_logs.layout import lay_out
 from raftq.spark.archived_logs.parts import IntervalPart, PartKey, parts_of
@@ -47,6 +48,7 @@ from raftq.spark.audits.archives.results import IntervalResults
 from raftq.spark.audits.intervals import IntervalSummary, JoinedResults, LedgerCheck, audit_intervals
 from raftq.spark.ledger import Ledgers
 from raftq.spark.report import AuditReport, AuditSummary
+from raftq.spark.scope import Scope
 from raftq.spark.tasks import TaskRunner
 
 SMALL_BYTES: Final = 8 * MIB
@@ -74,9 +76,10 @@ class ArchiveAudit:
         is_full: Whether to ignore the results that earlier audits have saved.
         passphrases: Candidates for decrypting the metadata group's log.
         expectations: What the user demands of the archive.
+        queues: The names or ids of the queues to audit; by default all.
         now: Replaces the auditor's wall clock, in microseconds.
 
-    Raises: AuthenticationFailed, UnsupportedVersion, and what the store raises.
+    Raises: AuthenticationFailed, QueueNotFound, UnsupportedVersion, and what the store raises.
     """
 
     def __init__(
@@ -89,6 +92,7 @@ class ArchiveAudit:
         is_full: bool = False,
         passphrases: Sequence[str] = (),
         expectations: Expectations = _NO_EXPECTATIONS,
+        queues: Sequence[str] = (),
         now: int | None = None,
     ) -> None:
         self._begun = time.monotonic()
@@ -103,6 +107,10 @@ class ArchiveAudit:
         # before the checks, so that a slow audit does not make the archive seem older than `--max-age`.
         self._now = RealClock().wall() if now is None else now
         self._contents = self._chain.contents()
+        catalog = catalog_from(Metadata(groups=self._contents.groups, queues=self._contents.queues))
+        self._scope = Scope.of(queues, catalog, expectations.span)
+        if ledgers is not None:
+            ledgers.choose(self._scope.queues)
         is_encrypted = bool(self._contents.origin.salt)
         if is_encrypted and passphrases:
             repository.unlock(self._contents.origin, passphrases)
@@ -133,9 +141,11 @@ class ArchiveAudit:
         return self._anchored_files.get(PartKey.of(interval)) == interval.files
 
     def _plan(self) -> IntervalResults:
-        """Select the intervals that overlap the user's span of time."""
+        """Select the intervals that overlap the user's span of time, in the groups of the chosen queues."""
         selected: list[IntervalPart] = []
         for group, log in sorted(self._contents.logs.items()):
+            if not self._scope.has_group(group):
+                continue
             parts = parts_of(self._repository, log.intervals)
             if self._contents.is_gone(group):
                 # A restore or a forced recovery has taken the whole group from the cluster.
@@ -164,7 +174,7 @@ class ArchiveAudit:
             self._drop_pruned()
         # Nothing else deletes the saved results of pruned intervals.
         self._cache.keep_only(self._contents.intervals())
-        evidence = ArchiveEvidence(self._chain, self._contents, self._expectations, self._now)
+        evidence = ArchiveEvidence(self._chain, self._contents, self._expectations, self._scope, self._now)
         timeline = evidence.assess(self._checked, self._results.audited_count)
         audits = tuple(map(_without_claim_about_replicas, joined.audits))
         coverage = Coverage(notes=(_ONE_COPY,))  # The findings about the evidence itself.
@@ -188,7 +198,7 @@ class ArchiveAudit:
             balance=joined.stretches.balances(names),
             archive=timeline,
             queue_names=names,
-        )
+        ).within(self._scope)
 
     def _join_despite_changes(self, tasks: TaskRunner, progress: _Progress) -> JoinedResults:
         """Join the intervals, and start over if one of them cannot be read a second time.
@@ -221,7 +231,7 @@ class ArchiveAudit:
         self._violations_in_lost_intervals = []
         ledger_check = self._ledger_check()
         summaries = self._summaries_to_join(tasks, progress)
-        joined = audit_intervals(summaries, tasks, self._audit_names, ledger_check)
+        joined = audit_intervals(summaries, tasks, self._audit_names, ledger_check, self._scope)
         # The join names a failed part by one of its entries. Lost parts are left out of the search:
         # they were not joined, and the indexes of the others ascend only without them.
         surviving_by_group: dict[int, list[IntervalPart]] = {}
@@ -280,7 +290,7 @@ class ArchiveAudit:
 
     def _audit_alone(self, part: IntervalPart, summary: IntervalSummary, tasks: TaskRunner) -> None:
         """Audit a lost interval. The cluster did commit it once, so a violation in it still counts."""
-        alone = audit_intervals([(part, summary)], tasks, self._audit_names)
+        alone = audit_intervals([(part, summary)], tasks, self._audit_names, scope=self._scope)
         if not alone.failed:
             return
         self._mark_violation(part)

@@ -35,6 +35,7 @@ from raftq.spark.archived_logs.layout import IntervalWindow, begins_late, lay_ou
 from raftq.spark.archived_logs.parts import IntervalPart, PartKey
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.archives.parts import IntervalOutcome
+from raftq.spark.scope import Scope
 from raftq.spark.timeline import Prune, Span, Timeline, merged
 
 _QUEUES_NAMED: Final = 5
@@ -65,14 +66,20 @@ class ArchiveEvidence:
         contents: What the records and the drafts add up to, less what was pruned during the audit. A draft
             is a temporary file with the changes since the newest record.
         expectations: What the user demands.
+        scope: The groups that matter.
         now: The auditor's clock.
     """
 
-    def __init__(self, chain: RecordChain, contents: ArchiveContents, expectations: Expectations, now: int) -> None:
+    def __init__(
+        self, chain: RecordChain, contents: ArchiveContents, expectations: Expectations, scope: Scope, now: int
+    ) -> None:
         self.coverage = Coverage()
         self._chain = chain
         self._contents = contents
         self._expectations = expectations
+        self._scope = scope
+        self._logs = {group: log for group, log in sorted(contents.logs.items()) if scope.has_group(group)}
+        self._until = contents.until_of(scope.groups)
         self._now = now
         self._queues_of = _queue_names_by_group(contents)
 
@@ -87,22 +94,22 @@ class ArchiveEvidence:
         expected = self._expectations
         self._check_records()
         self._check_groups()
-        spans = [span for group in sorted(contents.logs) for span in self._spans(group, checked)]
-        logs = contents.logs.values()
+        spans = [span for group in self._logs for span in self._spans(group, checked)]
+        logs = self._logs.values()
         # A log begins late if the archive lacks its first entries.
         late_starts = [log.since for log in logs if begins_late(log.intervals[0])]
         # The archive vouches only for times at which it covers every group. A group that is archived from
         # its first entry is covered before that too, so only the late starts limit the beginning.
         first_entry_at = min((log.since for log in logs if log.since), default=0)
         begins_at = max(late_starts, default=first_entry_at)
-        ends_at = self._not_in_the_future(contents.until, contents.written_at)
+        ends_at = self._not_in_the_future(self._until, contents.written_at)
         self._check_span_is_covered(begins_at, ends_at, has_all_history=not late_starts)
         self._check_age()
         # This adds a finding only if there is none so far, so it follows the checks that report breaks.
         # Its position before the next check has no effect on the verdict.
         self._keep_lost_spans_from_passing(spans)
         self._check_extension()
-        keys = [PartKey.of(interval) for interval in contents.intervals()]
+        keys = [PartKey.of(interval) for interval in contents.intervals() if interval.group in self._logs]
         intervals_in_span = len([key for key in keys if key in checked])
         # A digest is that of a record, so it does not cover the drafts that `contents` includes.
         recorded = self._chain.recorded
@@ -169,7 +176,7 @@ class ArchiveEvidence:
             self._add_missing("the log archive is empty")
             return
         expected_groups = {*contents.pending, *_active_queue_groups(contents)}
-        for group in sorted(expected_groups - set(contents.logs)):
+        for group in filter(self._scope.has_group, sorted(expected_groups - set(contents.logs))):
             text = self._with_queues(group, f"group {group} is not archived")
             absent_at = contents.pending.get(group)
             if absent_at:
@@ -179,7 +186,7 @@ class ArchiveEvidence:
             else:
                 self._add_missing(text)
         groups_being_copied = contents.listing.followed
-        if METADATA_GROUP not in groups_being_copied:
+        if METADATA_GROUP not in groups_being_copied and self._scope.has_group(METADATA_GROUP):
             self._add_note("the metadata group's log is left out (--no-users)")
 
     def _spans(self, group: GroupId, checked: Mapping[PartKey, CheckedInterval]) -> list[Span]:
@@ -262,9 +269,9 @@ class ArchiveEvidence:
         starts_after_archive = since is not None and since >= ends_at
         if ends_after_archive or starts_after_archive:
             self._add_missing(f"the archive ends at {utc(ends_at)}, too early for the span")
-        if self._contents.until > ends_at + _CLOCK_SKEW_MICROS:
+        if self._until > ends_at + _CLOCK_SKEW_MICROS:
             self._add_note(
-                f"the log time has reached {utc(self._contents.until)}, so a clock was ahead; "
+                f"the log time has reached {utc(self._until)}, so a clock was ahead; "
                 f"nothing after {utc(ends_at)} is proven"
             )
 
@@ -285,7 +292,7 @@ class ArchiveEvidence:
     def _check_age(self) -> None:
         max_age = self._expectations.max_age
         # This end is not capped by the auditor's clock, or an archive from the future would always be fresh.
-        ends_at = min(self._contents.until, self._contents.written_at)
+        ends_at = min(self._until, self._contents.written_at)
         if max_age is None or abs(self._now - ends_at) <= max_age:
             return
         if ends_at > self._now:
@@ -307,7 +314,7 @@ class ArchiveEvidence:
     def _prunes(self) -> Iterable[Prune]:
         """The prunes since the digest of `--extends`, or else all, for the user to review (rule 3)."""
         anchored_logs = self._chain.anchor.logs if self._chain.anchor else {}
-        for group, log in sorted(self._contents.logs.items()):
+        for group, log in self._logs.items():
             first_at_anchor = anchored_logs[group].first if group in anchored_logs else 1
             if log.first > first_at_anchor:
                 yield Prune(group=group, intervals=log.first - first_at_anchor, until=log.since)

@@ -35,9 +35,13 @@ class Expectations(NamedTuple):
             extends=None if extends is None else _digest(extends),
         )
 
+    @property
+    def span(self) -> TimeSpan:
+        return TimeSpan(since=self.since, until=self.until)
+
     def overlaps(self, since: int, until: int | None) -> bool:
         """Whether any of that time is in the chosen span. See `TimeSpan.overlaps`."""
-        return TimeSpan(since=self.since, until=self.until).overlaps(since, until)
+        return self.span.overlaps(since, until)
 
 
 def _digest(text: str) -> str:
