@@ -67,11 +67,15 @@ class LedgerSummary:
     producers: set[int] = field(default_factory=set)
     queues: dict[int, bool] = field(default_factory=dict)
     """Whether any row of the queue names its producer."""
+    chosen: frozenset[int] | None = None
+    """The queues whose rows are read; None for all."""
     other_rows: int = 0
-    """The rows that were left out, because their queues were not chosen."""
+    """The rows of other queues."""
 
     def speaks_for(self, queue: int, producer: int | None) -> bool:
         """Whether the ledgers record this producer's sends. If they name no producer of a queue, they record all."""
+        if self.chosen is not None and queue not in self.chosen:
+            return False
         return producer in self.producers or self.queues.get(queue) is False
 
     def add(self, row: LedgerRow) -> None:
@@ -190,6 +194,7 @@ class Ledgers:
         """Leave out the rows of all other queues. None chooses all."""
         chosen = None if queues is None else frozenset(queues)
         self.splits = [split._replace(queues=chosen) for split in self.splits]
+        self.survey.chosen = chosen
 
     @property
     def is_small(self) -> bool:
@@ -211,7 +216,7 @@ class Ledgers:
 
     def rewind(self) -> None:
         """Forget what has been read, so that the splits can be read again."""
-        self.survey = LedgerSummary()
+        self.survey = LedgerSummary(chosen=self.survey.chosen)
         self._surveys = {name: LedgerSummary() for name in self._surveys}
         self._included = 0
 

@@ -1,4 +1,4 @@
-"""Defines what an audit was asked to cover, with `--queue`, `--since` and `--until`. Its verdict speaks only of that."""
+"""Defines what an audit covers, by `--queue`, `--since` and `--until`. Its verdict speaks only of that."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple, Self

@@ -41,7 +41,7 @@ from raftq.past.accounting.stretches import History
 from raftq.past.moves import EVERYTHING
 from raftq.past.record import Start
 from raftq.spark.audits import integrity, moves, offsets, sequences, stored_matches
-from raftq.spark.audits.acknowledged import LogEnd, LogExtent, acknowledged
+from raftq.spark.audits.acknowledged import LogEnd, LogExtent, acknowledged, by_partition
 from raftq.spark.audits.activity import HourlyActivity
 from raftq.spark.audits.buckets import send_batches
 from raftq.spark.audits.history import CompactionBound
@@ -257,6 +257,8 @@ class LedgerCheck(NamedTuple):
     find_lost: Callable[[], Iterable[AuditedInterval]] = _no_intervals
     """Gives the entries that the cluster went on without, as after a restore. It is called after the join,
     because the caller learns which of them can be read while it supplies the summaries."""
+    unread: Mapping[int, int] = {}
+    """By group, the last entry that `--since` has left unread."""
 
 
 def audit_intervals(
@@ -388,7 +390,9 @@ class _SummaryJoin:
         for _ in shuffle.stream(work):  # The tasks only fill the shuffle.
             pass
         survey = against.ledgers.survey  # What the ledgers cover, without their rows.
-        extent = LogExtent.of(self.logs, self._bounds(survey), unkept={})
+        bounds = list(self._bounds(survey))
+        unread = (each._replace(released_index=against.unread.get(each.group, 0)) for each in bounds)
+        extent = replace(LogExtent.of(self.logs, bounds, unkept={}), unread=by_partition(unread))
         extent = replace(extent, interval_ends=self._interval_ends, archive_ends=against.archive_ends)
         self.tally.merge(acknowledged(shuffle, extent, survey, is_complete=against.is_complete))
 

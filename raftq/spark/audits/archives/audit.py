@@ -256,7 +256,14 @@ class ArchiveAudit:
             is_complete=self._are_ledgers_complete,
             archive_ends=ends,
             find_lost=self._readable_lost_entries,
+            unread=self._unread(),
         )
+
+    def _unread(self) -> dict[int, int]:
+        """By group, the last entry before the intervals that `--since` has selected."""
+        since = self._expectations.since
+        firsts = {part.group: part.start for part in reversed(self._results.parts) if not part.is_lost}
+        return {group: start.index for group, start in firsts.items() if since is not None and start.log_time <= since}
 
     def _summaries_to_join(
         self, tasks: TaskRunner, progress: _Progress
