@@ -15,10 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol
 
 from raftq.archive.repository import ArchiveRepository
-from raftq.base.env.clock import RealClock
 from raftq.base.text.parsing import Duration, normalize_choice
 from raftq.errors import InvalidArgument
-from raftq.past.record import utc
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.scanned_logs import ScannedLogs
 from raftq.spark.backups.location import BackupLocation
@@ -316,8 +314,6 @@ def _opened_logs(request: _AuditRequest) -> Iterator[_SourceAudit]:
     if bool(request.directories) == bool(request.url):
         raise InvalidArgument("give either data directories or the URL of a cluster (--url)")
     span = request.expectations.span
-    if span.since is not None and span.since > RealClock().wall():
-        raise InvalidArgument(f"--since is in the future, at {utc(span.since)}; a time without an offset is in UTC")
     # Ledgers are measured first, so that a running client's newest rows are in the logs too.
     ledgers = _ledgers(request)
     place: Connection | tuple[str, ...]

@@ -10,10 +10,12 @@ from contextlib import closing, suppress
 from operator import attrgetter
 from typing import Final
 
+from raftq.base.env.clock import RealClock
 from raftq.base.limits import MIB
 from raftq.errors import Busy
 from raftq.log.storage.offline import GROUP_PREFIX
 from raftq.past.coverage import Coverage
+from raftq.past.directory import entry_at
 from raftq.past.inventory import NodeFiles
 from raftq.past.location import Location, list_names, open_file
 from raftq.past.recent import recent_view
@@ -88,6 +90,10 @@ class LogAudit:
         summaries = tuple(runner.run(begins))
         begins("done")
         coverage = logs.evidence.coverage.plus(Coverage(notes=tuple(_starts_of_reading(logs))))
+        if scope.span.since is not None and _is_in_the_future(scope.span.since, logs):
+            coverage = coverage.plus(
+                Coverage(missing=("--since is in the future; a time without an offset is in UTC",))
+            )
         if (ledgers := self._options.ledgers) is not None:
             coverage = coverage.plus(ledgers.coverage(logs.evidence.cluster_ids))
         return AuditReport(
@@ -111,6 +117,12 @@ def _starts_of_reading(logs: ScannedLogs) -> Iterator[str]:
     for group, members in by_group(one for one in logs.planned if one.is_narrowed).items():
         base = max((one.replica.base for one in members), key=attrgetter("index"))
         yield f"group {group}: audited from its snapshot of {utc(base.log_time)}, at entry {base.index}"
+
+
+def _is_in_the_future(log_time: int, logs: ScannedLogs) -> bool:
+    """Whether neither this machine's clock nor any log has reached a time."""
+    lasts = (entry_at(one.directory, one.replica, one.replica.last_index) for one in logs.planned)
+    return log_time > RealClock().wall() and all(last.log_time < log_time for last in lasts if last is not None)
 
 
 def _log_sizes(replica: Location, since: int | None) -> Iterator[int]:
