@@ -243,6 +243,16 @@ class QueueReads:
                 return AbsentOffsets(removed=united(sorted(ranges)), log_end=page["end"])
             start = page["next"]
 
+    async def kinds(self, partition: Partition, start: int, stop: int) -> ops.KindsPage:
+        """Return one page of the duplicates and the cancelled messages from `start` on."""
+        request = ops.MESSAGE_KINDS(name=self.info.name, id=self.info.id, partition=partition, start=start, stop=stop)
+        return await self._call_leader(partition, request)
+
+    async def complete_from(self, partition: Partition) -> int:
+        """Return the offset from which no settled message is gone."""
+        request = ops.COMPLETE_FROM(name=self.info.name, id=self.info.id, partition=partition)
+        return (await self._call_leader(partition, request))["offset"]
+
     async def skipped(self, partition: Partition) -> OffsetSet:
         """Return the offsets that promotions have skipped.
 

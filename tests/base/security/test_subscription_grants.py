@@ -33,7 +33,7 @@ VERDICTS = {
         unreported_deaths report_deaths announce_death
         find_original trim cancel message_status await_messages read_key delete_key skipped_offsets
         removed_offsets offsets_at cursors commit_cursor drop_cursor open_producer wait_for_room
-        find_schedule put_schedule member_encryption set_password wake read_keys""",
+        find_schedule put_schedule member_encryption set_password wake read_keys message_kinds complete_from""",
 }
 """By the permission that allows an operation, and the subscription that it may name."""
 

@@ -126,6 +126,8 @@ async def use_queues(client):
     await call(ops.READ_KEYS(name="indexed", partition=0, reads=bytes(ops.KEY_READ.size)))
     await call(ops.SKIPPED_OFFSETS(name="indexed", partition=0))
     await call(ops.REMOVED_OFFSETS(name="indexed", partition=0, start=0, stop=1))
+    await call(ops.MESSAGE_KINDS(name="indexed", partition=0, start=0, stop=1))
+    await call(ops.COMPLETE_FROM(name="indexed", partition=0))
     await client.delete_key("indexed", b"other")
     await client.trim("indexed", before=1)
     await client.delete_queue("indexed", force=True)

@@ -885,6 +885,29 @@ are packed as in BATCHES, but not cut to those bounds. Unless `next` is null, co
 log's end."""
 
 
+KindRanges = list[Annotated[tuple[int, int], "start, stop"]]
+
+
+class KindsPage(TypedDict):
+    duplicate: KindRanges
+    cancelled: KindRanges
+    unknown: KindRanges
+    unexplained: KindRanges
+    stop: int
+    end: int
+
+
+MESSAGE_KINDS = Operation("message_kinds", GetRemoved, KindsPage, "receive", "partition leader", linearizable=True)
+"""The stored messages from `start` on that no consumer is given. `unknown` are settled messages whose records are
+gone, and `unexplained` were discarded below feature level 3, perhaps as duplicates. The ranges may overlap. They
+are complete below the reply's `stop`, where the next page starts. `end` is the log's end."""
+
+FirstComplete = TypedDict("FirstComplete", {"offset": int})
+COMPLETE_FROM = Operation("complete_from", GetSkipped, FirstComplete, "receive", "partition leader", linearizable=True)
+"""The offset after the last settled message that a READ no longer returns, or whose kind is unknown. Older messages
+that are still needed can be read, but there are gaps between them."""
+
+
 class FindOffsets(KnownQueue):
     time: Timestamp
 

@@ -36,7 +36,7 @@ def is_duplicate(partition: Partition, offset: int) -> bool:
     return any(partition.annulled_for(REPEATED, offset, offset + 1))
 
 
-def _recorded_from(partition: Partition) -> int:
+def recorded_from(partition: Partition) -> int:
     """The offset from which `Partition.annulled_for` is complete."""
     starts = [
         max([each.start, *(stop for _, stop in each.discarded_ranges.get(SETTLED_BEFORE, ()))])
@@ -104,7 +104,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
         "discarded": list(islice(partition.annulled_everywhere(start, end), _PAGE_RANGES)),
         "cancelled": list(islice(cancelled, _PAGE_RANGES)),
         "repeated": list(islice(partition.annulled_for(REPEATED, start, end), _PAGE_RANGES)),
-        "recorded_from": _recorded_from(partition),
+        "recorded_from": recorded_from(partition),
         "options": publish_options(partition.config),
         "earlier_options": _periods(partition),
         "lead": list(shared.lead),

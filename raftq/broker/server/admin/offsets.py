@@ -1,4 +1,4 @@
-"""Serves the operations on offsets: lookup by time, removed ranges, subscriptions, cursors and cancellation.
+"""Serves the operations on offsets: lookup by time, removed ranges, kinds, subscriptions, cursors and cancellation.
 
 A cursor is a reader's stored position, like a committed offset in Kafka. Most of these handlers run on any
 node, and send a request to the leader of each partition concerned.
@@ -20,10 +20,13 @@ from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.operations.queues import check_filtered
 from raftq.base.wire.reading import RANGE_BYTES, encode_ranges
 from raftq.broker.metadata import Queue
+from raftq.broker.queue.administration import kinds
+from raftq.broker.queue.administration.withholding import withheld_below
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
 from raftq.broker.server.admin.paging import PAGE_CURSOR_PARTITIONS
 from raftq.broker.server.handlers.own_messages import may_read_all
+from raftq.broker.server.handlers.read import first_readable
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.executors import check_partitions
 from raftq.broker.server.routing.fan_out import by_group, each_partition
@@ -37,14 +40,17 @@ from raftq.broker.server.subscriptions.policy_changes import first_policy
 from raftq.errors import (
     AccessDenied,
     Busy,
+    Corrupted,
     InvalidArgument,
     NoQuorum,
     OffsetOutOfRange,
     QueueNotFound,
+    ReplicaDamaged,
     UnsupportedVersion,
 )
 
 PAGE_REMOVED_RANGES = ops.REMOVED_OFFSETS.page_bytes // RANGE_BYTES
+PAGE_KIND_RANGES = 2_000
 
 
 def known_queue(call: ServerCall, fields: ops.KnownQueue) -> Queue:
@@ -86,6 +92,38 @@ async def _removed_offsets(call: ServerCall, fields: ops.GetRemoved) -> ops.Remo
         ranges.append((max(start, first), stop))
     following, _ = next(overlaps, (None, None))
     return {"ranges": encode_ranges(ranges), "next": following, "end": partition.next_offset}
+
+
+@serves(ops.MESSAGE_KINDS)
+async def _message_kinds(call: ServerCall, fields: ops.GetRemoved) -> ops.KindsPage:
+    known_queue(call, fields)
+    partition = open_partition(call.machine, *call.partition)
+    found = kinds.recorded_kinds(partition, fields["start"], fields["stop"], PAGE_KIND_RANGES)
+    return {
+        "duplicate": found.duplicate,
+        "cancelled": found.cancelled,
+        "unknown": found.unknown,
+        "unexplained": found.unexplained,
+        "stop": found.stop,
+        "end": partition.next_offset,
+    }
+
+
+@serves(ops.COMPLETE_FROM)
+async def _complete_from(call: ServerCall, fields: ops.GetSkipped) -> ops.FirstComplete:
+    known_queue(call, fields)
+    partition = open_partition(call.machine, *call.partition)
+    log, first = call.group.log, first_readable(call.group, partition)
+    _, written = log.offsets(*call.partition) or (first, first)
+    # A log retains every message from `keep_from` on, so a gap there would be a loss.
+    stop = min(max(written, partition.bounds.passed), partition.bounds.keep_from)
+    try:
+        unstored = log.extent.gaps(*call.partition, first, stop) if first < stop else []
+    except (Corrupted, OSError) as error:
+        raise ReplicaDamaged(f"the stored offsets cannot be listed here: {error}") from error
+    if first < (withheld := withheld_below(partition)):
+        unstored.append((first, withheld))
+    return {"offset": kinds.complete_from(partition, first, unstored)}
 
 
 @serves(ops.SUBSCRIBE)

@@ -1,0 +1,136 @@
+"""Says what each stored message of a partition is, and which of them a read shows."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import cached_property, reduce
+from operator import or_
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+
+from raftq.base.batch import NO_DEDUP
+from raftq.client.reading.absent import NO_OFFSETS, OffsetSet, united
+
+
+class Kind(StrEnum):
+    """What a stored message is. If several apply, the last one counts."""
+
+    MESSAGE = "message"
+    """Consumers were given it, or will be, unless it expires or is dropped."""
+    SUPERSEDED = "superseded"
+    """`keep_last` has removed it from the cluster, and a log archive still has it."""
+    UNKNOWN = "unknown"
+    """It is settled, and its record is gone."""
+    CANCELLED = "cancelled"
+    DUPLICATE = "duplicate"
+    REMOVED = "removed"
+    """`keep_last` or `delete_key` has removed it. Only a log archive tells which."""
+    ERASED = "erased"
+    """`delete_key` has removed it."""
+    SKIPPED = "skipped"
+    """It is in history that a promotion, a restore or a recovery has given up."""
+    UNCOMMITTED = "uncommitted"
+    """The files do not show that a majority has stored it."""
+
+
+_KINDS: Final = list(Kind)
+_SHOWN: Final = (Kind.MESSAGE, Kind.SUPERSEDED)
+_NAMES: Final = pa.array([kind.value for kind in _KINDS])
+_IS_SHOWN: Final = np.array([kind in _SHOWN for kind in _KINDS])
+
+
+def offset_set(ranges: Iterable[tuple[int, int]]) -> OffsetSet:
+    """The union of ranges that may be unordered or empty."""
+    return united(sorted((start, stop) for start, stop in ranges if start < stop))
+
+
+@dataclass(frozen=True)
+class PartitionKinds:
+    """The kinds of one partition's messages. A message that is not listed is a `Kind.MESSAGE`.
+
+    The methods judge a block: Arrow rows of the partition with `offset`, and with the `columns` too.
+    """
+
+    ranges: Mapping[Kind, OffsetSet] = field(default_factory=dict)
+    start: int = 0
+    """The source is complete from this offset on. Below it, only some messages are left."""
+    end: int | None = None
+    """The end of the committed offsets; None if the source has no others."""
+    erased_keys: Mapping[bytes, int] = field(default_factory=dict)
+    """All messages of each key are erased below its offset, even those that the cluster had dropped by then."""
+    unexplained: OffsetSet = NO_OFFSETS
+    """Discarded below feature level 3, for a reason that is lost. Those with a dedup id count as duplicates."""
+
+    def offsets(self, kind: Kind) -> OffsetSet:
+        """The offsets that are listed as this kind. `erased_keys`, `unexplained` and `end` add to them."""
+        return self.ranges.get(kind, NO_OFFSETS)
+
+    @cached_property
+    def left_out(self) -> OffsetSet:
+        """The listed offsets that a read does not show."""
+        return reduce(or_, (offsets for kind, offsets in self.ranges.items() if kind not in _SHOWN), NO_OFFSETS)
+
+    @property
+    def columns(self) -> list[str]:
+        """What a block needs besides `offset`."""
+        return [name for name, is_used in (("key", self.erased_keys), ("dedup_hash", self.unexplained)) if is_used]
+
+    def kinds(self, block: pa.RecordBatch) -> pa.Array:
+        """The name of each row's kind."""
+        return _NAMES.take(self._positions(block))
+
+    def is_shown(self, block: pa.RecordBatch) -> np.ndarray:
+        return np.asarray(_IS_SHOWN[self._positions(block)])
+
+    def shown(self, block: pa.RecordBatch) -> pa.RecordBatch:
+        """The rows that consumers were given."""
+        is_shown = self.is_shown(block)
+        return block if is_shown.all() else block.take(np.flatnonzero(is_shown))
+
+    def _positions(self, block: pa.RecordBatch) -> np.ndarray:
+        """Each row's kind, as its position in `Kind`."""
+        positions = np.zeros(len(block), np.int8)
+        if not len(block):
+            return positions
+
+        def mark(kind: Kind, applies: np.ndarray) -> None:
+            positions[applies] = np.maximum(positions[applies], _KINDS.index(kind))
+
+        offsets = block["offset"].to_numpy()
+        spanned = range(int(offsets.min()), int(offsets.max()) + 1)
+        for kind, listed in self.ranges.items():
+            if near := listed.overlapping(spanned):
+                mark(kind, _are_in(near, offsets))
+        if near := self.unexplained.overlapping(spanned):
+            has_id = np.array([each not in {None, NO_DEDUP} for each in block["dedup_hash"].to_pylist()])
+            mark(Kind.DUPLICATE, _are_in(near, offsets) & has_id & (positions == 0))
+        if self.erased_keys:
+            keys = block["key"].dictionary_encode(null_encoding="encode")
+            limits = np.array([self.erased_keys.get(key, 0) for key in keys.dictionary.to_pylist()], np.int64)
+            mark(Kind.ERASED, offsets < limits[keys.indices.to_numpy()])
+        if self.end is not None and self.end < spanned.stop:
+            mark(Kind.UNCOMMITTED, offsets >= self.end)
+        return positions
+
+
+def _are_in(members: OffsetSet, offsets: np.ndarray) -> np.ndarray:
+    # An offset is in one of the ranges if an odd number of their edges are not above it.
+    edges = np.array(members.ranges, np.int64).ravel()
+    return np.asarray(edges.searchsorted(offsets, side="right") % 2 == 1)
+
+
+ALL_MESSAGES: Final = PartitionKinds()
+QueueKinds = dict[tuple[int, int], PartitionKinds]
+"""By queue id and partition."""
+
+
+def of_queue(found: QueueKinds, queue_id: int) -> dict[int, PartitionKinds]:
+    """The kinds of one queue, by partition."""
+    return {number: kinds for (queue, number), kinds in found.items() if queue == queue_id}
+
+
+def removal_kind(*, has_keep_last: bool) -> Kind:
+    """The kind of the messages that a partition lists as removed, which it does without the reason."""
+    return Kind.REMOVED if has_keep_last else Kind.ERASED
