@@ -13,6 +13,7 @@ or on the user's Spark cluster.
     analysis/    the table `attempts`, and what is computed from it
     audits/      audits data directories and, in audits/archives/, a log archive
     files/       the data source's reads of files; its options select the logs of an analysis too
+    view/        says what each stored message is, and so which ones a read, an export or a replay gives
     pipeline/    the live source, the sink, export and replay
     replay_names.py  the placeholder in a replay's command, and the names of the queues that it creates
     opening.py   tells log archives and backups from data directories

@@ -253,6 +253,13 @@ class QueueReads:
         request = ops.COMPLETE_FROM(name=self.info.name, id=self.info.id, partition=partition)
         return (await self._call_leader(partition, request))["offset"]
 
+    async def reasons(self, subscription: str, partition: Partition, offsets: list[int]) -> list[str]:
+        """Return why each message has ended in the subscription, or "" if it has no such reason."""
+        request = ops.MESSAGE_STATUS(
+            name=self.info.name, id=self.info.id, subscription=subscription, partition=partition, offsets=offsets
+        )
+        return [reason for _, reason, *_ in (await self._call_leader(partition, request))["statuses"]]
+
     async def skipped(self, partition: Partition) -> OffsetSet:
         """Return the offsets that promotions have skipped.
 

@@ -82,6 +82,11 @@ class ArchiveSource:
                     found[key] = absent | found.get(key, NOTHING_ABSENT)
         return found
 
+    def parts_from_start(self, group: int) -> list[IntervalPart]:
+        """A group's parts from the start of the span to the archive's end."""
+        since = self._span.since or 0
+        return [part for part in self.logs.parts.get(group, ()) if part.interval.end.log_time >= since]
+
     def names(self) -> Mapping[int, str]:
         return names_for_tasks(self.logs.repository, self.catalog.names, self.queues)
 

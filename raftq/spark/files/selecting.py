@@ -73,7 +73,8 @@ def select_nodes(
     if options.table != REPLICAS:  # That table shows the damage.
         for text in _damage(planned):
             on_gap(Corrupted(text), "what is left")
-    return NodeSource(catalog, queues, planned, once=options.once)
+    unselected = [one for one in scanned if options.nodes is not None and one.node not in options.nodes]
+    return NodeSource(catalog, queues, planned, once=options.once, unselected=unselected)
 
 
 def _damage(planned: Sequence[plan.PlannedReplica]) -> Iterator[str]:

@@ -48,6 +48,8 @@ class NodeSource:
     planned: Sequence[plan.PlannedReplica]
     once: bool = True
     """Whether `portions` has each entry from one replica only."""
+    unselected: Sequence[plan.PlannedReplica] = ()
+    """Further replicas of these groups. They are not read, but help to tell what is committed."""
 
     @cached_property
     def groups(self) -> dict[int, list[plan.PlannedReplica]]:

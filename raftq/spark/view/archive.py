@@ -12,7 +12,7 @@ Rules:
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from itertools import zip_longest
 from typing import Final, NamedTuple
@@ -33,7 +33,7 @@ from raftq.spark.archived_logs.parts import IntervalPart, with_indexed_offsets
 from raftq.spark.archived_logs.source import ArchiveSource
 from raftq.spark.batch_arrays import BatchArrays
 from raftq.spark.logs.rows import batch_rows, entry_rows
-from raftq.spark.view.kinds import Kind, PartitionKinds, QueueKinds
+from raftq.spark.view.kinds import Kind, OnDamage, PartitionKinds, QueueKinds, fail
 
 _Key = tuple[int, int]
 _FORGETTING: Final = frozenset((layout.RELEASE_HISTORY, layout.RELEASE_PAST, layout.DROP, layout.MOVE))
@@ -41,7 +41,7 @@ _FORGETTING: Final = frozenset((layout.RELEASE_HISTORY, layout.RELEASE_PAST, lay
 _DISCARDS: Final = {CANCELLED: Kind.CANCELLED, REPEATED: Kind.DUPLICATE}
 
 
-def kinds_in_archive(source: ArchiveSource, on_damage: Callable[[Corrupted], None]) -> QueueKinds:
+def kinds_in_archive(source: ArchiveSource, on_damage: OnDamage = fail) -> QueueKinds:
     """The kinds of the selected messages. If `on_damage` returns, what that interval would have told is missing."""
     collector = _Collector(source.queues, on_damage)
     catalog = source.catalog
@@ -52,12 +52,12 @@ def kinds_in_archive(source: ArchiveSource, on_damage: Callable[[Corrupted], Non
         if collector.is_wanted(queue_id)
     )
     for group, selected in source.intervals().items():
-        parts = source.logs.parts.get(group, [])
+        parts = source.parts_from_start(group)
         if selected:
             first = [part.key for part in parts].index(selected[0].key)
             collector.add_group(parts[first:], len(parts) if reads_to_end else len(selected))
         elif reads_to_end:
-            collector.add_group([part for part in parts if source.is_before_end_of(part)], len(parts))
+            collector.add_group(parts, len(parts))
     erased_keys = _erased_keys(source, collector.of_kind(Kind.ERASED), on_damage)
     found: QueueKinds = {}
     for key, listed in collector.ranges.items():
@@ -84,7 +84,7 @@ _NEW: Final = _Progress(0, 0, 0, has_removed=False)
 
 
 class _Collector:
-    def __init__(self, queues: Collection[int] | None, on_damage: Callable[[Corrupted], None]) -> None:
+    def __init__(self, queues: Collection[int] | None, on_damage: OnDamage) -> None:
         self.ranges: dict[_Key, dict[Kind, RangeSet]] = defaultdict(lambda: defaultdict(RangeSet))
         self._queues = queues
         self._on_damage = on_damage
@@ -187,13 +187,12 @@ def _headers(entry: Entry) -> list[bytes]:
 
 
 def _erased_keys(
-    source: ArchiveSource, erased: dict[_Key, RangeSet], on_damage: Callable[[Corrupted], None]
+    source: ArchiveSource, erased: dict[_Key, RangeSet], on_damage: OnDamage
 ) -> dict[_Key, dict[bytes, int]]:
     """By partition, each erased key with the offset after its last erased message (rule 3)."""
     found: dict[_Key, dict[bytes, int]] = {key: {} for key in erased}
     for group in source.intervals() if erased else ():
-        parts = [part for part in source.logs.parts.get(group, ()) if source.is_before_end_of(part)]
-        for part, stored in with_indexed_offsets(parts):
+        for part, stored in with_indexed_offsets(source.parts_from_start(group)):
             if stored is None or any(
                 erased.get((each.queue, each.partition), RangeSet()).overlaps(each.start, each.stop) for each in stored
             ):

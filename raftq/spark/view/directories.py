@@ -5,7 +5,7 @@ Those count as committed if a majority of the group's replicas has them, and non
 """
 
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -25,7 +25,7 @@ from raftq.past.moves import state_of
 from raftq.spark.logs.nodes import NodeSource
 from raftq.spark.logs.plan import PlannedReplica, by_group, distinct_chunks, most_recent
 from raftq.spark.logs.rows import entry_rows, publishes
-from raftq.spark.view.kinds import Kind, PartitionKinds, QueueKinds
+from raftq.spark.view.kinds import Kind, OnDamage, PartitionKinds, QueueKinds, fail
 from raftq.spark.view.states import kinds_in_state
 
 _Key = tuple[int, int]
@@ -35,7 +35,7 @@ _FORGOTTEN: Final = PartitionKinds({Kind.UNKNOWN: OffsetSet([(0, OFFSET_MAX)])},
 """A partition that was deleted before the oldest snapshot."""
 
 
-def kinds_in_directories(source: NodeSource, on_damage: Callable[[Corrupted], None]) -> QueueKinds:
+def kinds_in_directories(source: NodeSource, on_damage: OnDamage = fail) -> QueueKinds:
     """The kinds of the source's partitions. If `on_damage` returns, those of that group are left out.
 
     Raises: Busy if a running node has replaced the files.

@@ -1,6 +1,6 @@
 """Says what each stored message of a partition is, and which of them a read shows."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property, reduce
@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from raftq.base.batch import NO_DEDUP
 from raftq.client.reading.absent import NO_OFFSETS, OffsetSet, united
+from raftq.errors import Corrupted
 
 
 class Kind(StrEnum):
@@ -124,9 +125,15 @@ def _are_in(members: OffsetSet, offsets: np.ndarray) -> np.ndarray:
 ALL_MESSAGES: Final = PartitionKinds()
 QueueKinds = dict[tuple[int, int], PartitionKinds]
 """By queue id and partition."""
+OnDamage = Callable[[Corrupted], None]
+"""Gets the error if a damaged source cannot tell some kinds. If it returns, those count as messages."""
 
 
-def of_queue(found: QueueKinds, queue_id: int) -> dict[int, PartitionKinds]:
+def fail(error: Corrupted) -> None:
+    raise error
+
+
+def kinds_of_queue(found: QueueKinds, queue_id: int) -> dict[int, PartitionKinds]:
     """The kinds of one queue, by partition."""
     return {number: kinds for (queue, number), kinds in found.items() if queue == queue_id}
 

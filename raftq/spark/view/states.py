@@ -7,7 +7,18 @@ from raftq.broker.queue.administration.skipped import skipped
 from raftq.broker.queue.administration.withholding import withheld_below
 from raftq.broker.queue.state.partition import Partition
 from raftq.client.reading.absent import NO_OFFSETS, OffsetSet
+from raftq.copies.backup.manifest import SavedPiece
 from raftq.spark.view.kinds import Kind, PartitionKinds, offset_set, removal_kind
+
+
+def saved_offsets(pieces: Iterable[SavedPiece]) -> OffsetSet:
+    return offset_set(each for piece in pieces for each in piece.ranges)
+
+
+def kinds_in_backup(partition: Partition, saved: OffsetSet, also_skipped: OffsetSet) -> PartitionKinds:
+    """`saved` are the offsets of all of the partition's pieces."""
+    unstored = saved.around(range(partition.bounds.readable_from, partition.next_offset))
+    return kinds_in_state(partition, unstored=[(each.start, each.stop) for each in unstored], also_skipped=also_skipped)
 
 
 def kinds_in_state(

@@ -11,5 +11,5 @@
     unhandled                         keeps of those records what the senders of duplicates need
 
 The other modules only read: `queries`, `backlog`, `details`, `statuses`, `key_waits`, `waits`, `leftovers`, `retained`,
-`skipped`, `unsettled` and `withholding`.
+`kinds`, `skipped`, `unsettled` and `withholding`.
 """

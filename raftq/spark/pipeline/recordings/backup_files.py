@@ -16,6 +16,7 @@ from raftq.spark.backups.location import BackupLocation
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import duplicate_records
 from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording, Window, select
+from raftq.spark.view.states import kinds_in_backup, saved_offsets
 
 
 class _BackupSplit(NamedTuple):
@@ -71,7 +72,7 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
     by_name = {each.name: each for each in manifest.queues}
     queues, splits = {}, []
     for name in select(by_name, wanted, where):
-        queue, repeats, absent = by_name[name], {}, {}
+        queue, repeats, absent, kinds = by_name[name], {}, {}, {}
         for place, saved in shares.partitions_of([queue]):
             try:
                 state = shares.read_state(repository, place, saved.state)
@@ -80,8 +81,9 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
                 raise shares.damaged(manifest.name, place, error) from error
             repeats[place.partition] = duplicate_records.read_partition(state)
             absent[place.partition] = own
+            kinds[place.partition] = kinds_in_backup(state, saved_offsets(saved.pieces), own.skipped)
             splits.append(_BackupSplit(location, place, saved.pieces, start=own.known_from))
         queues[name] = RecordedQueue(
-            f"{manifest.cluster}/{queue.id}", len(queue.partitions), queue.config, {}, repeats, absent=absent
+            f"{manifest.cluster}/{queue.id}", len(queue.partitions), queue.config, {}, repeats, absent=absent, kinds=kinds
         )
     return Recording(where, queues, splits, has_deliveries=False, is_secured=manifest.is_secured)

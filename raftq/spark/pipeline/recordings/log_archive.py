@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from raftq.archive.format import folder
 from raftq.archive.repository import ArchiveRepository
 from raftq.client.reading.absent import NOTHING_ABSENT
-from raftq.errors import OffsetOutOfRange
+from raftq.errors import Corrupted, OffsetOutOfRange
 from raftq.past.catalog import Catalog
 from raftq.past.record import utc
 from raftq.spark.archived_logs.copies import imports_in
@@ -30,6 +30,8 @@ from raftq.spark.pipeline.recordings.log_files import (
 )
 from raftq.spark.pipeline.recordings.recording import GAP_ADVICE, Failures, QueuePartition, Recording, isolated
 from raftq.spark.time_span import TimeSpan
+from raftq.spark.view.archive import kinds_in_archive
+from raftq.spark.view.kinds import fail
 
 
 def open_log_archive(
@@ -61,10 +63,12 @@ def open_log_archive(
     absent = dict(source.copies.absent)
     for key, jumped in source.jumps(names.keys()).items():
         absent[key] = jumped | absent.get(key, NOTHING_ABSENT)
-    queues = recorded_queues(logs.catalog, cluster, names, records, absent)
+    damage: list[Corrupted] = []
+    kinds = kinds_in_archive(source, damage.append if allow_gaps else fail)
+    queues = recorded_queues(logs.catalog, cluster, names, records, absent, kinds)
     unbounded = _interval_splits(source, names) if by_interval else group_splits(source, names, queues)
     splits = [split._replace(span=span) for split in unbounded]
-    lacking = [*(gap.text for gap in gaps), *_describe_namesakes(logs.catalog, names, span)]
+    lacking = [*(gap.text for gap in gaps), *map(str, damage), *_describe_namesakes(logs.catalog, names, span)]
     return Recording(logs.name, queues, splits, is_ordered=not by_interval, gaps=lacking)
 
 

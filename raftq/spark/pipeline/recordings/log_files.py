@@ -44,6 +44,8 @@ from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord, read_replica
 from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording, Window, select
 from raftq.spark.time_span import ALL_TIME, TimeSpan
+from raftq.spark.view.directories import kinds_in_directories
+from raftq.spark.view.kinds import QueueKinds, kinds_of_queue
 
 _WINDOW_BYTES: Final = MIB
 _WINDOW_BATCHES: Final = 500
@@ -278,6 +280,7 @@ def recorded_queues(
     names: Mapping[int, str],
     records: Mapping[tuple[int, int], DuplicateRecord],
     absent: AbsentInLogs,
+    kinds: QueueKinds,
 ) -> dict[str, RecordedQueue]:
     queues = {}
     for queue_id, name in names.items():
@@ -290,6 +293,7 @@ def recorded_queues(
             repeats={n: records[queue_id, n] for n in partitions if (queue_id, n) in records},
             has_one_window=queue.version == 1,  # Its `dedup_window` has never changed.
             absent=of_queue(absent, queue_id),
+            kinds=kinds_of_queue(kinds, queue_id),
         )
     return queues
 
@@ -328,7 +332,7 @@ def recording_of(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) 
             # If its options never changed, `dedup_window` tells the duplicates. Otherwise the records must.
             if queue.version != 1 and (record := records_in(group).get((queue.queue, partition))):
                 records[int(queue.queue), partition] = record
-    queues = recorded_queues(catalog, f"{cluster:032x}", names, records, absent)
+    queues = recorded_queues(catalog, f"{cluster:032x}", names, records, absent, kinds_in_directories(source))
     kept = list(distinct_kept(source.planned))
     splits = [_with_kept(split, kept) for split in group_splits(source, names, queues)]
     namesakes = [text for text, _deleted_at in earlier_namesakes(catalog, names, ALL_TIME)]

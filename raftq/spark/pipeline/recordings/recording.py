@@ -19,6 +19,7 @@ from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
 from raftq.spark.pipeline.recordings.live_partition import LivePartition
+from raftq.spark.view.kinds import ALL_MESSAGES, PartitionKinds
 
 QueuePartition = tuple[str, int]
 Window = dict[QueuePartition, list[pa.RecordBatch]]
@@ -59,6 +60,8 @@ class RecordedQueue(NamedTuple):
     repeats: Mapping[int, DuplicateRecord] = {}
     has_one_window: bool = False
     absent: Mapping[int, AbsentOffsets] = {}
+    kinds: Mapping[int, PartitionKinds] = {}
+    """By partition, what each stored message is."""
 
 
 class InputSplit(Protocol):
@@ -109,6 +112,11 @@ class Recording:
         name, partition = key
         queue = self.queues.get(name)
         return queue.absent.get(partition, NOTHING_ABSENT) if queue else NOTHING_ABSENT
+
+    def kinds_in(self, key: QueuePartition) -> PartitionKinds:
+        name, partition = key
+        queue = self.queues.get(name)
+        return queue.kinds.get(partition, ALL_MESSAGES) if queue else ALL_MESSAGES
 
     def split(self, tasks: int) -> "list[Recording]":
         """At most `tasks` parts of similar weight."""

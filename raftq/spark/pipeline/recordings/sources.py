@@ -27,6 +27,7 @@ from raftq.spark.pipeline.recordings.recording import Failures, RecordedQueue, R
 from raftq.spark.pipeline.recordings.s3_files import S3Path
 from raftq.spark.places import is_url, local_path
 from raftq.spark.time_span import ALL_TIME, TimeSpan
+from raftq.spark.view.cluster import kinds_in_cluster
 
 Source = str | Path | Connection | BackupLocation | Sequence[str | Path]
 
@@ -109,6 +110,8 @@ async def _open_cluster(
             jumps = await together(client.jumps(info, at) for at in partitions)
             absent = [each | of_jumps(own) for each, own in zip(absent, jumps, strict=True)]
             discarded = await _discarded(client, name, jumps) if info.config.get("dedup_window_us") else {}
+            # These come last, so they cover the bounds.
+            kinds = await together(kinds_in_cluster(client.reads(info), at) for at in partitions)
             repeats = await duplicate_records.read_cluster(client, name, len(info.groups))
             queues[name] = RecordedQueue(
                 f"{cluster}/{info.id}",
@@ -117,6 +120,7 @@ async def _open_cluster(
                 discarded,
                 repeats,
                 absent={partition: each for partition, each in enumerate(absent) if each},
+                kinds=dict(enumerate(kinds)),
             )
             splits += [LivePartition(info, at, bounds[at], absent[at]) for at in partitions]
     return Recording(str(connection), queues, splits, connection, is_secured=await is_secured(client))
