@@ -1,7 +1,6 @@
 """Parses the options of the data source and the sink. Names are case-insensitive, as everywhere in Spark."""
 
 import json
-import warnings
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -66,15 +65,15 @@ class DataSourceOptions:
         self._names = list(given)
         self._values = {_normal(name): str(value).strip() if strip else str(value) for name, value in given.items()}
 
-    def warn_unknown(self, known: Iterable[str]) -> None:
-        """Warn about each option that is not in `known`. Values are left out: they may be secret."""
+    def refuse_unknown(self, known: Iterable[str]) -> None:
+        """Raise InvalidArgument for an option that is not in `known`. Its value is left out: it may be secret."""
         names = {_normal(name): name for name in known}
         for name in self._names:
             if _normal(name) not in names:
                 close = get_close_matches(_normal(name), names, 1)
                 meant = _FROM_KAFKA.get(name.lower()) or (close and names[close[0]])
-                hint = f"; did you mean {meant!r}?" if meant else ""
-                warnings.warn(f"raftq ignores the unknown option {name!r}{hint}", stacklevel=2)
+                hint = f"did you mean {meant!r}?" if meant else f"the options here are {', '.join(names.values())}"
+                raise InvalidArgument(f"raftq has no option {name!r:.100}; {hint}")
 
     def text(self, name: str) -> str | None:
         return self._values.get(_normal(name))
@@ -89,6 +88,14 @@ class DataSourceOptions:
     def flag(self, name: str) -> bool:
         """Parse a boolean option, which is true unless switched off."""
         return self.choice(name, "true", "false") == "true"
+
+    def is_physical(self, *asking: tuple[str, str]) -> bool:
+        """Whether the read is of the physical log: by `view`, or by one of these options with that value."""
+        implied = [f"{name}={value}" for name, value in asking if normalize_choice(self.text(name) or "") == value]
+        is_physical = self.choice("view", "messages", "physical") == "physical"
+        if implied and not is_physical and self.text("view") is not None:
+            raise InvalidArgument(f"option {implied[0]} reads the physical log; leave out one of it and view")
+        return is_physical or bool(implied)
 
     def items(self, name: str) -> list[str]:
         """Parse a list: a JSON array, as Spark passes `load([...])`, or values separated by commas."""

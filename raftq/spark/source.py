@@ -4,7 +4,7 @@ It reads tables from log files (`files`), or reads and writes the queues of a ru
 depending on the options.
 
     register(spark)
-    spark.read.format("raftq").option("queue", "orders").option("replicas", "one").load("data")
+    spark.read.format("raftq").option("queue", "orders").load("data")
     read_table(spark, ["data"], "batches", ["node", "queue", "base_offset", "count"])
 
 `docs/reference/audit.md` lists the tables and options of file reads.
@@ -48,11 +48,13 @@ class RaftqDataSource(DataSource):
 
     def schema(self) -> StructType:
         if is_live(self.options):
-            return live.SCHEMA
+            return live.default_schema(self.options)
         options = parse_options(self.options)
         columns = schema_of(options.table).fieldNames()
         if options.with_body:
             columns.insert(columns.index("marked"), "body")
+        if options.is_physical:
+            columns.append("kind")
         return schema_of(options.table, columns)
 
     def reader(self, schema: StructType) -> DataSourceReader:

@@ -3,7 +3,7 @@
     replicas   a row for each replica: what its files hold, and what is wrong with them
     entries    a row for each log entry
     batches    a row for each stored batch: its header, and whether its checksum verifies
-    messages   a row for each message
+    messages   a row for each message that consumers were given; in the physical log, for each stored one
     events     a row for each thing that happened to a message
 
 Rules:
@@ -151,6 +151,7 @@ _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
         **_LAST,
         "queue_name": StringType(),
         **_COPY,
+        "kind": StringType(),
     },
     EVENTS: {
         "event": StringType(),
@@ -197,7 +198,7 @@ def schema_of(table: str, columns: Sequence[str] | None = None) -> StructType:
     """
     known = columns_of(table)
     if columns is None:
-        columns = [name for name in known if name not in _ON_REQUEST]
+        columns = [name for name in known if name not in _ON_REQUEST and (table, name) != (MESSAGES, "kind")]
     unknown = [name for name in columns if name not in known]
     if unknown:
         raise InvalidArgument(f"table {table!r} has no column {', '.join(unknown)}; it has {', '.join(known)}")

@@ -195,7 +195,7 @@ def _plan(
     if (archive := find_archive(parsed.paths)) is None:
         from_start = {name: value for name, value in options.items() if name != "since"}
         return LogReadPlan(from_start, log_leases, allow_gaps=allow_gaps, in_full=in_full)
-    DataSourceOptions(options).warn_unknown(FILE_OPTIONS)
+    DataSourceOptions(options).refuse_unknown(FILE_OPTIONS)
     return ArchiveReadPlan(archive, parsed, tables, in_full=in_full)
 
 

@@ -210,7 +210,7 @@ class LogReadPlan:
     looks_back = False
 
     def __init__(self, options: Mapping[str, str], log_leases: ExitStack, *, allow_gaps: bool, in_full: bool) -> None:
-        DataSourceOptions(options).warn_unknown(FILE_OPTIONS)
+        DataSourceOptions(options).refuse_unknown(FILE_OPTIONS)
         self._options = parse_options({**options, "table": EVENTS})
         if find_backup(self._options.paths, self._options.backup):
             check_table(EVENTS)

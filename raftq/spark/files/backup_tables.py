@@ -4,9 +4,11 @@ A backup stores each partition's batches in files called pieces. `reader` calls 
 `BackupScan.read`.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Final, cast
 
 import pyarrow as pa
@@ -14,7 +16,7 @@ import pyarrow as pa
 from raftq.base import batch
 from raftq.base.ids import Offset, Partition, QueueId
 from raftq.broker.queue.administration.skipped import may_lack_record
-from raftq.client.reading.absent import OffsetSet, united
+from raftq.client.reading.absent import OffsetSet
 from raftq.copies.backup.manifest import SavedPiece
 from raftq.copies.backup.repository import BackupRepository
 from raftq.errors import Corrupted, InvalidArgument
@@ -24,15 +26,18 @@ from raftq.spark.backups.shares import BackupPartition, BackupShare
 from raftq.spark.files.columns import batch_columns
 from raftq.spark.files.messages import message_columns
 from raftq.spark.files.options import FileOptions
+from raftq.spark.files.shown import ShownMessages
 from raftq.spark.logs.rows import BatchRow, EntryRow
 from raftq.spark.logs.source import TableTask
 from raftq.spark.tables import BATCHES, MESSAGES
+from raftq.spark.view.kinds import ALL_MESSAGES, Kind, PartitionKinds
+from raftq.spark.view.states import kinds_in_backup, saved_offsets
 
 _OF_LOGS: Final = frozenset({"node", "group", "index", "term", "chain", "chain_ok", "marked", "arrival", "imported"})
 """The columns that say where a log has a batch. All but `group` and `marked` are null."""
 _NO_ENTRY: Final = cast("EntryRow", None)
 """Only the columns in `_OF_LOGS` would read it."""
-_CONTENTS: Final = frozenset({"body", "body_hash", "digest", "headers", "key"})
+_CONTENTS: Final = frozenset({"body", "body_hash", "dedup_hash", "digest", "headers", "key"})
 
 
 @dataclass(frozen=True)
@@ -44,6 +49,8 @@ class BackupScan:
     schema: pa.Schema
     states: Mapping[BackupPartition, Sequence[str]]
     """The parts of each partition's saved state."""
+    saved: Mapping[BackupPartition, OffsetSet]
+    """The offsets of each partition's pieces."""
 
     def read(self, portion: Sequence[BackupShare]) -> Iterator[pa.RecordBatch]:
         """Yield the rows of one task's pieces. Raises: Corrupted, if the read fails on errors; OSError."""
@@ -51,41 +58,49 @@ class BackupScan:
         stored = [field for field in self.schema if field.name not in _OF_LOGS]
         # Without a column, a record batch has no length.
         schema = pa.schema(stored or [("queue", pa.int64())])
-        columns = message_columns if self.options.table == MESSAGES else batch_columns
         for place, pieces in portion:
-            rows = self._chosen_rows(repository, place, pieces)
-            for found in columns(rows, schema, self.options.rows_at_once):
+            kinds = self._kinds(repository, place)
+            shown = ShownMessages(self.options, {(place.queue, place.partition): kinds})
+            needs_contents = not _CONTENTS.isdisjoint((*schema.names, *kinds.columns))
+            of_piece = partial(self._rows, repository, place, needs_contents=needs_contents)
+            rows = self._chosen(chain.from_iterable(map(of_piece, pieces)), kinds.offsets(Kind.SKIPPED))
+            if self.options.table == MESSAGES:
+                converted = message_columns(rows, schema, shown)
+            else:
+                converted = batch_columns(rows, schema, self.options.rows_at_once)
+            for found in converted:
                 yield self._widened(found, {"group": place.group, "marked": True})
 
-    def _chosen_rows(
-        self, repository: BackupRepository, place: BackupPartition, pieces: Sequence[SavedPiece]
-    ) -> Iterator[BatchRow]:
-        """Yield the batches of some pieces. Those that a standby queue's promotion skipped do not count."""
-        beyond_cut = self._skipped(repository, place)
-        for piece in pieces:
-            for row in self._rows(repository, place, piece):
-                if row.error or row.stamp.base_offset + row.stamp.count - 1 not in beyond_cut:
-                    yield row
-                elif self.options.all_copies:
-                    yield row._replace(chosen=False)
+    def _chosen(self, rows: Iterable[BatchRow], skipped: OffsetSet) -> Iterator[BatchRow]:
+        """Batches that a standby queue's promotion skipped do not count."""
+        for row in rows:
+            if row.error or row.stamp.base_offset + row.stamp.count - 1 not in skipped:
+                yield row
+            elif self.options.all_copies:
+                yield row._replace(chosen=False)
 
-    def _skipped(self, repository: BackupRepository, place: BackupPartition) -> OffsetSet:
-        """The offsets that such a promotion skipped. Damage gives none, unless the read fails on errors."""
+    def _kinds(self, repository: BackupRepository, place: BackupPartition) -> PartitionKinds:
+        """What the partition's saved state tells. Raises: Corrupted, if the read fails on errors."""
         try:
             state = shares.read_state(repository, place, self.states[place])
             # A task has only its own pieces. The manifest lists the others, and is large.
             pieces = self._all_pieces(repository, place) if may_lack_record(state) else []
-            return shares.absent_offsets(repository, place, state, pieces).skipped | united(state.jumps)
+            skipped = shares.absent_offsets(repository, place, state, pieces).skipped
         except Corrupted as error:
+            damage = shares.damaged(str(self.location.name), place, error)
             if self.options.fails:
-                raise shares.damaged(str(self.location.name), place, error) from error
-            return OffsetSet()
+                raise damage from error
+            warnings.warn(f"{damage}; rows may be duplicates, cancelled or erased", stacklevel=1)
+            return ALL_MESSAGES
+        return kinds_in_backup(state, self.saved[place], skipped)
 
     def _all_pieces(self, repository: BackupRepository, place: BackupPartition) -> Sequence[SavedPiece]:
         saved = dict(shares.partitions_of(repository.manifest(self.location.name).queues))
         return saved[place].pieces
 
-    def _rows(self, repository: BackupRepository, place: BackupPartition, piece: SavedPiece) -> Iterator[BatchRow]:
+    def _rows(
+        self, repository: BackupRepository, place: BackupPartition, piece: SavedPiece, *, needs_contents: bool
+    ) -> Iterator[BatchRow]:
         """Yield a row for each batch of a piece. A damaged piece gives one row, which says why."""
         where, name = (QueueId(place.queue), Partition(place.partition)), place.queue_name
         try:
@@ -97,7 +112,6 @@ class BackupScan:
             stamp = batch.Stamp(*where, Offset(piece.ranges[0][0]), count, batch.IMPORTED)
             yield BatchRow(_NO_ENTRY, stamp, memoryview(b""), None, False, str(error), queue_name=name)
             return
-        needs_contents = not _CONTENTS.isdisjoint(self.schema.names)
         for (offset, time, stored), packed in found:
             if not self.options.span.includes(time):
                 continue
@@ -139,5 +153,6 @@ def plan_tasks(location: BackupLocation, options: FileOptions, schema: pa.Schema
     ]
     location = location._replace(name=manifest.name)
     states = {place: saved.state for place, saved in partitions}
-    scan = BackupScan(location, options, schema, states)
+    offsets = {place: saved_offsets(saved.pieces) for place, saved in partitions}
+    scan = BackupScan(location, options, schema, states, offsets)
     return [partial(scan.read, selected[part]) for part in shares.pack(s.weight for s in selected)]

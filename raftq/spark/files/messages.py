@@ -15,6 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.spark.batch_arrays import BatchArrays
 from raftq.spark.files.columns import BATCH, record_batch_rows
+from raftq.spark.files.shown import ShownMessages
 from raftq.spark.headers import header_maps
 from raftq.spark.logs.rows import BatchRow
 
@@ -52,21 +53,37 @@ _OF_MESSAGE: Final[dict[str, Callable[[BatchArrays, list[BatchRow]], pa.Array]]]
 }
 
 
-def message_columns(rows: Iterable[BatchRow], schema: pa.Schema, rows_at_once: int) -> Iterator[pa.RecordBatch]:
+_JUDGED: Final[dict[str, Callable[[BatchArrays, list[BatchRow]], pa.Array]]] = {
+    "offset": _offset,
+    "key": lambda batches, _: batches.keys(),
+    "dedup_hash": lambda batches, _: batches.dedup_hashes(),
+}
+"""The columns by which a message's kind can be told."""
+
+
+def message_columns(rows: Iterable[BatchRow], schema: pa.Schema, shown: ShownMessages) -> Iterator[pa.RecordBatch]:
     """The messages of the batches. A stored batch is never split between record batches."""
-    for some in record_batch_rows(rows, rows_at_once, _messages_in):
-        yield _joined(some, schema)
+    judged = shown.columns
+    for some in record_batch_rows(rows, shown.options.rows_at_once, _messages_in):
+        if len(found := _joined(some, schema, shown, judged)):
+            yield found
 
 
-def _joined(rows: list[BatchRow], schema: pa.Schema) -> pa.RecordBatch:
+def _joined(rows: list[BatchRow], schema: pa.Schema, shown: ShownMessages, judged: Iterable[str]) -> pa.RecordBatch:
     counts = [_messages_in(row) for row in rows]
     repeated = pa.array(np.repeat(np.arange(len(rows)), counts))
     are_intact = [row.header is not None and not row.error for row in rows]
+    has_value = np.repeat(are_intact, counts)
     intact = list(compress(rows, are_intact))
     batches = BatchArrays([row.data for row in intact]) if intact else None
+
+    def messages(batches: BatchArrays, rows: list[BatchRow]) -> pa.RecordBatch:
+        return pa.record_batch({name: _JUDGED[name](batches, rows) for name in judged})
+
+    makers = _OF_MESSAGE | {"kind": lambda batches, rows: shown.names(rows, messages(batches, rows))}
     arrays = []
     for field in schema:
-        make = _OF_MESSAGE.get(field.name)
+        make = makers.get(field.name)
         if make is None:
             extract = BATCH[field.name]
             shared = pa.array([extract(row) for row in rows], type=field.type)
@@ -76,10 +93,14 @@ def _joined(rows: list[BatchRow], schema: pa.Schema) -> pa.RecordBatch:
         else:
             values = make(batches, intact).cast(field.type)
             if len(intact) < len(rows):
-                has_value = np.repeat(are_intact, counts)
                 values = values.take(pa.array(has_value.cumsum() - 1, mask=~has_value))
             arrays.append(values)
-    return pa.RecordBatch.from_arrays(arrays, schema=schema)
+    joined = pa.RecordBatch.from_arrays(arrays, schema=schema)
+    if batches is None or shown.options.is_physical:
+        return joined
+    are_shown = np.ones(len(joined), bool)  # A damaged batch keeps its row.
+    are_shown[has_value] = shown.are_shown(intact, messages(batches, intact))
+    return joined if are_shown.all() else joined.take(np.flatnonzero(are_shown))
 
 
 def _messages_in(row: BatchRow) -> int:

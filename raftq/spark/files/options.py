@@ -15,7 +15,7 @@ from raftq.spark.time_span import ALL_TIME, TimeSpan
 FILE_OPTIONS: Final = (
     *COMMON,
     *("path", "paths", "table", "payload", "batchRows", "onError"),
-    *("replicas", "node", "group", "partition", "ranges", "copies", "backup", "since", "until"),
+    *("replicas", "node", "group", "partition", "ranges", "copies", "backup", "since", "until", "view"),
 )
 
 
@@ -24,6 +24,7 @@ class FileOptions(NamedTuple):
 
     `fails` is `onError=fail`: damage raises an error instead of giving a row. `once` is `replicas=one`: each entry
     is read from only one replica. With `all_copies`, batches that do not count give rows too, with `chosen` false.
+    With `is_physical`, the table `messages` has every stored message, and not only what consumers were given.
     """
 
     paths: tuple[str, ...]
@@ -41,6 +42,7 @@ class FileOptions(NamedTuple):
     all_copies: bool = False
     backup: str | None = None
     span: TimeSpan = ALL_TIME
+    is_physical: bool = False
 
     def queue_ids(self, catalog: Catalog) -> frozenset[int] | None:
         """Resolve each name to the newest queue that had it before `until`. Raises: QueueNotFound."""
@@ -64,6 +66,9 @@ def parse_options(options: Mapping[str, Any]) -> FileOptions:
     with_body = given.choice("payload", "none", "binary") == "binary"
     if with_body and table != MESSAGES:
         raise InvalidArgument(f"only table {MESSAGES!r} has a payload, not {table!r}")
+    if given.text("view") is not None and table != MESSAGES:
+        raise InvalidArgument(f"option view applies to table {MESSAGES!r}, not to {table!r}")
+    replicas = given.choice("replicas", *(("one", "all") if table == MESSAGES else ("all", "one")))
     paths = (*given.items("path"), *given.items("paths"))
     connection = None
     if given.text("servers") is not None:
@@ -76,7 +81,7 @@ def parse_options(options: Mapping[str, Any]) -> FileOptions:
         with_body=with_body,
         rows_at_once=given.number("batchRows") or 2000,
         fails=given.choice("onError", "fail", "row") == "fail",
-        once=given.choice("replicas", "all", "one") == "one" or table == EVENTS,
+        once=replicas == "one" or table == EVENTS,
         ranges=given.choice("ranges", "false", "true") == "true",
         connection=connection,
         nodes=_selection(given, "node"),
@@ -86,6 +91,7 @@ def parse_options(options: Mapping[str, Any]) -> FileOptions:
         all_copies=given.choice("copies", "one", "all") == "all",
         backup=given.text("backup"),
         span=span,
+        is_physical=table == MESSAGES and given.is_physical(("replicas", "all"), ("copies", "all")),
     )
 
 

@@ -4,6 +4,7 @@ The reader accepts no pushed filters. Spark shares one planned read between all 
 `load()`, so the filter of one query would remove rows from the others. Options select instead.
 """
 
+import warnings
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
@@ -19,6 +20,7 @@ from raftq.spark.files.backup_tables import plan_tasks
 from raftq.spark.files.columns import replica_columns
 from raftq.spark.files.options import FILE_OPTIONS, FileOptions, parse_options
 from raftq.spark.files.selecting import select_archive, select_nodes
+from raftq.spark.files.shown import ShownMessages, needs_kinds
 from raftq.spark.files.table_scan import TableScan
 from raftq.spark.logs import plan
 from raftq.spark.logs.copies import choose
@@ -27,13 +29,16 @@ from raftq.spark.logs.source import BatchPortion, LogSource, TableTask
 from raftq.spark.opening import open_source
 from raftq.spark.options import DataSourceOptions
 from raftq.spark.tables import BATCHES, ENTRIES, EVENTS, MESSAGES, REPLICAS, arrow_schema, columns_of, schema_of
+from raftq.spark.view.archive import kinds_in_archive
+from raftq.spark.view.directories import diverged_replicas, kinds_in_directories
+from raftq.spark.view.kinds import OnDamage
 
 
 class RaftqReader(DataSourceReader):
     """Plans a file read. The value of each partition is a function that returns its rows."""
 
     def __init__(self, options: Any, schema: StructType) -> None:
-        DataSourceOptions(options).warn_unknown(FILE_OPTIONS)
+        DataSourceOptions(options).refuse_unknown(FILE_OPTIONS)
         self.options = parse_options(options)
         table = self.options.table
         if schema != schema_of(table, schema.fieldNames()):
@@ -63,10 +68,14 @@ class RaftqReader(DataSourceReader):
             yield from partition.value()
 
 
-def log_tasks(source: LogSource, options: FileOptions, schema: pa.Schema) -> list[TableTask]:
-    """The tasks of the table `events`, `messages` or `batches`, which every source of logs has."""
+def log_tasks(
+    source: LogSource, options: FileOptions, schema: pa.Schema, shown: ShownMessages | None = None
+) -> list[TableTask]:
+    """The tasks of the table `events`, `batches` or `messages`. Without `shown`, that has every stored message."""
+    if shown is None and options.table == MESSAGES:
+        shown = ShownMessages(options._replace(is_physical=True), {})
     if options.table != EVENTS:
-        table = TableScan(options, schema, source.queues, source.names())
+        table = TableScan(options, schema, source.queues, source.names(), shown)
         return [partial(table.read, portion) for portion in source.portions()]
     scan = EventScan(
         schema,
@@ -91,7 +100,10 @@ def _archive_tasks(repository: ArchiveRepository, options: FileOptions, schema: 
             f"the log archive {source.logs.name} is incomplete: {gaps[0].text}{others} (the options "
             "since and until choose another span, and onError=row reads what is there)"
         )
-    tasks = log_tasks(source, options, schema)
+    shown = None
+    if needs_kinds(options, schema):
+        shown = ShownMessages(options, kinds_in_archive(source, _on_damage(options)))
+    tasks = log_tasks(source, options, schema, shown)
     if gaps:
         rows = [{"group": gap.group, "error": gap.text} for gap in gaps]
         tasks.append(partial(iter, [pa.RecordBatch.from_pylist(rows, schema)]))
@@ -106,11 +118,23 @@ def _node_tasks(options: FileOptions, schema: pa.Schema) -> list[TableTask]:
     has_batches = options.table in {BATCHES, MESSAGES} or "batches" in schema.names
     source = select_nodes(options, on_gap, needs_catalog=options.once or has_batches)
     if options.table == REPLICAS:
-        shown = map(plan.most_recent, source.groups.values()) if options.once else source.planned
-        return [partial(iter, [replica_columns(shown, schema)])]
+        listed = map(plan.most_recent, source.groups.values()) if options.once else source.planned
+        return [partial(iter, [replica_columns(listed, schema)])]
     if options.table == ENTRIES:
         _, choice, absent = source.copies if has_batches else ([], choose(()), {})
         packed = plan.portions(source.planned, once=options.once, with_kept=False)
         table = TableScan(options, schema, source.queues, source.names())
         return [partial(table.read, BatchPortion(chunks, choice, absent)) for chunks in packed]
-    return log_tasks(source, options, schema)
+    if not needs_kinds(options, schema):
+        return log_tasks(source, options, schema)
+    kinds = kinds_in_directories(source, _on_damage(options))
+    return log_tasks(source, options, schema, ShownMessages(options, kinds, diverged_replicas(source)))
+
+
+def _on_damage(options: FileOptions) -> OnDamage:
+    def on_damage(error: Corrupted) -> None:
+        if options.fails:
+            raise Corrupted(f"{error} (the option onError=row reads what is left)")
+        warnings.warn(f"{error}; rows may be duplicates, cancelled or erased", stacklevel=1)
+
+    return on_damage

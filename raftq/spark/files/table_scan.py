@@ -14,13 +14,14 @@ from raftq.errors import Corrupted
 from raftq.spark.files.columns import batch_columns, entry_columns
 from raftq.spark.files.messages import message_columns
 from raftq.spark.files.options import FileOptions
+from raftq.spark.files.shown import ShownMessages
 from raftq.spark.logs import plan
 from raftq.spark.logs.rows import BatchRow, EntryRow, batch_rows, entry_rows, with_runs
 from raftq.spark.logs.source import BatchPortion
 from raftq.spark.tables import ENTRIES, MESSAGES
 
 _RUNS: Final = frozenset(("run_offset", "run_count", "run_digest", "batches"))
-_CONTENTS: Final = _RUNS | {"body", "body_hash", "digest", "headers", "key"}
+_CONTENTS: Final = _RUNS | {"body", "body_hash", "dedup_hash", "digest", "headers", "key"}
 """Columns that need a batch decompressed."""
 
 
@@ -32,10 +33,12 @@ class TableScan:
     schema: pa.Schema
     queues: frozenset[int] | None
     names: Mapping[int, str]
+    shown: ShownMessages | None = None
+    """It is set for the table `messages`."""
 
     def read(self, portion: BatchPortion) -> Iterator[pa.RecordBatch]:
         """Yield the rows of one task's portion of the logs. Raises: Corrupted, if the read fails on errors."""
-        columns = frozenset(self.schema.names)
+        columns = frozenset(self.schema.names).union(self.shown.columns if self.shown else ())
         entries = (self._checked(row) for chunk in portion.chunks for row in entry_rows(chunk))
         if self.options.table == ENTRIES:
             if "batches" in columns:
@@ -46,9 +49,9 @@ class TableScan:
             batches = (batch for batch in batches if self._is_in_span(batch))
         if not self.options.all_copies:
             batches = (batch for batch in batches if batch.chosen)
-        if self.options.table == MESSAGES:
+        if self.shown is not None:
             batches = (batch for batch in batches if not batch.body_released)  # Not compacted.
-            return message_columns(batches, self.schema, self.options.rows_at_once)
+            return message_columns(batches, self.schema, self.shown)
         return batch_columns(batches, self.schema, self.options.rows_at_once)
 
     def _batches(self, row: EntryRow, columns: frozenset[str], portion: BatchPortion) -> list[BatchRow]:

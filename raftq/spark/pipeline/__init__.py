@@ -8,7 +8,6 @@ A recording is any input of an export or a replay: a cluster, its log files, an 
     mirror_audit.py    compares a mirrored queue with its source
     recordings/        the inputs of export and replay
     live.py, writing/  `format("raftq")` with the option `servers`: the source and the sink
-    duplicate_filter.py  the source's option `skipDuplicates`
     stream_cursor.py   a stream's option `cursor`
     blocks.py          converts stored batches to Arrow and back
 

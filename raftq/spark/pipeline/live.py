@@ -3,7 +3,8 @@
 The driver only plans ranges of offsets; each executor fetches its range from the partition's leader.
 Spark plans a batch DataFrame once for all its queries, so the tasks resolve the starting and ending
 options themselves, and the plan only divides each partition's offsets among them. Only tasks
-are told the session's time zone, so a stream, whose driver resolves its start, has to assume one.
+are told the session's time zone, so a stream, whose driver resolves its start, needs a time with an offset.
+`raftq.spark.view` says which of the fetched messages a read gives, and where "earliest" is.
 
 A queue with `index_keys` can serve as a key-value table. A batch read to its end is a *pass*, which reads on
 for keys that are overwritten meanwhile (`client/reading/catch_up.py`). Where messages are removed, its tasks
@@ -31,7 +32,7 @@ from contextlib import ExitStack, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, tzinfo
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, starmap
 from typing import Any, Final, NamedTuple, TypeVar
 
 import numpy as np
@@ -51,11 +52,12 @@ from raftq.spark.connection import Connection, iterate
 from raftq.spark.headers import header_maps
 from raftq.spark.options import EARLIEST, LATEST, LIVE, DataSourceOptions, TimestampOption
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.duplicate_filter import DuplicateFilter
 from raftq.spark.pipeline.stream_cursor import QueueProgress, StreamCursor
 from raftq.spark.tables import arrow_schema
 from raftq.spark.time_zones import parse_zone, zone_of_task
 from raftq.spark.versions import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
+from raftq.spark.view.cluster import ClusterView, complete_from
+from raftq.spark.view.kinds import Kind, PartitionKinds
 
 _COLUMNS: Final = {
     "queue_name": types.StringType(),
@@ -67,6 +69,7 @@ _COLUMNS: Final = {
     "timestamp": types.TimestampType(),
 }
 _ON_REQUEST: Final = {
+    "kind": types.StringType(),
     "log_time": types.TimestampType(),
     "priority": types.IntegerType(),
     "raw_headers": types.BinaryType(),
@@ -81,6 +84,7 @@ _OPTIONS: Final = (
     "maxOffsetsPerTrigger",
     "minPartitions",
     "failOnDataLoss",
+    "view",
     "skipDuplicates",
     "cursor",
     "table",
@@ -159,6 +163,19 @@ class _QueueBounds(NamedTuple):
     jumps: list[Jumps]
 
 
+def _is_physical(options: DataSourceOptions) -> bool:
+    is_physical = options.is_physical(("skipDuplicates", "false"))
+    if options.flag("skipDuplicates") and is_physical and options.text("skipDuplicates") is not None:
+        raise InvalidArgument("the physical log has the duplicates; leave out one of skipDuplicates and view")
+    return is_physical
+
+
+def default_schema(options: Mapping[str, str]) -> types.StructType:
+    """The columns of a read that names none. The physical log says what each row is."""
+    kind = [types.StructField("kind", _ON_REQUEST["kind"])] if _is_physical(DataSourceOptions(options)) else []
+    return types.StructType([*SCHEMA.fields, *kind])
+
+
 def _check_schema(schema: types.StructType) -> None:
     known = _COLUMNS | _ON_REQUEST
     for field in schema.fields:
@@ -175,6 +192,7 @@ class _LiveSourceBase:
     """What batch and streaming reads share. It is pickled for the executors.
 
     `registered_zone` is the id of the time zone that the session had when the source was registered.
+    It serves only to divide the work.
     """
 
     def __init__(
@@ -183,11 +201,11 @@ class _LiveSourceBase:
         _check_schema(schema)
         self._schema = arrow_schema(schema)
         self._options = DataSourceOptions(options)
-        self._options.warn_unknown((*LIVE, *_OPTIONS))
+        self._options.refuse_unknown((*LIVE, *_OPTIONS))
         self._connection = Connection.of(self._options)
         self._names = self._options.queues()
         self._fails = self._options.flag("failOnDataLoss")
-        self._skips_duplicates = self._options.choice("skipDuplicates", "false", "true") == "true"
+        self._is_physical = _is_physical(self._options)
         self._times = {
             side: found
             for side in ("starting", "ending")
@@ -211,17 +229,16 @@ class _LiveSourceBase:
         return self._times[side].micros(self._zone) if side in self._times else None
 
     def _use_zone(self, session_zone: tzinfo | None) -> None:
-        """Read a time without an offset in the session's zone, or warn if that is not known."""
+        """Read a time without an offset in the session's zone, or refuse it if that is not known."""
         if session_zone is not None:
             self._zone = session_zone
             return
         for side, given in self._times.items():
             if given.local_time is not None:
                 example = given.local_time.replace(tzinfo=self._zone).isoformat()
-                warnings.warn(
-                    f"option {side}Timestamp has no offset, and Spark does not tell this read the "
-                    f"session's time zone, so {self._zone} is assumed; give an offset, as in {example}",
-                    stacklevel=1,
+                raise InvalidArgument(
+                    f"option {side}Timestamp has no UTC offset, and Spark does not tell this read the "
+                    f"session's time zone; give an offset, as in {example}"
                 )
 
     def _data_loss(self, error: OffsetOutOfRange) -> None:
@@ -289,9 +306,18 @@ class _LiveSourceBase:
             offset = wanted[partition]
             if offset > 0:
                 self._check_survived(queue.name, partition, offset, await client.jumps(queue, partition))
-            offset = {EARLIEST: readable.start, LATEST: readable.stop}.get(offset, offset)
+            elif offset == EARLIEST:
+                offset = await self._earliest(client, queue=queue, partition=partition, held=readable)
+            elif offset == LATEST:
+                offset = readable.stop
             offsets.append(self._within(queue.name, partition, offset, readable.stop))
         return offsets
+
+    async def _earliest(self, client: PipelineClient, *, queue: QueueInfo, partition: int, held: range) -> int:
+        """Where the partition is complete, within `held`. A read that accepts losses takes all that is left."""
+        if not (self._fails and held):
+            return held.start
+        return min(max(held.start, await complete_from(client.reads(queue), partition)), held.stop)
 
     def _check_survived(self, name: str, partition: int, position: int, jumps: Jumps) -> None:
         if jumps.has_lost(position):
@@ -340,54 +366,52 @@ class _LiveSourceBase:
                         await _warn_of_removals(client, each)
 
     async def _read_range(self, client: PipelineClient, task: LiveOffsetRange) -> AsyncGenerator[pa.RecordBatch]:
+        planned, end = task.offsets, task.offsets.stop
+        if task.from_earliest:  # It moves on with retention until the read begins.
+            planned = range(await self._earliest(client, queue=task.queue, partition=task.partition, held=planned), end)
+        position = None if task.from_earliest else planned.start
+        has_reported = False
+
         async def check(offsets: range) -> None:
-            if task.from_earliest and await old_gaps.precedes(offsets):
-                return
+            """Report the first hole before or among these stored offsets."""
+            nonlocal has_reported
+            holes: list[range] = []
             if position is not None and position < offsets.start:
                 # The promotion of a standby queue has left these offsets out, so they are no loss.
                 skipped = await client.skipped(task.queue, task.partition)
-                for gap in skipped.around(range(position, offsets.start)):
-                    self._data_loss(blocks.missing(task.queue.name, task.partition, gap, _ADVICE))
+                holes += skipped.around(range(position, offsets.start))
+            if not self._is_physical:
+                holes += starmap(range, view.kinds.offsets(Kind.UNKNOWN).covered(offsets.start, offsets.stop))
+            if holes and not has_reported:
+                has_reported = True
+                self._data_loss(blocks.missing(task.queue.name, task.partition, holes[0], _ADVICE))
 
-        def lacks_records(offsets: range) -> None:
-            """Report messages that are left out because the records that tell duplicates are gone."""
-            self._data_loss(blocks.missing(task.queue.name, task.partition, offsets, _ADVICE))
-
-        duplicates = DuplicateFilter(client.reads(task.queue), task.partition, lacks_records)
-        end = task.offsets.stop
-        # It tells gaps that compaction had left before the read from those that opened during it.
-        old_gaps = blocks.OldGaps(client, task.queue, task.partition, end)
-        position = None if task.from_earliest else task.offsets.start
-        runs = blocks.fetch_runs(
-            client,
-            task.queue,
-            task.partition,
-            task.offsets,
-            is_pass=task.is_pass,
-            narrow=duplicates.originals if self._skips_duplicates else None,
-        )
+        view = ClusterView(client.reads(task.queue), task.partition)
+        await view.prepare(planned)
+        runs = blocks.fetch_runs(client, task.queue, task.partition, planned, is_pass=task.is_pass, narrow=view.narrow)
         async with aclosing(runs):
             async for run in runs:
                 # The options do not ask for what a pass reads beyond `end`, so a gap there is no loss.
                 await check(range(min(run.offsets.start, end), min(run.offsets.stop, end)))
                 position = run.offsets.stop
-                for block in map(task.wanted_in, run.blocks):
+                for stored in map(task.wanted_in, run.blocks):
+                    block = stored if self._is_physical else view.kinds.shown(stored)
                     if not len(block):
                         continue
                     if "body" in self._schema.names:
                         block = blocks.decrypt(block, client.keyring, task.queue)
-                    arrays = [_column(field, block, task) for field in self._schema]
+                    arrays = [_column(field, block, task, view.kinds) for field in self._schema]
                     yield pa.RecordBatch.from_arrays(arrays, schema=self._schema)
         await check(range(end, end))
 
 
-def _column(field: pa.Field, block: pa.RecordBatch, task: LiveOffsetRange) -> pa.Array:
+def _column(field: pa.Field, block: pa.RecordBatch, task: LiveOffsetRange, kinds: PartitionKinds) -> pa.Array:
     constants = {"queue_name": task.queue.name, "partition": task.partition}
     if field.name in constants:
         return pa.repeat(pa.scalar(constants[field.name], field.type), len(block))
     if field.name == "headers":
         return header_maps(block["raw_headers"])
-    return block[field.name]
+    return kinds.kinds(block) if field.name == "kind" else block[field.name]
 
 
 class LiveReader(_LiveSourceBase, DataSourceReader):
@@ -485,7 +509,7 @@ class LiveReader(_LiveSourceBase, DataSourceReader):
         stops = await self._resolve(client, queue, later, "ending")
         ranges, from_earliest = [], self._from_earliest(queue)
         for partition, start, stop in zip(partitions, starts, stops, strict=True):
-            if stop < start == held[partition].start:
+            if stop < start and (from_earliest[partition] or start == held[partition].start):
                 self._data_loss(blocks.missing(queue.name, partition, range(start), _ADVICE))
             elif stop < start:
                 raise InvalidArgument(
@@ -621,7 +645,9 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
         for name, queue in self._queues.items():
             known = start.get(name)
             if known is None or not self._is_same(queue, known, start):
-                known = _beginning(queue, [held.start for held in queue.held])
+                earliest = partial(self._earliest, queue=queue.info)
+                firsts = [self._poll(partial(earliest, partition=at, held=held)) for at, held in enumerate(queue.held)]
+                known = _beginning(queue, firsts)
             end[name] = start.get(name, {}) | known | {"next": []}
             if known["id"] != queue.id:
                 end[name] |= {"id": queue.id, "former": known["id"]}

@@ -132,7 +132,7 @@ class _Collector:
         return None
 
     def _add_state(self, machine: QueueMachine) -> dict[_Key, _Progress]:
-        progress = {}
+        progress: dict[_Key, _Progress] = {}
         for partition in partitions_in_service(machine):
             if not self.is_wanted(partition.queue):
                 continue

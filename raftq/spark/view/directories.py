@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftq.base.ids import METADATA_GROUP
+from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.limits import OFFSET_MAX
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.machine import QueueMachine
@@ -69,6 +70,12 @@ def kinds_in_directories(source: NodeSource, on_damage: OnDamage = fail) -> Queu
     return kinds | {key: each.kinds for key, each in found.items()}
 
 
+def diverged_replicas(source: NodeSource) -> frozenset[tuple[str, int]]:
+    """The node and group of each replica whose log ends with entries that the most recent one does not have."""
+    newest = {group: most_recent(members) for group, members in by_group([*source.planned, *source.unselected]).items()}
+    return frozenset((one.node, one.group) for one in source.planned if not _begins(one, newest[one.group]))
+
+
 def committed_through(replicas: Sequence[PlannedReplica], voters: int) -> int:
     """The last entry of a group that its files prove to be committed."""
     best = most_recent(replicas)
@@ -111,7 +118,7 @@ class _GroupStates:
         self._members = members
         self._best = most_recent(members)
         self._committed = self._best.marked_through
-        if row is not None and _has_same_end(self._best, most_recent(witnesses)):
+        if row is not None and _begins(self._best, most_recent(witnesses)):
             self._committed = committed_through(witnesses, len(row.replicas))
         self._has_replayed_all = False
         self._compacted = _CompactedPart(members)
@@ -153,15 +160,17 @@ class _GroupStates:
         yield from partitions_in_service(replay.machine)
         for queue in replay.machine.queues_in_transit():
             row = self._source.catalog.queues.get(queue)
-            fenced = (state_of(replay.machine, queue, number) for number in range(len(row.groups) if row else 0))
-            yield from filter(None, fenced)
+            numbers = map(PartitionNumber, range(len(row.groups) if row else 0))
+            yield from filter(None, (state_of(replay.machine, queue, number) for number in numbers))
 
     def _add(self, found: dict[_Key, _Found], partition: Partition) -> None:
         key, queues = (partition.queue, partition.number), self._source.queues
         age = (partition.last_move, partition.next_offset)
         if (queues is None or partition.queue in queues) and (key not in found or found[key].age <= age):
             skipped = self._source.copies.absent.get(key, NOTHING_ABSENT).skipped
-            found[key] = _Found(age, kinds_in_state(partition, unstored=self._unstored(partition), also_skipped=skipped))
+            found[key] = _Found(
+                age, kinds_in_state(partition, unstored=self._unstored(partition), also_skipped=skipped)
+            )
 
     def _unstored(self, partition: Partition) -> Collection[tuple[int, int]]:
         """The offsets that compaction has taken. It spares what a log retains."""
@@ -178,7 +187,7 @@ class _GroupStates:
         return lacking
 
 
-def _has_same_end(one: PlannedReplica, other: PlannedReplica) -> bool:
+def _begins(one: PlannedReplica, other: PlannedReplica) -> bool:
     """Whether the first log is the second, or the beginning of it."""
     return Chains(other.directory, other.replica).at(one.replica.last_index) == one.replica.last_chain
 

@@ -84,6 +84,12 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
             kinds[place.partition] = kinds_in_backup(state, saved_offsets(saved.pieces), own.skipped)
             splits.append(_BackupSplit(location, place, saved.pieces, start=own.known_from))
         queues[name] = RecordedQueue(
-            f"{manifest.cluster}/{queue.id}", len(queue.partitions), queue.config, {}, repeats, absent=absent, kinds=kinds
+            f"{manifest.cluster}/{queue.id}",
+            len(queue.partitions),
+            queue.config,
+            {},
+            repeats,
+            absent=absent,
+            kinds=kinds,
         )
     return Recording(where, queues, splits, has_deliveries=False, is_secured=manifest.is_secured)

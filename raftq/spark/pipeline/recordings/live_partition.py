@@ -16,7 +16,8 @@ from raftq.client.partitions import PartitionClient, Stretch
 from raftq.client.reading.absent import AbsentOffsets, OffsetSet, united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.duplicate_filter import DuplicateFilter
+from raftq.spark.view.cluster import ClusterView
+from raftq.spark.view.kinds import Kind
 
 
 class LivePartition(NamedTuple):
@@ -66,15 +67,12 @@ class LivePartition(NamedTuple):
         if not (removed_since or self.queue.config.get("keep_last")):
             return
         # The recording has no records of later duplicates, so a replay would take them for new values.
-        unrecorded: list[range] = []
-        duplicates = DuplicateFilter(client.reads(self.queue), self.partition, unrecorded.append)
-        rest = await client.catch_up(
-            self.queue, self.partition, max(start, self.held.stop), narrow=duplicates.originals
-        )
+        view = ClusterView(client.reads(self.queue), self.partition)
+        rest = await client.catch_up(self.queue, self.partition, max(start, self.held.stop), narrow=view.narrow)
         async with aclosing(rest):
-            async for stretch in rest:
-                gaps = united((each.start, each.stop) for each in unrecorded)
-                _add_removed(removed_since, stretch, but_not=gaps)
+            async for fetched in rest:
+                stretch = fetched._replace(removed=fetched.removed | view.kinds.left_out.overlapping(fetched.offsets))
+                _add_removed(removed_since, stretch, but_not=view.kinds.offsets(Kind.UNKNOWN))
                 yield stretch
 
 

@@ -368,7 +368,7 @@ class QueueWriter(_SinkBase, DataSourceArrowWriter):
         if overwrite:
             raise InvalidArgument('a queue cannot be overwritten; use .mode("append")')
         parsed = DataSourceOptions(options)
-        parsed.warn_unknown(
+        parsed.refuse_unknown(
             (*LIVE, "idempotent", "headersAsText", "writeId", "writeVersion", "queryId", "trustWriteId")
         )
         self._id = parsed.text("writeId") or secrets.token_hex(16)
@@ -415,7 +415,7 @@ class QueueStreamWriter(_SinkBase, DataSourceStreamArrowWriter):
 
     def __init__(self, options: Mapping[str, str], schema: types.StructType) -> None:
         parsed = DataSourceOptions(options)
-        parsed.warn_unknown((*LIVE, "idempotent", "headersAsText"))
+        parsed.refuse_unknown((*LIVE, "idempotent", "headersAsText"))
         self._checkpoint = identity.checkpoint_name(parsed.text("checkpointLocation") or "")
         self._former_checkpoint = legacy.former_checkpoint_name(self._checkpoint)
         super().__init__(parsed, schema, can_rerun=True)
