@@ -255,8 +255,9 @@ class QueueReads:
 
     async def reasons(self, subscription: str, partition: Partition, offsets: list[int]) -> list[str]:
         """Return why each message has ended in the subscription, or "" if it has no such reason."""
+        places = [(partition, offset) for offset in offsets]
         request = ops.MESSAGE_STATUS(
-            name=self.info.name, id=self.info.id, subscription=subscription, partition=partition, offsets=offsets
+            name=self.info.name, id=self.info.id, subscription=subscription, partition=partition, offsets=places
         )
         return [reason for _, reason, *_ in (await self._call_leader(partition, request))["statuses"]]
 
