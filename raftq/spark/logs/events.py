@@ -38,6 +38,12 @@ def steps_of(replay: Replay[QueueMachine], entries: Iterable[Entry], through: in
         raise Corrupted(f"entry {replay.index + 1} is missing or damaged")
 
 
+def apply(replay: Replay[QueueMachine], entry: Entry) -> None:
+    """Apply one entry. Raises: Corrupted if it cannot be applied."""
+    for _ in steps_of(replay, [entry]):
+        pass
+
+
 def intact_entries(chunks: Iterable[SegmentChunk]) -> Iterator[Entry]:
     for chunk in chunks:
         for row in entry_rows(chunk):

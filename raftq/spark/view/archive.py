@@ -32,6 +32,7 @@ from raftq.past.events import partitions_in_service
 from raftq.spark.archived_logs.parts import IntervalPart, with_indexed_offsets
 from raftq.spark.archived_logs.source import ArchiveSource
 from raftq.spark.batch_arrays import BatchArrays
+from raftq.spark.logs.events import apply
 from raftq.spark.logs.rows import batch_rows, entry_rows
 from raftq.spark.view.kinds import Kind, OnDamage, PartitionKinds, QueueKinds, fail
 
@@ -162,7 +163,7 @@ class _Collector:
                 if any(header[0] in _FORGETTING for header in _headers(entry)):
                     self._add_state(replay.machine)
                 self._add_removals(entry)
-                replay.apply(entry)
+                apply(replay, entry)
                 # A tick may fold a record at any time.
                 for change in journal:
                     if change.reason in _DISCARDS and change.kind == "discarded" and self.is_wanted(change.queue):

@@ -23,6 +23,7 @@ from raftq.past import directory as directories
 from raftq.past.directory import Chains, entry_at
 from raftq.past.events import partitions_in_service
 from raftq.past.moves import state_of
+from raftq.spark.logs.events import apply
 from raftq.spark.logs.nodes import NodeSource
 from raftq.spark.logs.plan import PlannedReplica, by_group, distinct_chunks, most_recent
 from raftq.spark.logs.rows import entry_rows, publishes
@@ -154,7 +155,7 @@ class _GroupStates:
                 break
             if entry.kind == COMMANDS and any(header and header[0] in _ENDING for header, _ in commands(entry)):
                 yield from partitions_in_service(replay.machine)
-            replay.apply(entry)
+            apply(replay, entry)
         if replay.index < self._committed:
             raise Corrupted(f"the log on node {one.node} ends at entry {replay.index}")
         yield from partitions_in_service(replay.machine)
