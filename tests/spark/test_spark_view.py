@@ -163,7 +163,7 @@ def test_a_log_without_subscriptions_has_no_duplicates_either(tmp_path):
 
     with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)
-        assert by_source(everywhere(world, tmp_path)) == dict.fromkeys(SOURCES, [b"0", b"1", b"2"])
+        assert by_source(everywhere(world, tmp_path)) == {key: [b"0", b"1", b"2"] for key in SOURCES}
 
 
 def test_an_archive_keeps_superseded_values_but_none_of_an_erased_key(tmp_path):
@@ -180,7 +180,7 @@ def test_an_archive_keeps_superseded_values_but_none_of_an_erased_key(tmp_path):
         world.carry_out(scenario)
         found = by_source(everywhere(world, tmp_path))
     assert found.pop("archive") == [b"kept 0", b"kept 1", b"kept 2", b"erased, and written again"]
-    assert found == dict.fromkeys(found, [b"kept 2", b"erased, and written again"])
+    assert found == {key: [b"kept 2", b"erased, and written again"] for key in found}
     kinds = column(from_files(tmp_path / "archive", view="physical"), "kind")
     assert kinds == ["erased", "superseded", "erased", "superseded", "erased", "message", "message"]
     assert column(from_files(tmp_path / "directories", view="physical"), "kind") == ["removed"] * 5 + ["message"] * 2
