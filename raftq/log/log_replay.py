@@ -24,6 +24,8 @@ class AppliedCommand(NamedTuple):
     header: bytes
     body: Buffer
     applied: Applied[object, object]
+    gap: int = 0
+    """For a no-op, the log time since the entry before it."""
 
 
 class Replay(Generic[AnyMachine]):
@@ -64,6 +66,6 @@ class Replay(Generic[AnyMachine]):
             gap = Micros(max(entry.log_time - self.log_time, 0))
             meta = Meta(index=entry.index, term=entry.term, log_time=entry.log_time, position=0)
             self.machine.leader_changed(meta, gap)
-            yield AppliedCommand(meta, header=b"", body=b"", applied=Applied(None))
+            yield AppliedCommand(meta, header=b"", body=b"", applied=Applied(None), gap=gap)
         self.index = entry.index
         self.log_time = entry.log_time

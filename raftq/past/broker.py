@@ -6,13 +6,16 @@ It only translates, and judges nothing.
 import json
 from array import array
 from collections.abc import Collection, Iterable, Iterator
+from typing import Final
 
 from raftq.base.endings import FOREIGN, SETTLED_BEFORE, SKIPPED
 from raftq.base.ids import Partition as PartitionNumber
 from raftq.base.ids import QueueId, SessionId
+from raftq.broker.queue.commands import layout
 from raftq.broker.queue.journal import AGAIN
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state.in_flight import InFlight
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.ranges import RangeSet, union
@@ -21,7 +24,6 @@ from raftq.past.accounting.books import (
     EXPIRED_ALREADY,
     Account,
     Death,
-    Hold,
     Order,
     PartitionBooks,
     PartitionKey,
@@ -30,8 +32,11 @@ from raftq.past.accounting.books import (
     uses_keys,
 )
 from raftq.past.accounting.duplicates import Original
+from raftq.past.accounting.flights import Flight, Session
 from raftq.past.accounting.sizes import SizedRun, sized_runs, uses_sizes
 from raftq.past.accounting.times import NEVER
+
+_WITH_ITEMS: Final = frozenset((layout.ACK, layout.NACK, layout.EXTEND, layout.START))
 
 
 class MachineBroker:
@@ -87,6 +92,8 @@ class MachineBroker:
         )
         for name, subscription in partition.subscriptions.items():
             books.accounts[name] = _account(subscription, partition)
+            for flight in books.accounts[name].flights.values():
+                flight.has_blamed |= flight.delivery <= self._last_blamed(flight.session)
         self.add_facts(books, books.live())
         books.sizes.add(self.sizes(key, 0, partition.next_offset))
         for account in books.accounts.values() if books.facts.keys else ():
@@ -174,18 +181,37 @@ class MachineBroker:
         subscription = self._subscription(key, name)
         return 0 if subscription is None else subscription.unfinished
 
-    def is_ending(self, key: PartitionKey, name: str, delivery: int) -> bool:
-        subscription = self._subscription(key, name)
-        flight = None if subscription is None else subscription.in_flight.peek(delivery, 0, 0)
-        if flight is None:
-            return False
-        session = self._machine.session(SessionId(flight.session))
-        requeueing = None if session is None else session.requeueing
-        return not flight.deadline or (requeueing is not None and delivery < requeueing.before)
+    def sessions(self, guests_of: PartitionKey | None = None) -> dict[int, Session]:
+        found: dict[int, Session] = {}
+        for each in self._machine.all_sessions():
+            if guests_of is not None and not (each.guest and (each.guest.queue, each.guest.partition) == guests_of):
+                continue
+            session = found[each.id] = Session(each.attachment, newest=max(self._machine.held_by(each.id), default=0))
+            session.numbers = {number for number, (kind, _) in each.replies.items() if kind in _WITH_ITEMS}
+            if each.requeueing is not None:
+                session.released_below = each.requeueing.before
+                session.has_said_goodbye = each.requeueing.goodbye
+        return found
+
+    def deadline(self, key: PartitionKey, name: str, delivery: int) -> int | None:
+        flight = self._flight(key, name, delivery)
+        return None if flight is None else flight.deadline
+
+    def is_compressed(self, key: PartitionKey, name: str, delivery: int) -> bool:
+        flight = self._flight(key, name, delivery)
+        return flight is not None and flight.was_stored
 
     def awaits_retry(self, key: PartitionKey, name: str, offset: int) -> bool:
         subscription = self._subscription(key, name)
         return subscription is not None and any(subscription.delayed.ranges(offset, offset + 1))
+
+    def _flight(self, key: PartitionKey, name: str, delivery: int) -> InFlight | None:
+        subscription = self._subscription(key, name)
+        return None if subscription is None else subscription.in_flight.peek(delivery, 0, 0)
+
+    def _last_blamed(self, session: int) -> int:
+        found = self._machine.session(SessionId(session))
+        return found.requeueing.blamed if found and found.requeueing else 0
 
     def _find(self, key: PartitionKey) -> Partition | None:
         queue, number = key
@@ -223,8 +249,11 @@ def _account(subscription: Subscription, partition: Partition) -> Account:
     account.policy = subscription.policy
     attempted = list(subscription.ready_queue.tried(0, end))
     for delivery, flight, span in subscription.in_flight.overlapping(0, end):
-        account.held.put(span.start, span.stop, Hold(delivery, flight.deadline))
+        account.hold(account.flights.get(delivery) or _flight(subscription, delivery, flight), span.start, span.stop)
         attempted.append(span)
+    for request, (first, stop, _) in subscription.lease_requests.items():
+        for delivery in account.flights.keys() & range(first, stop):
+            account.flights[delivery].request = request
     for due, span in subscription.delayed.overlapping(0, end):
         account.retries.put(span.start, span.stop, due)
         attempted.append(span)
@@ -244,10 +273,25 @@ def _account(subscription: Subscription, partition: Partition) -> Account:
     return account
 
 
+def _flight(subscription: Subscription, delivery: int, flight: InFlight) -> Flight:
+    stored = subscription.in_flight.stored
+    return Flight(
+        delivery,
+        flight.session,
+        flight.deadline,
+        flight.visibility,
+        started=None if flight.started is None else union(flight.started),
+        is_postponed=flight.postponed,
+        is_exact=not (flight.was_stored and stored and stored.leader_changes),
+        has_timed_out=not flight.deadline,
+        has_blamed=not flight.deadline,
+    )
+
+
 def _seeking(subscription: Subscription, account: Account) -> Seeking | None:
     if subscription.seek is None:
         return None
-    overtaken = {hold.delivery for _, _, hold in account.held if subscription.is_overtaken(hold.delivery)}
+    overtaken = set(filter(subscription.is_overtaken, account.flights))
     seeking = Seeking(subscription.seek.revision, subscription.seek.target, overtaken)
     for each in subscription.sweeps:
         if each.action == sweeps.SEEK and each.stage == sweeps.RUNNING:

@@ -109,7 +109,7 @@ def apply_commands(replay, entries):
     for meta, header, body in (command for entry in entries for command in entry):
         if body is None:
             replay.machine.leader_changed(meta, header)
-            yield AppliedCommand(meta, b"", b"", Applied(None))
+            yield AppliedCommand(meta, b"", b"", Applied(None), gap=header)
         else:
             yield AppliedCommand(meta, header, body, replay.machine.apply(meta, header, body))
         replay.index, replay.log_time = meta.index, meta.log_time

@@ -548,6 +548,10 @@ class QueueMachine:
         """Return a session, for reading only."""
         return self._state.sessions.get(session)
 
+    def all_sessions(self) -> Iterable[Session]:
+        """Return the sessions, for reading only."""
+        return self._state.sessions.values()
+
     def received(self, session: SessionId, number: int) -> tuple[Delivery, ...]:
         """Return the deliveries of a session's receive with this number that are still in flight."""
         found = self._state.sessions.get(session)

@@ -201,8 +201,6 @@ def _change_lease(step: Step, books: PartitionBooks, change: LeaseChange, broker
     if account is None:
         return
     bounds = (change.offset, change.offset + 1)
-    for _, _, hold in account.held.within(*bounds) if change.action >= 0 else ():
-        account.held.put(*bounds, hold._replace(deadline=min(hold.deadline, step.now + change.action)))
     # An old handle of a standard SQS queue may make its message visible.
     is_retry = books.config.is_sqs_standard and account.retries.within(*bounds)
     if is_retry and not broker.awaits_retry(books.key, account.name, change.offset):

@@ -12,9 +12,9 @@ and `moves` show to be the same.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from raftq.base import endings
 from raftq.base.batch import PUBLISH, Buffer, read_header, read_stamp
@@ -24,13 +24,25 @@ from raftq.broker.queue.commands.core import Configure
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.commands.restart import RestartPartition
 from raftq.broker.queue.journal import WAITING, MessageChange
-from raftq.broker.queue.replies import Committed, Published, Settled
+from raftq.broker.queue.replies import Committed, PartlySettled, Published, Settled
 from raftq.errors import RaftqError
-from raftq.log.machine import Meta
-from raftq.past.accounting import administration, chosen, deliveries, publishing, reasons, seeks
-from raftq.past.accounting.books import EXPIRED_ALREADY, UNEXPLAINED, Account, Broker, PartitionBooks, PartitionKey
-from raftq.past.accounting.reconcile import disagreements
-from raftq.past.accounting.step import BALANCE, RULES, CaughtUp, Step, Violation
+from raftq.log.log_replay import AppliedCommand
+from raftq.past.accounting import (
+    administration,
+    blame,
+    chosen,
+    deadlines,
+    deliveries,
+    publishing,
+    reasons,
+    receives,
+    reconcile,
+    seeks,
+    sessions,
+)
+from raftq.past.accounting.books import EXPIRED_ALREADY, UNEXPLAINED, Account, Broker, GroupBooks, PartitionBooks
+from raftq.past.accounting.flights import Sessions
+from raftq.past.accounting.step import BALANCE, DELIVERIES, RULES, SETTLED, CaughtUp, Step, Violation
 from raftq.past.accounting.stored_matches import WANTED, Verdicts
 from raftq.past.accounting.stretches import History, Stretch
 from raftq.past.accounting.times import StoredBatch
@@ -42,9 +54,10 @@ _CHECKS: Final[dict[str, Callable[[Step, PartitionBooks, Account, MessageChange]
     "dead": reasons.end,
     "discarded": reasons.end,
     "redriven": reasons.redrive,
-    **dict.fromkeys(deliveries.ATTEMPT_ENDS, deliveries.end_attempt),
+    **dict.fromkeys(blame.ATTEMPT_ENDS, deliveries.end_attempt),
 }
-_WITHOUT_FIELDS: Final = frozenset((PUBLISH, layout.TICK, layout.DELIVER, layout.LEASE))
+_LEAVES_DELIVERY: Final = frozenset(("acked", *blame.ATTEMPT_ENDS))
+_WITHOUT_FIELDS: Final = frozenset((PUBLISH, layout.TICK))
 """The frequent commands whose checks need no decoding."""
 
 
@@ -57,7 +70,7 @@ class Bookkeeper:
         self.violations: list[Violation] = []
         """The caller takes them after each command."""
         self.checked = Counter[str]()
-        """By audit, the stored and the delivered messages of all subscriptions."""
+        """By audit, the stored, the delivered and the settled messages of all subscriptions."""
         self.verdicts: dict[tuple[Account, int], Verdicts] = {}
         """What filtered subscriptions have got of the stored messages. The caller takes them, and checks them."""
         self._lead = broker.lead
@@ -65,31 +78,43 @@ class Bookkeeper:
         self._ticks = 0
         self._ticked = 0
         self._caught_up = CaughtUp()
-        self._partitions: dict[PartitionKey, PartitionBooks] = {}
+        self._partitions = GroupBooks()
+        self._sessions = Sessions(broker.sessions())
         self._sweeping: dict[Account, PartitionBooks] = {}
         """The subscriptions with work that ticks continue."""
         for key in broker.partitions():
             self._open(broker.books(key))
 
-    def follow(
-        self, broker: Broker, meta: Meta, header: bytes, body: Buffer, reply: object, changes: Sequence[MessageChange]
-    ) -> None:
-        """Check the next command, which the state machine has just applied. A no-op has no header."""
+    def follow(self, broker: Broker, applied: AppliedCommand, changes: Sequence[MessageChange]) -> None:
+        """Check the next command, which the state machine has just applied."""
+        meta, header = applied.meta, applied.header
         kind = header[0] if header else 0
         command = None if kind in _WITHOUT_FIELDS else _decoded(header)
-        step = Step(meta.index, meta.log_time, kind, command, reply, self.violations, self._caught_up, broker.level)
+        step = Step(
+            meta.index,
+            meta.log_time,
+            kind,
+            command,
+            applied.applied.reply,
+            self.violations,
+            self._caught_up,
+            broker.level,
+            self._sessions,
+        )
         addressed = None
         if kind == PUBLISH:
-            self._publish(step, header, body, broker)
-        elif command is None:
-            self._read_reply(step, broker)
-        else:
+            self._publish(step, header, applied.body, broker)
+        elif kind == layout.TICK:
+            self._tick(step, broker)
+        elif not header:
+            deadlines.enter_new_leader(step, self._partitions, broker, applied.gap)
+        elif command is not None:
             addressed = self._enter(step, broker)
-        for change in changes:
-            books = self._partitions.get((change.queue, change.partition))
-            account = books.accounts.get(change.subscription) if books else None
-            if books is not None and account is not None and not books.is_fenced:
-                self._check(step, books, account, change, broker)
+        # The changes of a move belong to the partition that arrives, whose books are opened afterwards.
+        for change, books, account in self._partitions.accounts(changes) if changes and kind != layout.MOVE else ():
+            self._check(step, books, account, change, broker)
+        if step.retimed or step.lease_timeouts:
+            deadlines.check_retimed(step, broker)
         for audit, books, account, ranges, text in step.duties:
             for part in (part for each in ranges for part in account.waiting.covered(*each)):
                 step.report(audit, books, account, *part, text)
@@ -110,11 +135,12 @@ class Bookkeeper:
         """
         stretches: list[Stretch] = []
         violations: list[Violation] = []
+        state_sessions = Sessions({} if broker is None else broker.sessions())
         for books in self._partitions.values():
             if broker is None:
                 stretches += _stretches(books, "interrupted")
             else:
-                stretches += _reconciled(books, broker, now, violations)
+                stretches += _reconciled(books, (self._sessions, state_sessions), broker, now, violations)
         return stretches, violations
 
     # --- Before the changes -------------------------------------------------------------------
@@ -123,34 +149,26 @@ class Bookkeeper:
         if not isinstance(step.reply, Published):  # A move's copy of a batch publishes nothing.
             return
         header = read_header(body)
-        books = self._in_service((header.queue, header.partition))
+        books = self._partitions.serving((header.queue, header.partition))
         if books is not None:
             batch = StoredBatch(header, body, step.now, self._lead)
             publishing.publish(step, books, batch, broker.level, has_markers=read_stamp(stamp).has_markers)
             self.checked[BALANCE] += header.count * len(books.accounts)
 
-    def _read_reply(self, step: Step, broker: Broker) -> None:
+    def _tick(self, step: Step, broker: Broker) -> None:
         if isinstance(step.reply, RaftqError):
             return
-        if step.kind == layout.TICK:
-            self._ticks += 1
-            self._ticked = step.now
-            # A false claim of overdue timers can only let a late cancel pass.
-            if not broker.has_overdue_timers:
-                self._caught_up = CaughtUp(self._ticks, step.now)
-        elif step.kind == layout.DELIVER:
-            for result in step.reply.results:
-                for each in result.deliveries:
-                    step.note_deadline(each.delivery, each.deadline)
-        elif step.kind == layout.LEASE:
-            for lease in step.reply.leases:
-                step.note_deadline(lease.delivery, lease.deadline)
+        self._ticks += 1
+        self._ticked = step.now
+        # A false claim of overdue timers can only let a late cancel pass.
+        if not broker.has_overdue_timers:
+            self._caught_up = CaughtUp(self._ticks, step.now)
 
     def _enter(self, step: Step, broker: Broker) -> PartitionBooks | None:
         """Enter a decoded command. Returns the books of the partition that it addresses, if it is one."""
         command = step.command
         if step.kind in administration.ON_ONE_PARTITION:
-            books = self._in_service((command.queue, command.partition))
+            books = self._partitions.serving((command.queue, command.partition))
             if books is not None:
                 administration.ON_ONE_PARTITION[step.kind](step, books, broker)
                 if isinstance(command, Configure):
@@ -158,6 +176,7 @@ class Bookkeeper:
             return books
         if isinstance(step.reply, RaftqError):
             return None
+        self._enter_consumption(step)
         if step.kind == layout.SET_LEAD:
             self._lead = command.lead
         elif step.kind == layout.JUMP:
@@ -167,21 +186,35 @@ class Bookkeeper:
         elif step.kind in administration.ON_ROWS:
             rows_of, enter = administration.ON_ROWS[step.kind]
             for queue, row in rows_of(command):
-                if (books := self._in_service((queue, row.partition))) is not None:
+                if (books := self._partitions.serving((queue, row.partition))) is not None:
                     enter(step, books, row, broker)
         return None
+
+    def _enter_consumption(self, step: Step) -> None:
+        """Enter what a command that was not refused says about deliveries."""
+        if step.kind == layout.DELIVER:
+            receives.enter_deliver(step, self._partitions)
+        elif isinstance(step.reply, Settled | PartlySettled):
+            sessions.enter_items(step, self._partitions)
+        elif step.kind == layout.LEASE:
+            receives.enter_lease(step, self._partitions)
+        elif step.kind == layout.SETTLE_LEASES:
+            deadlines.enter_lease_changes(step, self._partitions)
+        elif step.kind == layout.RELEASE:
+            sessions.enter_release(step)
+        elif step.kind in {layout.ATTACH, layout.OPEN_GUEST}:
+            sessions.enter_attachment(step, step.reply.session)
 
     def _jump(self, floor: int) -> None:
         if floor == self._jump_floor:
             return
         self._jump_floor = floor
-        for books in self._partitions.values():
-            if not books.is_fenced:
-                books.jump(floor)
+        for books in self._partitions.in_service():
+            books.jump(floor)
 
     def _renew(self, queue: int, name: str, broker: Broker) -> None:
         for key in broker.partitions_of(queue):
-            books = self._in_service(key)
+            books = self._partitions.serving(key)
             if books is not None and name in books.accounts:
                 books.accounts[name].is_asked_for = True
 
@@ -190,11 +223,15 @@ class Bookkeeper:
     def _check(
         self, step: Step, books: PartitionBooks, account: Account, change: MessageChange, broker: Broker
     ) -> None:
+        if change.kind in _LEAVES_DELIVERY:
+            sessions.check_holder(step, books, account, change)
+            self.checked[SETTLED] += change.stop - change.start
         if change.kind == "delivered":
             account.is_asked_for = True
             # A tick in the partition's former group says nothing about its timers here.
             has_had_tick = self._ticks > books.opened_at_tick
             deliveries.deliver(step, books, account, change, self._ticked if has_had_tick else EXPIRED_ALREADY)
+            self.checked[DELIVERIES] += change.stop - change.start
             self.checked[RULES] += change.stop - change.start
         elif change.kind == "redriven" and change.reason:
             seeks.reopen(step, books, account, change, broker)
@@ -242,12 +279,12 @@ class Bookkeeper:
         command = step.command
         if isinstance(step.reply, Settled | Committed):
             if step.kind in {layout.ACK, layout.COMMIT, layout.NACK}:
-                self._check_settled(step, broker)
+                sessions.check_settled(step, self._partitions)
             return
         if isinstance(step.reply, RaftqError) and addressed is None:
             return
         if step.kind == layout.DELIVER:
-            self._check_received(step)
+            receives.check_received(step, self._partitions)
         elif step.kind == layout.SETTLE_LEASES:
             self._check_leases_settled(step)
         elif step.kind == layout.MOVE:
@@ -266,47 +303,17 @@ class Bookkeeper:
                 if not administration.follow_sweeps(step, books, account, broker):
                     del self._sweeping[account]
 
-    def _accounts(self, rows: Iterable[Any]) -> Iterator[tuple[Any, PartitionBooks, Account]]:
-        """Pair items or deliveries with their subscription, if it is in service here."""
-        for row in rows:
-            books = self._in_service((row.queue, row.partition))
-            if books is not None and row.subscription in books.accounts:
-                yield row, books, books.accounts[row.subscription]
-
-    def _check_settled(self, step: Step, broker: Broker) -> None:
-        for item, books, account in self._accounts(step.command.items):
-            for start, stop, hold in account.held.within(item.start, item.stop):
-                # It is too late for a delivery that is ending. Its messages are checked as they are requeued.
-                if hold.delivery == item.delivery and not broker.is_ending(books.key, account.name, hold.delivery):
-                    text = "were settled by their consumer, but are still in flight"
-                    step.report(BALANCE, books, account, start, stop, text)
-
     def _check_leases_settled(self, step: Step) -> None:
         command = step.command
         for change, result in zip(command.changes, step.reply.results, strict=False):
-            books = self._in_service((command.queue, change.partition))
+            books = self._partitions.serving((command.queue, change.partition))
             account = books.accounts.get(command.subscription) if books else None
             is_confirmed = change.action == leases.ACK and result in {"ok", endings.ACKED_LATE}
             if books is not None and account is not None and is_confirmed:
                 for part in account.waiting.covered(change.offset, change.offset + 1):
                     step.report(BALANCE, books, account, *part, "were acknowledged, but still wait")
 
-    def _check_received(self, step: Step) -> None:
-        """The consumers must get the deliveries that were checked, and no others."""
-        received = (each for result in step.reply.results for each in result.deliveries)
-        for delivery, books, account in self._accounts(received):
-            for start, stop, _ in delivery.ranges:
-                held = account.held.within(start, stop)
-                own = sum(high - low for low, high, hold in held if hold.delivery == delivery.delivery)
-                if own < stop - start:
-                    text = f"were handed out, but delivery {delivery.delivery} does not hold them all"
-                    step.report(RULES, books, account, start, stop, text)
-
     # --- Partitions that begin and end --------------------------------------------------------
-
-    def _in_service(self, key: PartitionKey) -> PartitionBooks | None:
-        books = self._partitions.get(key)
-        return None if books is None or books.is_fenced else books
 
     def _open(self, books: PartitionBooks) -> None:
         books.opened_at_tick = books.configured_at_tick = self._ticks
@@ -368,7 +375,7 @@ class Bookkeeper:
                 found: list[Violation] = []
                 # An import may replace an unused partition, which then is not in the state.
                 was_used = books.jumps.skip(0) < books.next_offset
-                stretches = _reconciled(books, broker, step.now, found) if is_here or was_used else []
+                stretches = _reconciled(books, None, broker, step.now, found) if is_here or was_used else []
                 prefix = f"entry {step.index}: "
                 step.violations += [each._replace(text=prefix + each.text) for each in found]
             elif command.action == move.DEPART and command.destination:
@@ -378,6 +385,7 @@ class Bookkeeper:
             self._remove(books, stretches)
         if is_here:
             self._open(broker.books(key))
+            self._sessions.update(broker.sessions(guests_of=key))
 
 
 def _decoded(header: bytes) -> object:
@@ -422,14 +430,20 @@ def _deleted(books: PartitionBooks, account: Account, reason: str) -> Stretch:
     return _without(stretch, reason, waiting=stretch.waiting, dead=lost_dead)
 
 
-def _reconciled(books: PartitionBooks, broker: Broker, now: int, violations: list[Violation]) -> list[Stretch]:
-    """The current stretches, in which a message waits only if the state has it too. Adds to `violations`."""
+def _reconciled(
+    books: PartitionBooks, both: tuple[Sessions, Sessions] | None, broker: Broker, now: int, violations: list[Violation]
+) -> list[Stretch]:
+    """The current stretches, in which a message waits only if the state has it too. Adds to `violations`.
+
+    `both` has the sessions of the books and of the state. It is None at a fence, which hands deliveries to proxies.
+    """
     if not broker.has(books.key):
         text = "it is gone, but no command asks for that"
         violations.append(Violation(BALANCE, *books.key, None, None, text))
         return [_deleted(books, account, UNEXPLAINED) for account in books.accounts.values()]
     state = broker.books(books.key)
-    violations += disagreements(books, state, partial(broker.queued, books.key), now)
+    violations += reconcile.disagreements(books, state, partial(broker.queued, books.key), now)
+    violations += reconcile.of_deliveries(books, state, None if books.is_fenced else both)
     stretches = []
     for name, account in books.accounts.items():
         found = state.accounts.get(name)

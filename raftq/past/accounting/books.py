@@ -6,9 +6,9 @@ state machine, to open the books in the middle of a log and to compare them with
 
 import json
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftq.base.ids import GENERATION_OFFSETS
 from raftq.base.jumps import NO_JUMPS, Jump, Jumps, stop_after
@@ -19,6 +19,7 @@ from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.log.machine import ClockLead
 from raftq.past.accounting.duplicates import DedupWindow
 from raftq.past.accounting.filters import ValuesByHeader
+from raftq.past.accounting.flights import Flight, Session
 from raftq.past.accounting.key_order import KeyQueues
 from raftq.past.accounting.limits import NO_KEY, InFlightLimits
 from raftq.past.accounting.range_map import RangeMap
@@ -32,13 +33,6 @@ UNEXPLAINED: Final = "unexplained"
 
 PartitionKey = tuple[int, int]
 """A queue's id and a partition's number."""
-
-
-class Hold(NamedTuple):
-    """The delivery that has a message in flight, and a time before which it cannot time out."""
-
-    delivery: int
-    deadline: int
 
 
 class Death(NamedTuple):
@@ -106,7 +100,9 @@ class Account:
     """Whether a command has begun to delete it in steps."""
     waiting: RangeSet = field(default_factory=RangeSet)
     """The messages that are ready, delayed or in flight."""
-    held: RangeMap[Hold] = field(default_factory=RangeMap)
+    held: RangeMap[Flight] = field(default_factory=RangeMap)
+    flights: dict[int, Flight] = field(default_factory=dict)
+    """The deliveries in `held`, by id."""
     failures: RangeMap[int] = field(default_factory=RangeMap)
     retries: RangeMap[int] = field(default_factory=RangeMap)
     """When the messages that wait for a retry are due."""
@@ -140,6 +136,26 @@ class Account:
 
     def set_filter(self, text: str) -> None:
         self.filter = json.loads(text) if text else {}
+
+    def hold(self, flight: Flight, start: int, stop: int) -> None:
+        """Put messages in flight that no delivery holds."""
+        self.held.put(start, stop, flight)
+        flight.offsets.include(start, stop)
+        self.flights[flight.delivery] = flight
+
+    def unhold(self, start: int, stop: int) -> list[tuple[int, int, Flight]]:
+        """Take messages out of their deliveries, and return those that were in one."""
+        taken = self.held.take(start, stop)
+        for low, high, flight in taken:
+            flight.offsets.take(low, high)
+            if not flight.offsets:
+                del self.flights[flight.delivery]
+        return taken
+
+    def not_held(self, delivery: int, start: int, stop: int) -> list[tuple[int, int]]:
+        """The parts of a range that the delivery does not hold."""
+        flight = self.flights.get(delivery)
+        return [(start, stop)] if flight is None else list(flight.offsets.missing(start, stop))
 
     def live(self) -> Iterable[tuple[int, int]]:
         """The ranges that wait or are dead."""
@@ -291,7 +307,8 @@ class PartitionBooks:
                 for part in other.waiting.covered(start, stop):
                     self._backlog.include(*part)
         self._forget_sizes(start, stop)
-        for by_offset in account.held, account.failures, account.retries:
+        account.unhold(start, stop)
+        for by_offset in account.failures, account.retries:
             if by_offset.count:
                 by_offset.take(start, stop)
         for key, offset in self.keyed(start, stop):
@@ -346,6 +363,30 @@ class PartitionBooks:
     def live(self) -> RangeSet:
         """The messages that wait or are dead in some subscription."""
         return union(part for account in self.accounts.values() for part in account.live())
+
+
+class GroupBooks(dict[PartitionKey, PartitionBooks]):
+    """The books of a group's partitions, including the fenced ones."""
+
+    def in_service(self) -> Iterator[PartitionBooks]:
+        return (books for books in self.values() if not books.is_fenced)
+
+    def serving(self, key: PartitionKey) -> PartitionBooks | None:
+        books = self.get(key)
+        return None if books is None or books.is_fenced else books
+
+    def account(self, key: PartitionKey, name: str) -> tuple[PartitionBooks, Account] | None:
+        """A subscription, if it is in service here."""
+        books = self.get(key)
+        if books is None or books.is_fenced or name not in books.accounts:
+            return None
+        return books, books.accounts[name]
+
+    def accounts(self, rows: Iterable[Any]) -> Iterator[tuple[Any, PartitionBooks, Account]]:
+        """Pair items, deliveries or changes with their subscription, if it is in service here."""
+        for row in rows:
+            if (found := self.account((row.queue, row.partition), row.subscription)) is not None:
+                yield row, *found
 
 
 def uses_keys(config: QueueConfig) -> bool:
@@ -426,8 +467,14 @@ class Broker(Protocol):
         """How many messages a subscription's ready queue, timers and deliveries hold."""
         ...
 
-    def is_ending(self, key: PartitionKey, name: str, delivery: int) -> bool:
-        """Whether a delivery has timed out or lost its consumer, and is still being requeued in steps."""
+    def sessions(self, guests_of: PartitionKey | None = None) -> dict[int, Session]:
+        """The group's sessions by id, or only the proxies that a partition has brought along."""
         ...
+
+    def deadline(self, key: PartitionKey, name: str, delivery: int) -> int | None:
+        """None if the delivery is not in flight."""
+        ...
+
+    def is_compressed(self, key: PartitionKey, name: str, delivery: int) -> bool: ...
 
     def awaits_retry(self, key: PartitionKey, name: str, offset: int) -> bool: ...

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 from raftq.broker.queue.structures.ranges import RangeSet, union
-from raftq.past.accounting.books import Account, Death, Hold, PartitionBooks
+from raftq.past.accounting.books import Account, Death, PartitionBooks
+from raftq.past.accounting.flights import Flight, Sessions
 from raftq.past.accounting.range_map import RangeMap
 from raftq.past.accounting.step import BALANCE, RULES, Violation
 from raftq.past.accounting.times import NEVER
@@ -41,6 +42,45 @@ def disagreements(
         for start, stop in union(ranges):
             detail = f"{stop - start} messages {text}"
             yield Violation(audit, *books.key, subscription, start, detail)
+
+
+def of_deliveries(
+    books: PartitionBooks, state: PartitionBooks, sessions: tuple[Sessions, Sessions] | None
+) -> Iterator[Violation]:
+    """Compare what decides the deadline and the blame of the deliveries that both have, and their `sessions`."""
+    for name, account in books.accounts.items():
+        flights = state.accounts[name].flights if name in state.accounts else {}
+        for delivery in sorted(account.flights.keys() & flights):
+            ours, theirs = account.flights[delivery], flights[delivery]
+            agrees = {
+                "another deadline": _deadlines_agree(ours, theirs),
+                "other messages to blame": _suspects(ours) == _suspects(theirs),
+                "another consumer": not sessions or _consumer(ours, sessions[0]) == _consumer(theirs, sessions[1]),
+            }
+            first, _ = next(iter(ours.offsets))
+            for what in (what for what, is_equal in agrees.items() if not is_equal):
+                yield Violation(RULES, *books.key, name, first, f"the log gives delivery {delivery} {what}")
+
+
+def _deadlines_agree(ours: Flight, theirs: Flight) -> bool:
+    if ours.has_timed_out or theirs.has_timed_out:
+        return ours.has_timed_out == theirs.has_timed_out
+    has_same_grace = (ours.visibility, ours.is_postponed) == (theirs.visibility, theirs.is_postponed)
+    return ours.allows(theirs.deadline) and (has_same_grace or not ours.is_exact)
+
+
+def _suspects(flight: Flight) -> object:
+    if flight.started is None:
+        return flight.has_blamed
+    return [part for each in flight.offsets for part in flight.started.covered(*each)]
+
+
+def _consumer(flight: Flight, sessions: Sessions) -> object:
+    if not flight.session:
+        return None
+    session = sessions[flight.session]
+    is_released = sessions.is_released(flight)
+    return flight.session, session.attachment, is_released, is_released and session.has_said_goodbye
 
 
 def _settings_that_differ(books: PartitionBooks, state: PartitionBooks) -> list[str]:
@@ -112,11 +152,7 @@ def _of_account(ours: Account, theirs: Account, now: int) -> Iterator[_Differenc
         parts = (part for each in ranges for part in ours.waiting.covered(*each))
         return [part for each in parts for part in theirs.waiting.covered(*each)]
 
-    def is_same_hold(first: Hold, second: Hold) -> bool:
-        # An extension or a new leader may have postponed the deadline.
-        return first.delivery == second.delivery and first.deadline <= max(second.deadline, now)
-
-    held = _unequal(ours.held, theirs.held, Hold(-1, 0), is_same_hold)
+    held = _unequal(_holders(ours), _holders(theirs), -1, int.__eq__)
     yield RULES, if_waiting(held), "differ from the deliveries that the log explains"
     if ours.is_seeking:
         return  # A seek forgets failures at its own pace, and nothing is delivered until it has.
@@ -124,6 +160,10 @@ def _of_account(ours: Account, theirs: Account, now: int) -> Iterator[_Differenc
     yield RULES, if_waiting(failures), "have a wrong number of failures"
     retries = _unequal(ours.retries, theirs.retries, 0, lambda a, b: max(a, now) == max(b, now))
     yield RULES, if_waiting(retries), "have a wrong time for their retry"
+
+
+def _holders(account: Account) -> RangeMap[int]:
+    return RangeMap((start, stop, flight.delivery) for start, stop, flight in account.held)
 
 
 def _of_redrives(books: PartitionBooks, ours: Account, theirs: Account, now: int) -> Iterator[_Difference]:

@@ -30,7 +30,7 @@ def enter(step: Step, books: PartitionBooks, broker: Broker) -> None:
     target = min(command.target, books.next_offset)
     lower_start(step, books, account, broker, lowest=target)
     account.marks = {offset: mark for offset, mark in account.marks.items() if mark == SKIPPED and offset < target}
-    overtaken = {hold.delivery for _, _, hold in account.held}
+    overtaken = set(account.flights)
     account.seek = Seeking(command.revision, target, overtaken)
     account.seek.begin(account.waiting, 0, books.next_offset)
     if account.filter:

@@ -1,5 +1,6 @@
 """One command while it is checked: what it permits, what must follow from it, and what it violates."""
 
+from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -10,11 +11,15 @@ from raftq.broker.queue.commands.leases import SettleLeases
 from raftq.broker.queue.journal import MessageChange
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.past.accounting.books import Account, PartitionBooks, PartitionKey
+from raftq.past.accounting.flights import Flight, Sessions, Terms
 from raftq.past.accounting.sizes import Eviction
 
+DELIVERIES: Final = "deliveries"
+SETTLED: Final = "settled"
 BALANCE: Final = "balance"
 RULES: Final = "rules"
-"""The audits that a violation belongs to: a message that is not accounted for, or a delivery that breaks a rule."""
+"""The audits that a violation belongs to: a message is delivered that is not free, is settled by a delivery that does
+not hold it, or is not accounted for; or a delivery breaks a rule."""
 
 
 class Violation(NamedTuple):
@@ -57,11 +62,16 @@ class Step:
     violations: list[Violation]
     caught_up: CaughtUp
     level: int
+    sessions: Sessions
     duties: list[Duty] = field(default_factory=list)
     permitted: dict[tuple[Account, str], RangeSet] = field(default_factory=dict)
     """The messages that a new batch, a rejection or a loss ends, by subscription and reason."""
-    deadlines: dict[int, int] = field(default_factory=dict)
-    """The deadlines that the consumers were told, by delivery."""
+    terms: dict[tuple[Account, int], Terms] = field(default_factory=dict)
+    """The new deliveries that a receive asks for, by subscription and id."""
+    lease_timeouts: dict[tuple[PartitionBooks, Account, int], deque[int]] = field(default_factory=dict)
+    """By offset, the confirmed timeouts that no lease has taken yet."""
+    retimed: dict[Flight, tuple[PartitionBooks, Account]] = field(default_factory=dict)
+    """The deliveries whose deadline the command may move."""
     first_lease: int = 0
     nacked: dict[tuple[PartitionBooks, Account, int, int], int] = field(default_factory=dict)
     """With order by key, the lowest offset that a nack has returned, by subscription, delivery and key."""
@@ -77,14 +87,19 @@ class Step:
     _named: dict[tuple[Any, ...], RangeSet] | None = None
     """An index of what the command or its reply names. Each kind of command has one method that builds it."""
     _ranges: RangeSet | None = None
+    _stale: dict[tuple[int, int, int], RangeSet] | None = None
 
     def report(self, audit: str, books: PartitionBooks, account: Account, start: int, stop: int, text: str) -> None:
         detail = f"entry {self.index}: {stop - start} messages {text}"
         self.violations.append(Violation(audit, *books.key, account.name, start, detail))
 
-    def note_deadline(self, delivery: int, deadline: int) -> None:
-        # A retry may repeat a moved delivery, whose number is another group's and may equal a new one.
-        self.deadlines[delivery] = min(self.deadlines.get(delivery, deadline), deadline)
+    def stale(self, key: PartitionKey, delivery: int) -> RangeSet:
+        """The offsets of a delivery that the reply lists as stale."""
+        if self._stale is None:
+            self._stale = {}
+            for queue, partition, number, start, stop in self.reply.stale:
+                self._stale.setdefault((queue, partition, number), RangeSet()).include(start, stop)
+        return self._stale.get((*key, delivery), RangeSet())
 
     def not_named(self, change: MessageChange) -> list[tuple[int, int]]:
         """The parts of a change that no item of this ack, commit or nack names with its delivery."""

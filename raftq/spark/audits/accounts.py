@@ -1,6 +1,6 @@
-"""Runs the audits `balance` and `rules`, which account for every message with the books of `raftq.past.accounting`.
+"""Runs the audits `deliveries`, `settled`, `balance` and `rules` with the books of `raftq.past.accounting`.
 
-`lifecycle` calls it, so that both share one replay. An interval opens its books from its snapshot, and reconciles
+`lifecycle` calls it for each interval of a replay. An interval opens its books from its snapshot, and reconciles
 them with the state at its end. The join compares that state's digest with the next snapshot's.
 
 Rules:
@@ -14,19 +14,17 @@ Rules:
 from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any
 
 from raftq.broker.queue.machine import QueueMachine
 from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.past.accounting.bookkeeper import Bookkeeper
-from raftq.past.accounting.step import BALANCE, RULES, Violation
+from raftq.past.accounting.step import Violation
 from raftq.past.accounting.stored_matches import Verdicts
 from raftq.past.accounting.stretches import History, Stretch
 from raftq.past.broker import MachineBroker
 from raftq.spark.audits.tally import EntryId, FindingTally
 from raftq.spark.report import Finding
-
-NAMES: Final = (BALANCE, RULES)
 
 Again = Callable[["AccountSummary"], "AccountSummary"]
 """Replays an interval once more, into the given summary."""
@@ -55,8 +53,7 @@ class AccountSummary:
             self.bookkeeper = Bookkeeper(broker)
         bookkeeper = self.bookkeeper
         for step in steps:
-            reply = step.applied.reply
-            bookkeeper.follow(broker, step.meta, step.header, step.body, reply, machine.journal)
+            bookkeeper.follow(broker, step, machine.journal)
             if bookkeeper.violations:
                 self.tally.extend(finding_of(group, each) for each in bookkeeper.violations)
                 bookkeeper.violations.clear()

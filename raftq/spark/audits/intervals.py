@@ -174,9 +174,9 @@ class _SinglePass:
 def check_interval(interval: AuditedInterval, past: EventSummary | None = None) -> IntervalSummary:
     """Run all checks of one interval. Raises what the interval's methods raise.
 
-    The replay's events are checked against a model of which messages are delivered or finished (see
-    `lifecycle`). It normally starts empty. `past` has the model that the earlier intervals have left; if it is
-    given, the replay continues in that object, which becomes the summary's `events`.
+    The replay is checked against books that are normally opened from the interval's snapshot (see `accounts`).
+    `past` has the books that the earlier intervals have left; if it is given, the replay continues in that object,
+    which becomes the summary's `events`.
     """
     group = interval.group
     start = interval.start
@@ -359,8 +359,7 @@ class _SummaryJoin:
                 # The audit `machine` covers the previous replay, because `append` now compares the
                 # state that it reached with this interval's snapshot.
                 covered += last_replayed
-            # If the interval's events contradict the earlier ones, as by delivering a finished message,
-            # `append` has it replayed with their model, to find the entries that are at fault.
+            # If the earlier books disagree with the interval's snapshot, `append` has it replayed with those books.
             events.append(summary.events, partial(self._replay_again, interval))
             self.moves.append(interval.entries, spans, summary.moves, follows=follows)
             last_index = summary.last
