@@ -258,6 +258,8 @@ def _account(subscription: Subscription, partition: Partition) -> Account:
         account.retries.put(span.start, span.stop, due)
         attempted.append(span)
     for span in attempted:
+        if span.delivery_count:
+            account.delivery_counts.put(span.start, span.stop, span.delivery_count)
         if span.failures:
             account.failures.put(span.start, span.stop, span.failures)
     for dead in subscription.dead.overlapping(0, end):

@@ -8,8 +8,6 @@ The events must make sense to a reader that sees only this replay:
 
 - They begin with the deliveries that are open at its start. Otherwise their acks would look like acks of
   messages that were never delivered.
-- When a partition that has moved here from another group goes into service, they give its state, for the same
-  reason.
 - A transaction's COMMIT is listed with what it declares, apart from what then happened, so that an audit
   can check that all of it took effect.
 """
@@ -25,7 +23,6 @@ from raftq.base.batch import PUBLISH, read_stamp
 from raftq.broker.queue.administration.queries import DELAYED, IN_FLIGHT, READY, Standing, standings
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.commit import Commit
-from raftq.broker.queue.commands.move import FENCE
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.journal import DEPARTED, GIVEN_BACK, REMOVED, WAITING, MessageChange
 from raftq.broker.queue.machine import QueueMachine
@@ -33,7 +30,7 @@ from raftq.broker.queue.replies import Published
 from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.log.storage.batch_index import stamped
-from raftq.past.moves import Guests, Transitions, message_standings, state_of
+from raftq.past.moves import Guests, message_standings, state_of
 
 KINDS: Final = frozenset(
     ("published", "delivered", "acked", "nacked", "expired", "requeued", "dead", "redriven", "discarded")
@@ -137,7 +134,6 @@ def partition_event(kind: str, partition: PartitionState, *, index: int, log_tim
 def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[LogEvent]:
     """The events of the steps. Unlike in `events_of_steps`, a guest session keeps its own id."""
     journal = machine.keep_journal()
-    transitions = Transitions(machine)
     publish_times = _PublishTimes()
     transaction = range(0)  # The positions, in this entry, of a COMMIT and the publishes after it.
     for step in steps:
@@ -145,7 +141,6 @@ def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[
         kind = step.header[0] if step.header else 0
         step_changes = _published(step) + journal
         journal.clear()
-        arrived: PartitionState | None = None
         if meta.position == 0:
             transaction = range(0)
         if kind == layout.COMMIT:
@@ -155,13 +150,6 @@ def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[
             step_changes = _declared(commit) + step_changes
         elif kind == PUBLISH and not step_changes:  # A move's copy of a batch publishes nothing.
             yield from publish_times.imported(step)
-        else:
-            transition = transitions.after(step)
-            # Every transition but a FENCE puts a partition into service.
-            if transition is not None and transition.command.action != FENCE:
-                arrived = transition.partition
-        if arrived is not None:
-            yield from arrival(arrived, step)
         for change in step_changes:
             if change.kind in _FOR_WAITS:
                 continue

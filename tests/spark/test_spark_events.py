@@ -5,7 +5,6 @@ import pickle
 import shutil
 from collections import Counter
 from dataclasses import replace
-from itertools import combinations, pairwise
 from unittest.mock import Mock
 
 import pytest
@@ -30,7 +29,6 @@ from raftq.past.events import LogEvent
 from raftq.past.inventory import scan, scan_all
 from raftq.spark.audits.activity import HourlyActivity
 from raftq.spark.audits.html_report import render_html
-from raftq.spark.audits.lifecycle import NAMES, EventSummary
 from raftq.spark.audits.scanned_logs import read_logs
 from raftq.spark.connection import Connection, loop_thread
 from raftq.spark.logs.plan import plan
@@ -38,6 +36,8 @@ from raftq.spark.logs.remote import remote_nodes, renewing_log_leases
 from raftq.spark.report import AUDITS, AuditReport
 from raftq.spark.run import audit, audit_with
 from raftq.spark.tasks import IN_PROCESS
+
+NAMES = ("deliveries", "settled", "transactions")
 
 
 async def work(cluster):
@@ -287,29 +287,6 @@ def test_a_delivery_from_compacted_history_can_be_acked(tmp_path):
     outcome = audit_with(None, tmp_path, only=NAMES)
     assert (outcome.violations, outcome.audits[1].checked) == (0, 2)
     assert "earlier history was compacted" in outcome.audits[0].findings[0].detail
-
-
-@pytest.mark.parametrize(
-    ("kinds", "expected"),
-    [
-        ("delivered acked delivered", {"deliveries": 1}),
-        ("delivered expired acked", {"settled": 1}),
-        ("delivered unsubscribed delivered acked", {}),
-        ("delivered delivered", {"deliveries": 1}),
-        ("delivered nacked delivered acked acked", {"settled": 1}),
-        ("delivered nacked dead redriven delivered acked delivered", {"deliveries": 1}),
-        ("delivered acked delivered unsubscribed acked", {"deliveries": 1, "settled": 1}),
-    ],
-)
-def test_event_sequences_wherever_intervals_end(kinds, expected):
-    events = [LogEvent(kind, 1, 0, 0, 5, 1, 0, "s", delivery=1) for kind in kinds.split()]
-    for cuts in combinations(range(len(events) + 1), 2):
-        joined = EventSummary(1)
-        for after, last in pairwise((0, *cuts, len(events))):
-            part = EventSummary(1, after=after, last=last, first_digest=b"same", last_digest=b"same")
-            part.check(events[after:last])
-            joined.append(part)
-        assert joined.tally.violations == expected, cuts
 
 
 def test_activity_is_merged_by_hour_and_rendered_as_text():

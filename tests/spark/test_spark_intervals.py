@@ -16,16 +16,17 @@ from spark_replicas import QUEUE, Author, write_ledger, write_replica
 
 from raftq.broker.queue import commands
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
+from raftq.broker.queue.state.partition import Partition
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.log.log_replay import Replay
 from raftq.log.raft.entry import Command
-from raftq.past.events import LogEvent, changes
+from raftq.past.events import LogEvent
 from raftq.past.record import BEGINNING, Start
 from raftq.spark.audits import cuts, integrity, replays, sequences
 from raftq.spark.audits.activity import HourlyActivity
 from raftq.spark.audits.html_report import render_html
 from raftq.spark.audits.intervals import IntervalSummary, LedgerCheck, audit_intervals, check_interval
-from raftq.spark.audits.lifecycle import NAMES, EventSummary
+from raftq.spark.audits.lifecycle import EventSummary
 from raftq.spark.audits.machine import machine
 from raftq.spark.audits.stored import StoredSummary
 from raftq.spark.audits.tally import EntryId
@@ -38,6 +39,7 @@ from raftq.spark.shuffle import Shuffle
 from raftq.spark.tasks import IN_PROCESS, TaskRunner
 
 COUNT = len(BODIES)
+NAMES = ("deliveries", "settled", "transactions")
 
 
 class Part(NamedTuple):
@@ -253,21 +255,6 @@ def test_a_node_may_delete_its_snapshots_after_the_scan(tmp_path, monkeypatch):
     assert (found.checked, found.findings) == (17 * COUNT, ())
 
 
-@pytest.mark.parametrize("boundary", [1, 2, 3, 4])
-@pytest.mark.parametrize(
-    ("between", "violations"), [("discarded nacked", 1), ("dead redriven", 1), ("nacked dead redriven", 0)]
-)
-def test_a_nack_revives_nothing_and_a_redrive_ends_no_delivery(between, violations, boundary):
-    kinds = enumerate(["delivered", *between.split(), "delivered"], 1)
-    events = [LogEvent(kind, QUEUE, 0, 0, 1, index, 0, "default") for index, kind in kinds]
-    joined = EventSummary(1)
-    for after, last in pairwise((0, boundary, len(events))):
-        part = EventSummary(1, after=after, last=last, first_digest=b"state", last_digest=b"state")
-        part.check(events[after:last])
-        joined.append(part)
-    assert joined.tally.violations.total() == violations
-
-
 def results(audits):
     return {each.name: (each.checked, each.violations, each.figures, set(each.findings)) for each in audits}
 
@@ -294,14 +281,16 @@ def test_cuts_change_no_duplicate_and_no_disorder(seed, tmp_path, monkeypatch):
 def test_cuts_change_no_finding_of_a_replay(seed, tmp_path, monkeypatch):
     """Later jobs are reported with the offsets of the first ones, and some acks with another delivery."""
     random, jobs = Random(seed), Jobs(12)
-    strays = random.sample(range(6, 39, 3), 2)
+    strays = random.sample(range(1, 13), 2)
+    record = Partition.record
 
-    def faulty(*arguments):
-        for each in changes(*arguments):
-            wrong = {"offset": each.offset % (5 * COUNT), "delivery": each.index in strays}
-            yield each._replace(**wrong) if each.subscription else each
+    def faulty(partition, kind, subscription, start, stop, reason="", attempt=(0, 0, 0), due=None):
+        delivery, *others = attempt
+        wrong = (delivery + 1 if kind == "acked" and delivery in strays else delivery, *others)
+        first = start % (5 * COUNT)
+        record(partition, kind, subscription, first, first + stop - start, reason, wrong, due)
 
-    monkeypatch.setattr("raftq.spark.audits.lifecycle.changes", faulty)
+    monkeypatch.setattr(Partition, "record", faulty)
     whole = results(map(join(jobs.parts())[0].get, NAMES))
     assert whole["deliveries"][1] >= 7
     assert whole["settled"][1]

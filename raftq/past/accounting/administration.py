@@ -222,6 +222,10 @@ def begin_waiting(step: Step, books: PartitionBooks, account: Account, change: M
     """Enter messages that are woken, or that a new subscription gets from the backlog."""
     if step.kind == layout.WAKE:
         command = step.command
+        counts = account.delivery_counts.pieces(change.start, change.stop, 0) if command.delivery_count else ()
+        for start, stop, count in counts:
+            if (account.name, count) != (command.subscription, command.delivery_count):
+                step.report(RULES, books, account, start, stop, "were woken, but the command names another retry")
         dues = account.retries if command.delivery_count else books.facts.dues
         for part in step.ranges().covered(change.start, change.stop):
             dues.take(*part)

@@ -73,6 +73,7 @@ class Bookkeeper:
         """By audit, the stored, the delivered and the settled messages of all subscriptions."""
         self.verdicts: dict[tuple[Account, int], Verdicts] = {}
         """What filtered subscriptions have got of the stored messages. The caller takes them, and checks them."""
+        self._level = broker.level
         self._lead = broker.lead
         self._jump_floor = broker.jump_floor
         self._ticks = 0
@@ -98,12 +99,12 @@ class Bookkeeper:
             applied.applied.reply,
             self.violations,
             self._caught_up,
-            broker.level,
+            self._level,
             self._sessions,
         )
         addressed = None
         if kind == PUBLISH:
-            self._publish(step, header, applied.body, broker)
+            self._publish(step, header, applied.body)
         elif kind == layout.TICK:
             self._tick(step, broker)
         elif not header:
@@ -140,19 +141,22 @@ class Bookkeeper:
             if broker is None:
                 stretches += _stretches(books, "interrupted")
             else:
+                if (self._level, self._lead, self._jump_floor) != (broker.level, broker.lead, broker.jump_floor):
+                    text = "the log gives its group another feature level, clock lead or jump"
+                    violations.append(Violation(BALANCE, *books.key, None, None, text))
                 stretches += _reconciled(books, (self._sessions, state_sessions), broker, now, violations)
         return stretches, violations
 
     # --- Before the changes -------------------------------------------------------------------
 
-    def _publish(self, step: Step, stamp: bytes, body: Buffer, broker: Broker) -> None:
+    def _publish(self, step: Step, stamp: bytes, body: Buffer) -> None:
         if not isinstance(step.reply, Published):  # A move's copy of a batch publishes nothing.
             return
         header = read_header(body)
         books = self._partitions.serving((header.queue, header.partition))
         if books is not None:
             batch = StoredBatch(header, body, step.now, self._lead)
-            publishing.publish(step, books, batch, broker.level, has_markers=read_stamp(stamp).has_markers)
+            publishing.publish(step, books, batch, step.level, has_markers=read_stamp(stamp).has_markers)
             self.checked[BALANCE] += header.count * len(books.accounts)
 
     def _tick(self, step: Step, broker: Broker) -> None:
@@ -177,7 +181,9 @@ class Bookkeeper:
         if isinstance(step.reply, RaftqError):
             return None
         self._enter_consumption(step)
-        if step.kind == layout.SET_LEAD:
+        if step.kind == layout.ACTIVATE_LEVEL:
+            self._level = max(self._level, command.level)
+        elif step.kind == layout.SET_LEAD:
             self._lead = command.lead
         elif step.kind == layout.JUMP:
             self._jump(command.floor)

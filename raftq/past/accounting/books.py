@@ -103,6 +103,7 @@ class Account:
     held: RangeMap[Flight] = field(default_factory=RangeMap)
     flights: dict[int, Flight] = field(default_factory=dict)
     """The deliveries in `held`, by id."""
+    delivery_counts: RangeMap[int] = field(default_factory=RangeMap)
     failures: RangeMap[int] = field(default_factory=RangeMap)
     retries: RangeMap[int] = field(default_factory=RangeMap)
     """When the messages that wait for a retry are due."""
@@ -151,6 +152,11 @@ class Account:
             if not flight.offsets:
                 del self.flights[flight.delivery]
         return taken
+
+    def renew(self, start: int, stop: int) -> None:
+        """Make waiting messages new ones, as a seek or a redelivery does."""
+        for by_offset in self.delivery_counts, self.failures, self.retries:
+            by_offset.take(start, stop)
 
     def not_held(self, delivery: int, start: int, stop: int) -> list[tuple[int, int]]:
         """The parts of a range that the delivery does not hold."""
@@ -308,7 +314,7 @@ class PartitionBooks:
                     self._backlog.include(*part)
         self._forget_sizes(start, stop)
         account.unhold(start, stop)
-        for by_offset in account.failures, account.retries:
+        for by_offset in account.delivery_counts, account.failures, account.retries:
             if by_offset.count:
                 by_offset.take(start, stop)
         for key, offset in self.keyed(start, stop):

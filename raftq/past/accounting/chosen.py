@@ -102,6 +102,7 @@ def acknowledge(step: Step, books: PartitionBooks, account: Account, change: Mes
     marks = _take_marks(account, change.start, change.stop)
     for offset, mark in marks.items():
         if mark == SKIPPED:
+            step.acked_skips[account, offset] = account.delivery_counts.pieces(offset, offset + 1, 0)[0][2]
             _permit(step, account, AGAIN, offset)  # The state machine first takes the ack back.
             _expect_dead(step, books, account, offset)
         else:
@@ -116,8 +117,9 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
         bounds = (offset, offset + 1)
         for key, _ in books.keyed(*bounds):
             account.by_key.enqueue(key, offset)
-        account.failures.take(*bounds)
-        if mark == SKIPPED and not step.leases(change, leases.PURGE).overlaps(*bounds):
+        if mark == AGAIN:
+            account.renew(*bounds)
+        elif not step.leases(change, leases.PURGE).overlaps(*bounds):
             _expect_dead(step, books, account, offset)
     return bool(marks)
 

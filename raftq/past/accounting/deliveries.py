@@ -45,6 +45,7 @@ def deliver(step: Step, books: PartitionBooks, account: Account, change: Message
         else:
             _check_times(step, books, account, start, stop, ticked)
             _check_options(step, books, account, start, stop)
+        _count_delivery(step, books, account, change, start, stop)
         account.retries.take(start, stop)
         account.hold(flight, start, stop)
         if account.held.count > most_in_flight:
@@ -54,6 +55,18 @@ def deliver(step: Step, books: PartitionBooks, account: Account, change: Message
             step.report(RULES, books, account, start, stop, text)
         for key, offset in books.keyed(start, stop):
             _deliver_keyed(step, books, account, key, offset, step.first_lease or change.delivery)
+
+
+def _count_delivery(
+    step: Step, books: PartitionBooks, account: Account, change: MessageChange, start: int, stop: int
+) -> None:
+    is_receive = step.kind != layout.SETTLE_LEASES
+    for low, high, earlier in account.delivery_counts.pieces(start, stop, 0):
+        count = earlier + is_receive
+        account.delivery_counts.put(low, high, count)
+        if change.delivery_count != count:
+            text = f"were delivered with the delivery count {change.delivery_count}; the log gives them {count}"
+            step.report(RULES, books, account, low, high, text)
 
 
 def _resume_lease(account: Account, start: int, stop: int) -> None:

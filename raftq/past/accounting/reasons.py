@@ -241,21 +241,31 @@ def end(step: Step, books: PartitionBooks, account: Account, change: MessageChan
         step.report(BALANCE, books, account, start, stop, f"{what} while they were in flight")
     is_of_dead = reason in endings.FORMER_DEAD_LETTERS
     taken = [] if is_of_dead else list(account.waiting.covered(*bounds))
+    deaths = [each for part in taken for each in _deaths(step, account, change, *part)] if change.kind == _DEAD else ()
     for part in taken:
         books.dequeue(account, *part)
     if is_of_dead or reason == endings.LOST:
         taken += [(start, stop) for start, stop, _ in account.dead.take(*bounds)]
     for part in _outside(taken, *bounds):
         step.report(BALANCE, books, account, *part, f"{what}, but had already ended")
-    for start, stop in taken:
-        if change.kind == _DEAD:
-            account.dead.put(start, stop, Death(reason, change.delivery_count))
-            continue
+    for start, stop, death in deaths:
+        account.dead.put(start, stop, death)
+    for start, stop in () if change.kind == _DEAD else taken:
         _count(account, reason, start, stop, invalid)
         account.redriven.take(start, stop)
         if reason == endings.CANCELLED:
             _cancel_everywhere(step, books, start, stop)
         books.forget(start, stop)
+
+
+def _deaths(step: Step, account: Account, change: MessageChange, start: int, stop: int) -> list[tuple[int, int, Death]]:
+    if account.is_seeking:  # A seek forgets deliveries at its own pace.
+        return [(start, stop, Death(change.reason, change.delivery_count))]
+    if (account, start) in step.acked_skips:
+        counts = [(offset, offset + 1, step.acked_skips.get((account, offset), 0)) for offset in range(start, stop)]
+    else:
+        counts = account.delivery_counts.pieces(start, stop, 0)
+    return [(low, high, Death(change.reason, count)) for low, high, count in counts]
 
 
 def _cancel_everywhere(step: Step, books: PartitionBooks, start: int, stop: int) -> None:
@@ -275,6 +285,8 @@ def redrive(step: Step, books: PartitionBooks, account: Account, change: Message
         step.report(BALANCE, books, account, *part, f"were redriven, but {_NO_COMMAND}")
     for start, stop, death in account.dead.take(*claim.bounds):
         books.enqueue(account, start, stop)
+        if death.delivery_count:
+            account.delivery_counts.put(start, stop, death.delivery_count)
         if is_ordered and levels.SPARED_REDRIVES.at(step.level):
             account.redriven.include(start, stop)
         elif is_ordered:

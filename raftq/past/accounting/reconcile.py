@@ -145,7 +145,7 @@ def _of_facts(books: PartitionBooks, state: PartitionBooks, now: int) -> Iterato
 def _of_account(ours: Account, theirs: Account, now: int) -> Iterator[_Difference]:
     yield BALANCE, _lacking(ours.waiting, theirs.waiting), "are gone without a reason"
     yield BALANCE, _lacking(theirs.waiting, ours.waiting), "wait although they have ended"
-    dead = _unequal(ours.dead, theirs.dead, Death("", 0), lambda a, b: a.reason == b.reason)
+    dead = _unequal(ours.dead, theirs.dead, Death("", 0), Death.__eq__)
     yield BALANCE, dead, "differ from the dead letters that the log explains"
 
     def if_waiting(ranges: _Ranges) -> _Ranges:
@@ -156,6 +156,8 @@ def _of_account(ours: Account, theirs: Account, now: int) -> Iterator[_Differenc
     yield RULES, if_waiting(held), "differ from the deliveries that the log explains"
     if ours.is_seeking:
         return  # A seek forgets failures at its own pace, and nothing is delivered until it has.
+    counts = _unequal(ours.delivery_counts, theirs.delivery_counts, 0, int.__eq__)
+    yield RULES, if_waiting(counts), "have a wrong delivery count"
     failures = _unequal(ours.failures, theirs.failures, 0, int.__eq__)
     yield RULES, if_waiting(failures), "have a wrong number of failures"
     retries = _unequal(ours.retries, theirs.retries, 0, lambda a, b: max(a, now) == max(b, now))

@@ -123,7 +123,7 @@ def end_overtaken(step: Step, books: PartitionBooks, account: Account, start: in
     assert account.seek is not None, "a seek has overtaken the delivery"
     for key, offset in books.keyed(start, stop):
         account.by_key.enqueue(key, offset)
-    account.failures.take(start, stop)
+    account.renew(start, stop)
     skipped = (start, min(stop, account.seek.target))
     if start < account.seek.target:
         step.permitted.setdefault((account, SOUGHT_PAST), RangeSet()).include(*skipped)
@@ -154,6 +154,5 @@ def follow(step: Step, books: PartitionBooks, account: Account, broker: Broker) 
         for part in (part for each in held.missing(*waiting) for part in account.redriven.missing(*each)):
             step.verdicts.append((books, account, WANTED, *part))
     for part in held.missing(seek.target, books.next_offset):
-        account.failures.take(*part)
-        account.retries.take(*part)
+        account.renew(*part)
     return False

@@ -42,6 +42,10 @@ def enter_items(step: Step, group: GroupBooks) -> None:
     by = step.command.by
     session = step.sessions[by.session]
     if by.number in session.numbers:
+        for item, books, account in group.accounts(step.command.items) if step.kind == layout.EXTEND else ():
+            flight = account.flights.get(item.delivery)
+            if flight is not None and not flight.has_timed_out:
+                step.retimed[flight] = (books, account)
         return
     session.numbers = {number for number in session.numbers if number >= by.wanted}
     session.numbers.add(by.number)

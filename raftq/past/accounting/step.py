@@ -79,6 +79,8 @@ class Step:
     """Messages that must wait after the command, because of a seek or a redelivery."""
     skipped: list[tuple[PartitionBooks, Account, int]] = field(default_factory=list)
     """The offsets that must be dead letters after the command, because of a skip."""
+    acked_skips: dict[tuple[Account, int], int] = field(default_factory=dict)
+    """By offset, the delivery counts of those that were acknowledged in flight."""
     coming_if_wanted: list[tuple[PartitionBooks, Account, RangeSet]] = field(default_factory=list)
     """The same in a subscription whose filter may have changed."""
     verdicts: list[tuple[PartitionBooks, Account, str, int, int]] = field(default_factory=list)
