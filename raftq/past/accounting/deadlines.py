@@ -11,7 +11,6 @@ Rules:
 from collections import deque
 
 from raftq.base.limits import DEADLINE_FLOOR_MICROS
-from raftq.broker.queue.consuming.leases import OK
 from raftq.broker.queue.journal import MessageChange
 from raftq.past.accounting.books import Account, Broker, GroupBooks, PartitionBooks
 from raftq.past.accounting.flights import Flight
@@ -42,7 +41,7 @@ def enter_lease_changes(step: Step, group: GroupBooks) -> None:
     command = step.command
     for change, result in zip(command.changes, step.reply.results, strict=False):
         found = group.account((command.queue, change.partition), command.subscription)
-        if found is None or result != OK:
+        if found is None or result != "ok":
             continue
         books, account = found
         bounds = (change.offset, change.offset + 1)

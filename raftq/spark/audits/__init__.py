@@ -3,8 +3,8 @@
 `docs/reference/audit.md` lists the audits, and decision 0034 explains their design. They are a map-reduce. An
 interval is a range of consecutive entries of one Raft group's log. A task checks one interval and returns a
 summary. The driver then joins the summaries: it appends them in log order, which checks the boundaries
-between them. `stored` does that for what the entries contain, and `lifecycle` for the events that a replay
-makes of them. `accounts` checks the same replay against the books of `raftq.past.accounting`.
+between them. `stored` does that for what the entries contain, and `lifecycle` for their replay, which
+`accounts` checks against the books of `raftq.past.accounting`.
 
 A check that compares data from different intervals sends it through a shuffle, which brings items with equal
 keys to one task: `acknowledged`, `copied_batches` and `sequences` do that.

@@ -15,6 +15,8 @@ class Rule(Enum):
     DUE_TIMES = "due times"
     DELIVERY_LIMITS = "delivery limits"
     IN_FLIGHT_LIMITS = "limits in flight"
+    BLAME = "blame"
+    DEADLINES = "deadlines"
 
 
 class Chooser(Enum):
@@ -37,6 +39,8 @@ class Bug(NamedTuple):
     """What it returns with the bug."""
     before_restart: Callable | None = None
     """Client calls that run first. The node is then killed, and starts from its last snapshot."""
+    lost_consumer: Callable | None = None
+    """It runs first, with the cluster and the ledger's path, and leaves a consumer that has crashed or frozen."""
     runs_in_ci: bool = False
     was_missed_at_first: bool = False
     """Whether the audit passed the bug when it first saw it. A later fix does not change this."""
@@ -337,5 +341,82 @@ BUGS = (
         scenario=scenarios.fail_until_dead,
         promised=2,
         broken=3,
+    ),
+    Bug(
+        name="crash_blames_every_message",
+        file="broker/queue/consuming/session_commands.py",
+        right="effects += blame_oldest(state, meta, held, failure)",
+        wrong="effects += requeue_rest(state, meta, held, failure)",
+        chosen_by=Chooser.INFORMED,
+        breaks=Rule.BLAME,
+        scenario=scenarios.receive_what_survives,
+        promised=["second", "third"],
+        broken=[],
+        lost_consumer=scenarios.crash_with_three,
+        runs_in_ci=True,
+        was_missed_at_first=True,
+    ),
+    Bug(
+        name="crash_blames_no_message",
+        file="broker/queue/consuming/session_commands.py",
+        right="if requeueing.blamed < held.delivery:",
+        wrong="if requeueing.blamed > held.delivery:",
+        chosen_by=Chooser.INFORMED,
+        breaks=Rule.BLAME,
+        scenario=scenarios.receive_what_survives,
+        promised=["second", "third"],
+        broken=["oldest", "second", "third"],
+        lost_consumer=scenarios.crash_with_three,
+        was_missed_at_first=True,
+    ),
+    Bug(
+        name="freeze_blames_prefetched_messages",
+        file="broker/queue/consuming/requeueing.py",
+        right="if held.flight.started is not None:",
+        wrong="if held.flight.started:",
+        chosen_by=Chooser.INFORMED,
+        breaks=Rule.BLAME,
+        scenario=scenarios.receive_what_survives,
+        promised=["oldest", "second", "third"],
+        broken=["second", "third"],
+        lost_consumer=scenarios.freeze_with_three_prefetched,
+        was_missed_at_first=True,
+    ),
+    Bug(
+        name="extension_counts_from_delivery",
+        file="broker/queue/consuming/settle.py",
+        right="held, meta.log_time, command.visibility)",
+        wrong="held, held.flight.since, command.visibility)",
+        chosen_by=Chooser.INFORMED,
+        breaks=Rule.DEADLINES,
+        scenario=scenarios.extend_late,
+        promised=[],
+        broken=["job"],
+        runs_in_ci=True,
+        was_missed_at_first=True,
+    ),
+    Bug(
+        name="long_job_is_not_kept_alive",
+        file="broker/queue/consuming/settle.py",
+        right="command.visibility > held.flight.deadline:",
+        wrong="command.visibility < held.flight.deadline:",
+        chosen_by=Chooser.INFORMED,
+        breaks=Rule.DEADLINES,
+        scenario=scenarios.handle_for_longer_than_the_timeout,
+        promised=[],
+        broken=["job"],
+        was_missed_at_first=True,
+    ),
+    Bug(
+        name="lease_timeout_counts_from_delivery",
+        file="broker/queue/consuming/lease_changes.py",
+        right="held, meta.log_time, visibility=change.action)",
+        wrong="held, held.flight.since, visibility=change.action)",
+        chosen_by=Chooser.INFORMED,
+        breaks=Rule.DEADLINES,
+        scenario=scenarios.set_the_timeout_of_a_lease_late,
+        promised=0,
+        broken=1,
+        was_missed_at_first=True,
     ),
 )

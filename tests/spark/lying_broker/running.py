@@ -28,6 +28,8 @@ def run_scenario(bug, directory, seed=1):
 
     tuning = _EARLY_SNAPSHOTS if bug.before_restart else SHORT_LOGS
     with ServerCluster(_NODE, groups=3, tuning=tuning, seed=seed) as world:
+        if bug.lost_consumer:
+            bug.lost_consumer(world, directory / _LEDGER)
         if bug.before_restart:
             world.carry_out(bug.before_restart, ledger=directory / _LEDGER)
             world.run(1)

@@ -250,3 +250,60 @@ async def fail_until_dead(client):
     await client.create_queue(QUEUE, delivery_limit=2, backoff=None)
     await client.send(QUEUE, b"poison")
     return await nack_until_dead(client)
+
+
+def _hold_three(world, ledger, **receive):
+    """Return the connection of a consumer that has received three messages, of which none may fail."""
+
+    async def fill(client):
+        await client.create_queue(QUEUE, delivery_limit=1, visibility_timeout=20)
+        await client.send_many(QUEUE, [b"oldest", b"second", b"third"])
+
+    world.carry_out(fill, ledger=ledger)
+    wire = world.connect()
+    queue = wire.control(do="describe_queue", name=QUEUE)["queue"]
+    wire.receive(wire.open_session(queue["partitions"][0]["group"]), queue, **receive)
+    return wire
+
+
+def crash_with_three(world, ledger):
+    _hold_three(world, ledger).transport.abort()
+
+
+def freeze_with_three_prefetched(world, ledger):
+    _hold_three(world, ledger, prefetch=True)
+
+
+async def receive_what_survives(client):
+    return sorted(await drain(client, wait=30))
+
+
+async def _one_message(client):
+    await client.create_queue(QUEUE, visibility_timeout=6, backoff=0)
+    await client.send(QUEUE, b"job")
+
+
+async def extend_late(client):
+    """Return what is delivered again within the extension."""
+    await _one_message(client)
+    [message] = await take(client)
+    await asyncio.sleep(4)
+    await message.extend(7)
+    return bodies(await take(client, wait=6))
+
+
+async def handle_for_longer_than_the_timeout(client):
+    """Return what is delivered again while a live consumer handles it."""
+    await _one_message(client)
+    async with client.consumer(QUEUE, prefetch=1) as consumer:
+        await anext(aiter(consumer))
+        return bodies(await take(client, wait=15))
+
+
+async def set_the_timeout_of_a_lease_late(client):
+    """Count the leases within the new timeout."""
+    await _one_message(client)
+    [lease] = await client.lease(QUEUE, wait=1)
+    await asyncio.sleep(4)
+    await client.set_lease_timeouts(QUEUE, [(lease.handle, 7)])
+    return len(await client.lease(QUEUE, wait=6))
