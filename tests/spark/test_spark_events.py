@@ -255,7 +255,10 @@ def test_a_state_machine_that_accepts_any_ack_is_found(tmp_path, monkeypatch):
     write_replica(tmp_path, leader.entries)
     assert violations(tmp_path) == [], "a refused ack settles nothing"
     monkeypatch.setattr(settle, "cut", lambda _, start, stop: [MessageSpan(start, stop, 1, 0, ())])
-    assert [each[:2] for each in violations(tmp_path)] == [("settled", 5)]
+    assert violations(tmp_path) == [
+        ("settled", 5, f"entry 7: 1 messages were {what}, but delivery 1 did not hold them (subscription default)")
+        for what in ("confirmed to their consumer", "acked")
+    ]
 
 
 def test_a_transaction_without_one_of_its_publishes_is_found(tmp_path):

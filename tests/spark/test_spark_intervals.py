@@ -215,7 +215,7 @@ def test_a_snapshot_that_forgot_an_ack_hides_no_second_delivery():
     jobs = Jobs(1)
     jobs.deliver(3)
     jobs.snapshots[6] = jobs.snapshots[4]
-    assert failed(join(jobs.parts(6))[0]) == {"deliveries", "machine"}
+    assert failed(join(jobs.parts(6))[0]) == {"deliveries", "machine", "balance", "rules"}
 
 
 def test_a_row_is_missing_only_if_its_entry_is_held(tmp_path):

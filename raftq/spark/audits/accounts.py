@@ -9,6 +9,8 @@ Rules:
 2. If they disagree, the next snapshot has the fault too, and books that were opened from it would hide or repeat
    it. So the next interval is replayed with these books. Only the last disagreements of a log count, which are
    those that one replay of the whole log would find.
+3. So it is if the next snapshot differs from that state. The books are not kept for that case, so the interval
+   before the snapshot is replayed first.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -45,6 +47,10 @@ class AccountSummary:
     """They are checked once all intervals are joined (`stored_matches`)."""
     bookkeeper: Bookkeeper | None = None
     """It is kept while the replay runs, and afterwards if there are disagreements. It is never saved."""
+    keeps_books: bool = False
+    """Whether it is kept in any case."""
+    _again: Again | None = None
+    """In a join, this replays the last interval."""
 
     def watch(self, group: int, machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[AppliedCommand]:
         """Check and pass on the steps. Their consumer must keep the machine's journal, and empty it after each."""
@@ -77,8 +83,13 @@ class AccountSummary:
         bookkeeper.verdicts = {}
         bookkeeper.history = History()
         bookkeeper.checked.clear()
-        if not self.disagreements.violations:
+        if not (self.disagreements.violations or self.keeps_books):
             self.bookkeeper = None
+
+    def distrust_next_snapshot(self) -> None:
+        """Get the books with which the last interval has ended, for the next `append` (rule 3)."""
+        if self.bookkeeper is None and self._again is not None:
+            self.bookkeeper = self._again(AccountSummary(keeps_books=True)).bookkeeper
 
     def append(self, later: "AccountSummary", tally: FindingTally, again: Again | None, *, follows: bool) -> None:
         """Include a later interval, and add its findings to `tally`."""
@@ -96,6 +107,7 @@ class AccountSummary:
         self.closing = later.closing
         self.disagreements = later.disagreements
         self.bookkeeper = later.bookkeeper
+        self._again = again
 
     def conclude(self, tally: FindingTally, last: EntryId) -> list[Stretch]:
         """End a group's join at the entry `last`. Adds what still disagrees to `tally`, and returns all stretches."""

@@ -101,11 +101,11 @@ class EventSummary:
             return again(EventSummary(self.group, accounts=summary)).accounts
 
         follows = self.is_followed_by(later)
-        self.accounts.append(later.accounts, self.tally, again and accounts_again, follows=follows)
         if follows:
             self._compare_states(later)
         else:
             self.activity.publishes.clear()
+        self.accounts.append(later.accounts, self.tally, again and accounts_again, follows=follows)
         self.activity.merge(later.activity)
         self.last = later.last
         self.last_digest = later.last_digest
@@ -123,6 +123,7 @@ class EventSummary:
                 f"{self.last_digest.hex()}, the snapshot has {later.first_digest.hex()}"
             )
             self.tally.add(Finding.about("machine", None, self.group, detail))
+            self.accounts.distrust_next_snapshot()
 
     def plain(self) -> dict[str, Any]:
         """The summary as values that CBOR can encode."""

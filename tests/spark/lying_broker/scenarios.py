@@ -261,7 +261,7 @@ def _hold_three(world, ledger, **receive):
 
     world.carry_out(fill, ledger=ledger)
     wire = world.connect()
-    queue = wire.control(do="describe_queue", name=QUEUE)["queue"]
+    queue = wire.control(do="describe_queue", name=QUEUE)
     wire.receive(wire.open_session(queue["partitions"][0]["group"]), queue, **receive)
     return wire
 
