@@ -89,7 +89,7 @@ def _is_blameless(step: Step, books: PartitionBooks, account: Account, flight: F
     """Whether rule 4 applies."""
     bounds = (change.start, change.stop)
     if step.kind == layout.DROP:
-        return step.command.forward
+        return bool(step.command.forward)
     if step.kind == layout.DISCARD_LOST:
         return not flight.has_timed_out and (account, LOST) in step.permitted
     if flight.session or change.kind != _RELEASED:
