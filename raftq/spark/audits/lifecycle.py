@@ -9,6 +9,7 @@ delivery or an ack would hide a violation.
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final
@@ -95,17 +96,13 @@ class EventSummary:
 
     def append(self, later: "EventSummary", again: Again | None = None) -> None:
         """Check the boundary with a later interval, and include that interval."""
-
-        def accounts_again(summary: AccountSummary) -> AccountSummary:
-            assert again is not None
-            return again(EventSummary(self.group, accounts=summary)).accounts
-
         follows = self.is_followed_by(later)
         if follows:
             self._compare_states(later)
         else:
             self.activity.publishes.clear()
-        self.accounts.append(later.accounts, self.tally, again and accounts_again, follows=follows)
+        accounts_again = again and partial(_accounts_again, self.group, again)
+        self.accounts.append(later.accounts, self.tally, accounts_again, follows=follows)
         self.activity.merge(later.activity)
         self.last = later.last
         self.last_digest = later.last_digest
@@ -141,6 +138,10 @@ class EventSummary:
             "accounts": AccountSummary.from_plain(values["accounts"]),
         }
         return cls(**(values | records))
+
+
+def _accounts_again(group: int, again: Again, summary: AccountSummary) -> AccountSummary:
+    return again(EventSummary(group, accounts=summary)).accounts
 
 
 def _deliverable_from(machine: QueueMachine) -> dict[tuple[int, int], int]:
