@@ -58,6 +58,12 @@ KeysInTurn = Annotated[
     ),
 ]
 Prefix = Annotated[str, typer.Option(help="Put this before each queue's name. {run} in it stands for a new random id.")]
+IntoSource = Annotated[
+    bool,
+    typer.Option(
+        "--into-source", help="Also publish to the queues that SOURCE was recorded from, which repeats their messages."
+    ),
+]
 Plot = Annotated[Path | None, typer.Option(**FILE, help="Plot the measurements to a .png, .svg or .pdf file.")]
 
 
@@ -78,6 +84,7 @@ def replay(
     verify: Annotated[bool, typer.Option(help="Read the target back and compare.")] = True,
     allow_gaps: spark_jobs.AllowGapsOption = False,
     allow_open: AllowOpenOption = False,
+    into_source: IntoSource = False,
     plot: Plot = None,
     tasks: Tasks = None,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
@@ -86,9 +93,9 @@ def replay(
 ) -> None:
     """Replay a recorded log against a cluster, measure it, and verify the result.
 
-    Missing queues are created. Keys, headers, timestamps, order per key and relative timing are
-    kept. Exit status 1 if the target does not have the source's messages, or its consumers cannot
-    get it. Needs the extra `spark`.
+    Missing queues are created. Keys, headers, timestamps, priorities, due times, order per key and
+    relative timing are kept. Exit status 1 if the target does not have the source's messages, or its
+    consumers cannot get them. Needs the extra `spark`.
 
     With --consumers, each message is also handled for as long as in the recording, and fails where it did.
     --speed scales only the arrivals. The source must be a log: an export or a backup has no deliveries.
@@ -125,6 +132,7 @@ def replay(
             verify=verify,
             allow_gaps=allow_gaps,
             allow_open=allow_open,
+            into_source=into_source,
             tasks=tasks,
             master=master,
             progress=spark_jobs.steps(progress),

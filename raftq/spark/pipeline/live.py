@@ -67,12 +67,13 @@ _COLUMNS: Final = {
     "body": types.BinaryType(),
     "headers": types.MapType(types.StringType(), types.StringType()),
     "timestamp": types.TimestampType(),
+    "priority": types.IntegerType(),
+    "deliver_at": types.TimestampType(),
+    "raw_headers": types.BinaryType(),
 }
 _ON_REQUEST: Final = {
     "kind": types.StringType(),
     "log_time": types.TimestampType(),
-    "priority": types.IntegerType(),
-    "raw_headers": types.BinaryType(),
 }
 SCHEMA: Final = types.StructType([types.StructField(*item) for item in _COLUMNS.items()])
 

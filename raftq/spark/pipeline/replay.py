@@ -40,7 +40,7 @@ from raftq.spark.pipeline.consumers.slot_counts import Amounts, SlotCounts
 from raftq.spark.pipeline.measurements import Measurements, ReplayReport, SubscriptionReport
 from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
-from raftq.spark.pipeline.replaying import player
+from raftq.spark.pipeline.replaying import fitting, player
 from raftq.spark.pipeline.replaying.deliverable import SubscriptionOutcomes
 from raftq.spark.pipeline.replaying.player import PublishResults, ReplaySchedule, ReplayTarget, TargetCheck
 from raftq.spark.replay_names import RUN, prefixed, refuse_placeholder
@@ -76,6 +76,7 @@ class _ReplaySettings:
     prefix: str
     verify: bool
     allow_open: bool
+    into_source: bool
     tasks: int | None
     spark: SparkSession | None
     master: str
@@ -109,6 +110,7 @@ def replay(
     verify: bool = True,
     allow_gaps: bool = False,
     allow_open: bool | None = None,
+    into_source: bool = False,
     tasks: int | None = None,
     spark: SparkSession | None = None,
     master: str = spark_tasks.DEFAULT_MASTER,
@@ -140,6 +142,8 @@ def replay(
             The result is in the report's `verified`.
         allow_gaps: Continue if offsets are missing inside the source, or a log archive has a gap.
         allow_open: Also replay a secured cluster or its backup into an open one. The default is RAFTQ_ALLOW_OPEN.
+        into_source: Also publish to the queues that the source was recorded from, whose consumers then get the
+            messages again. It does not apply to a running cluster as the source, or with `consumers`.
         tasks: The most Spark tasks to use; by default one for each executor core.
         spark: The session to run on. Without one, a session is started and stopped.
         master: The Spark master of that session.
@@ -166,6 +170,7 @@ def replay(
         prefix=prefix.replace(RUN, secrets.token_hex(_RUN_ID_BYTES)),
         verify=verify,
         allow_open=is_open_allowed(allow_open),
+        into_source=into_source,
         tasks=tasks,
         spark=spark,
         master=master,
@@ -191,11 +196,11 @@ def _connection(to: str | Connection) -> Connection:
 
 
 def _replay_messages(recording: Recording, settings: _ReplaySettings) -> ReplayReport:
-    is_live = recording.connection is not None
-    existing = _existing_queues(recording, settings, refuses_source=is_live)
-    target, created = _create_missing(recording, existing, settings, _NOT_COPIED)
+    existing = _existing_queues(recording, settings, may_feed_source=recording.connection is None)
     settings.progress("starting Spark", 0, None)
     with spark_tasks.executors(settings.spark, settings.master, "raftq replay") as executors:
+        fitting.refuse_unfit(executors, recording, existing)
+        target, created = _create_missing(recording, existing, settings, _NOT_COPIED)
         executors.map(player.warm_up, [None] * executors.slots)
         parts = recording.split(settings.tasks or executors.slots)
         counts = _subscriptions(target)
@@ -214,7 +219,7 @@ def _replay_messages(recording: Recording, settings: _ReplaySettings) -> ReplayR
 
 def _replay_with_consumers(source: Source, recording: Recording, settings: _ReplaySettings) -> ReplayReport:
     """Replay with simulated consumers. The target is changed only once it and the source are known to suit."""
-    existing = _existing_queues(recording, settings, refuses_source=True)
+    existing = _existing_queues(recording, settings, may_feed_source=False)
     settings.progress("starting Spark", 0, None)
     with spark_tasks.executors(settings.spark, settings.master, "raftq replay") as executors:
         settings.progress("reading the recorded attempts", 0, None)
@@ -235,6 +240,7 @@ def _replay_with_consumers(source: Source, recording: Recording, settings: _Repl
             consumed_target.refuse_unsuitable(
                 settings.connection, existing, subscriptions, prefix=settings.prefix, verify=settings.verify
             )
+            fitting.refuse_unfit(executors, recording, existing)
             target, created = _create_missing(recording, existing, settings, _NOT_COPIED_FOR_CONSUMERS)
             with consumed_target.subscribed(target, subscriptions, verify=settings.verify):
                 report = _play_consumers(executors, attempts, recording, target, fleet, settings)
@@ -382,11 +388,11 @@ def _target_options(queue: RecordedQueue, not_copied: frozenset[str]) -> dict[st
     return options
 
 
-def _existing_queues(recording: Recording, settings: _ReplaySettings, *, refuses_source: bool) -> dict[str, QueueInfo]:
+def _existing_queues(recording: Recording, settings: _ReplaySettings, *, may_feed_source: bool) -> dict[str, QueueInfo]:
     """The queues that the target already has, by source name.
 
-    Raises: QueueNotFound; InvalidArgument if one cannot take the messages, or with `refuses_source` is
-    the source itself, or if the target is open and the source secured.
+    Raises: QueueNotFound; InvalidArgument if one cannot take the messages, or is a queue of the source,
+    or if the target is open and the source secured. `may_feed_source` is whether `into_source` applies.
     """
 
     async def look(client: PartitionClient) -> dict[str, QueueInfo]:
@@ -397,14 +403,18 @@ def _existing_queues(recording: Recording, settings: _ReplaySettings, *, refuses
             allow_open=settings.allow_open,
         )
         cluster = await client.cluster_id()
+        recorded_ids = {queue.id for queue in recording.queues.values()}
         existing = {}
         for name, queue in recording.queues.items():
             try:
                 info = existing[name] = await client.queue_info(prefixed(settings.prefix, name))
             except QueueNotFound:
                 continue
-            if refuses_source and queue.id == f"{cluster}/{info.id}":
-                raise InvalidArgument(f"queue {name!r} would be replayed into itself; use another cluster or --prefix")
+            if f"{cluster}/{info.id}" in recorded_ids and not (may_feed_source and settings.into_source):
+                again = ", or --into-source to deliver its messages again" if may_feed_source else ""
+                raise InvalidArgument(
+                    f"queue {info.name!r} would be replayed into itself; use another cluster or --prefix{again}"
+                )
             if info.is_encrypted != bool(queue.config.get("encrypted")):
                 side = "target" if info.is_encrypted else "source"
                 raise InvalidArgument(
@@ -558,8 +568,6 @@ def _notes(recording: Recording, target: ReplayTarget, consumed: Collection[str]
             )
         elif theirs.get("ordering") != ours.get("ordering"):
             yield f"queue {info.name!r} has another ordering than its source"
-        if ours.get("priorities", 1) < theirs.get("priorities", 1):
-            yield f"queue {info.name!r} has fewer priorities than its source"
         delay = ours.get("delay_us")
         # Played consumers get each message after its recorded delay.
         if delay and name not in consumed:

@@ -247,6 +247,8 @@ class ExportedPartition(NamedTuple):
             with _opened(part) as file:
                 for group in range(file.num_row_groups):
                     table = file.read_row_group(group, blocks.BLOCK.names, use_threads=False)
+                    if "deliver_at" not in table.schema.names:  # Releases before 0.10.0 did not export it.
+                        table = table.append_column("deliver_at", pa.nulls(len(table), blocks.TIMESTAMP))
                     if table.schema != blocks.BLOCK or not self._is_in_order(table):
                         raise Corrupted(f"{part.path} was changed after it was exported")
                     splits = map(blocks.split_at_gaps, table.to_batches())

@@ -32,7 +32,7 @@ from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange
 from raftq.spark.client import PipelineClient
 from raftq.spark.connection import Connection
-from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline import blocks, delivery_options
 from raftq.spark.pipeline.measurements import Measurements
 from raftq.spark.pipeline.recordings.recording import (
     InputSplit,
@@ -41,7 +41,7 @@ from raftq.spark.pipeline.recordings.recording import (
     Recording,
     RecordingCursor,
 )
-from raftq.spark.pipeline.replaying import deliverable
+from raftq.spark.pipeline.replaying import deliverable, fitting
 from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
 from raftq.spark.pipeline.replaying.publish_listener import NumberedMessage, PublishListener, ReplayFlow
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
@@ -233,13 +233,11 @@ class _FlowPublisher:
 
 
 def _columns(rows: pa.RecordBatch, queue: QueueInfo) -> Columns:
-    """Convert rows for publishing. Priorities and deduplication ids are kept as far as the queue accepts them."""
+    """Convert rows for publishing. Deduplication ids are kept if the queue accepts them."""
     times = blocks.micros(rows["timestamp"])
-    highest = queue.config.get("priorities", 1) - 1
     deduplicates = queue.config.get("dedup_window_us")
-    return blocks.to_columns(rows)._replace(
+    return delivery_options.columns_of(rows)._replace(
         times=int(times[0]) if (times == times[0]).all() else times.tolist(),
-        priorities=np.minimum(rows["priority"].to_numpy(), highest).tolist() if highest else None,
         dedup_hashes=blocks.to_list(rows["dedup_hash"]) if deduplicates else None,
     )
 
@@ -306,6 +304,7 @@ class _ReplayPublisher:
         name, partition = source
         partitions = len(self._target.queues[name].groups)
         config, recorded = self._target.queues[name].config, self._recording.queues[name]
+        block = fitting.for_target(block, recorded, self._target.queues[name], now_us=self._client.wall_us())
         # An unordered source that has gained partitions has a key in two of them.
         gains_order = config.get("ordering") == "key" and "ordering" not in recorded.config
         self._played.bytes += int(np.ptp(blocks.boundaries(block["body"])))

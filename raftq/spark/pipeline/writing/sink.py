@@ -10,12 +10,13 @@ driver commits it publishes the rows for which no other equal message is stored.
 """
 
 import secrets
+import time
 import warnings
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import pyarrow as pa
@@ -23,18 +24,18 @@ from pyspark import TaskContext
 from pyspark.sql import types
 from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 
-from raftq.base.batch import HeaderValue, decode_headers, encode_headers
-from raftq.base.filters.near_misses import NearMiss, header_text
+from raftq.base.filters.near_misses import NearMiss
+from raftq.base.limits import SECOND
 from raftq.base.task_groups import together
 from raftq.base.text.plurals import counted
 from raftq.client.partitions import PartitionWriter
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
+from raftq.errors import InvalidArgument, OffsetOutOfRange
 from raftq.spark.client import PipelineClient, ProducerPosition
 from raftq.spark.connection import Connection
 from raftq.spark.options import LIVE, DataSourceOptions
-from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.writing import identity, legacy, stored_rows
+from raftq.spark.pipeline import blocks, delivery_options
+from raftq.spark.pipeline.writing import identity, input_rows, legacy, stored_rows
 from raftq.spark.pipeline.writing.fencing import DRIVER, take_token
 from raftq.spark.pipeline.writing.filter_check import FilterCheck, filters_of, warn_of_near_misses
 from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows
@@ -42,9 +43,7 @@ from raftq.spark.pipeline.writing.write_history import QUERY_ID_ADVICE, ROWS_PER
 from raftq.spark.versions import DataSourceStreamArrowWriter
 
 _VERSIONS: Final = 1 << 30
-
-_BYTES: Final = (types.BinaryType, types.StringType, types.NullType)
-_HEADER_VALUES: Final = (*_BYTES, types.IntegralType, types.BooleanType)
+_UNFIT_ADVICE: Final = "write to a queue like the source, or drop the column priority or deliver_at"
 
 
 @dataclass
@@ -62,80 +61,6 @@ class WriteResult(WriterCommitMessage):
     """Both are ranges of positions. A position packs a message's partition and offset into one number."""
     near_misses: dict[str, NearMiss] = field(default_factory=dict, compare=False)
     """By subscription, a header that its filter rejects only for its type. The driver warns of it."""
-
-
-def _input_columns(schema: types.StructType) -> dict[str, int]:
-    """The positions of body, key and headers. Raises: InvalidArgument."""
-    found: dict[str, int] = {}
-    for position, column in enumerate(schema.fields):
-        name, kind = column.name.lower(), column.dataType
-        if name not in {"body", "key", "headers"}:
-            continue
-        if found.setdefault(name, position) != position:
-            raise InvalidArgument(f"there are two columns named {name}; drop one")
-        if name == "headers" and not _is_headers(kind):
-            raise InvalidArgument(
-                "column headers must be a map from string to string, binary, integer or boolean, "
-                f"not {kind.simpleString()}"
-            )
-        if name != "headers" and not isinstance(kind, _BYTES):
-            raise InvalidArgument(
-                f"column {name} must be binary or string, not {kind.simpleString()}; "
-                "convert it with cast() or to_json()"
-            )
-    if "body" not in found:
-        raise InvalidArgument(
-            f"writing to a queue needs a column named body (key and headers are optional), but the "
-            f"columns are {schema.names}"
-        )
-    return found
-
-
-def _is_headers(kind: types.DataType) -> bool:
-    """A map, Kafka's array of (key, value) structs, or the source's `raw_headers`."""
-    if isinstance(kind, types.MapType):
-        key, value = kind.keyType, kind.valueType
-    elif isinstance(kind, types.ArrayType) and isinstance(kind.elementType, types.StructType):
-        if kind.elementType.names != ["key", "value"]:
-            return False
-        key, value = (each.dataType for each in kind.elementType)
-    else:
-        return isinstance(kind, types.BinaryType | types.NullType)
-    return isinstance(key, types.StringType | types.NullType) and isinstance(value, _HEADER_VALUES)
-
-
-def _as_text(value: HeaderValue) -> HeaderValue:
-    """Convert a header's value. Bytes that are not UTF-8 stay as they are, so that nothing is lost."""
-    if not isinstance(value, bytes):
-        return header_text(value)
-    try:
-        return value.decode()
-    except UnicodeDecodeError:
-        return value
-
-
-def _raw_headers(headers: pa.Array, *, as_text: bool) -> pa.Array:
-    def encode(value: Any) -> bytes:
-        found = read(value)
-        if as_text:
-            found = {name: _as_text(each) for name, each in found.items()}
-        return encode_headers(found)
-
-    def read(value: Any) -> Mapping[str, HeaderValue]:
-        if isinstance(value, bytes):
-            try:
-                return decode_headers(value)
-            except ProtocolError as error:
-                raise InvalidArgument(f"binary headers must come from raw_headers: {error}") from error
-        pairs = [each if isinstance(each, tuple) else tuple(each.values()) for each in value if each]
-        found: dict[str, Any] = dict(pairs)
-        if len(found) != len(pairs):
-            raise InvalidArgument("a row has two headers of the same name")
-        return found
-
-    if pa.types.is_map(headers.type) and not len(headers.keys):
-        return pa.nulls(len(headers), pa.binary())
-    return pa.array([encode(each) if each else None for each in headers.to_pylist()], pa.binary())
 
 
 class _TaskAttempt:
@@ -200,7 +125,7 @@ class _TaskAttempt:
         for partition, routed in blocks.route(rows, len(self._writers), keyless):
             for piece in blocks.cut(routed, self._queue):
                 await self._writers[partition].ready()
-                self._writers[partition].write(blocks.to_columns(piece))
+                self._writers[partition].write(delivery_options.columns_of(piece))
 
     async def finish(self) -> WriteResult:
         await together(writer.flush() for writer in self._writers)
@@ -250,7 +175,7 @@ class _SinkBase:
     """What batch and streaming writes share. It is pickled for the executors."""
 
     def __init__(self, options: DataSourceOptions, schema: types.StructType, *, can_rerun: bool) -> None:
-        self._columns = _input_columns(schema)
+        self._columns = input_rows.input_columns(schema)
         self._connection = Connection.of(options)
         self._is_idempotent = options.flag("idempotent")
         self._has_text_headers = options.choice("headersAsText", "false", "true") == "true"
@@ -278,16 +203,8 @@ class _SinkBase:
         self._queue = self._connection.call(begin_run)
 
     def _content(self, rows: pa.RecordBatch) -> pa.RecordBatch:
-        given = {name: rows.column(position) for name, position in self._columns.items()}
-        if given["body"].null_count:
-            raise InvalidArgument("column body contains null; filter those rows or use coalesce()")
-        nothing = pa.nulls(len(rows), pa.binary())
-        arrays = [
-            given.get("key", nothing).cast(pa.binary()),
-            given["body"].cast(pa.binary()),
-            _raw_headers(given["headers"], as_text=self._has_text_headers) if "headers" in given else nothing,
-        ]
-        return pa.record_batch(arrays, names=blocks.CONTENT)
+        messages = input_rows.messages_of(rows, self._columns, has_text_headers=self._has_text_headers)
+        return delivery_options.fitted(messages, self._queue, now_us=int(time.time() * SECOND), advice=_UNFIT_ADVICE)
 
     def write_task(
         self,
@@ -311,13 +228,13 @@ class _SinkBase:
         if first is None:
             return WriteResult()
         write = WriteRun(write_id, version, stream, self._ends, self._token, former_stream, is_query_unknown)
-        check = FilterCheck(self._filters)
+        check = FilterCheck(self._queue.name, self._filters, allows_text=self._has_text_headers)
         with self._connection.on_thread() as (thread, client):
             attempt = _TaskAttempt(client, self._queue, write, task)
             thread.run(attempt.open(self._is_idempotent))
             for rows in chain([first], contents):
-                thread.run(attempt.write(rows))
                 check.examine(rows["raw_headers"])
+                thread.run(attempt.write(rows))
             written = thread.run(attempt.finish())
         written.near_misses = check.near_misses
         return written

@@ -1,4 +1,4 @@
-"""Matches rows with stored messages of equal content, each message at most once.
+"""Matches rows with stored messages of equal content, priority and due time, each message at most once.
 
 When Spark repeats a task, the sink uses this to skip the rows that an earlier attempt has published.
 
@@ -48,9 +48,10 @@ def spans(positions: np.ndarray) -> Iterator[tuple[int, range]]:
 
 
 def _fingerprints(rows: pa.RecordBatch) -> np.ndarray:
+    options = np.stack([rows["priority"].to_numpy(), blocks.due_micros(rows)], axis=1).view("V16").ravel().tolist()
     digests = [
         xxh3_128_digest(b"".join([xxh3_128_digest(value or b"") for value in row]))
-        for row in zip(*(blocks.to_list(rows[name]) for name in blocks.CONTENT), strict=True)
+        for row in zip(options, *(blocks.to_list(rows[name]) for name in blocks.CONTENT), strict=True)
     ]
     return np.frombuffer(b"".join(digests), "S16")
 

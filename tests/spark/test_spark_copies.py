@@ -1,0 +1,210 @@
+"""A copy gives its consumers what the source's got, or is refused: by replay from every source, and by the sink."""
+
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+pytest.importorskip("pyspark", reason="pyspark is not installed")
+
+import pyarrow as pa
+from pyspark.sql.pandas.types import from_arrow_schema
+from spark_live import InProcess, live_cluster, read, shipped
+from typer.testing import CliRunner
+
+import raftq
+from raftq.cli.main import app
+from raftq.spark import tasks as spark_tasks
+from raftq.spark.pipeline import live
+from raftq.spark.pipeline.export import export
+from raftq.spark.pipeline.replay import replay
+from raftq.spark.pipeline.writing.sink import QueueStreamWriter, QueueWriter
+from raftq.spark.source import register
+
+TYPED = {"n": 7, "flag": True, "bytes": b"\xff", "none": None, "text": "7"}
+LATER = datetime.now(UTC).replace(microsecond=0) + timedelta(days=40)
+SOURCES = ["cluster", "directories", "archive", "backup", "export"]
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with live_cluster(tmp_path / "data") as running:
+        yield running
+
+
+@pytest.fixture(autouse=True)
+def no_jvm(monkeypatch):
+    monkeypatch.setattr(spark_tasks, "executors", lambda *_: nullcontext(InProcess()))
+
+
+def run(*arguments):
+    done = CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    return done
+
+
+def recorded(cluster, kind):
+    """Record the cluster as it is now."""
+    path = cluster.data.parent / kind
+    match kind:
+        case "cluster":
+            return cluster.url
+        case "directories":
+            return cluster.data
+        case "archive":
+            run("archive", path, "--url", cluster.url)
+        case "backup":
+            run("backup", "create", path, "--url", cluster.url)
+        case "export":
+            export(cluster.url, path)
+    return path
+
+
+def with_options(cluster):
+    name = cluster.queue(priorities=3)
+    cluster.client.send(name, b"plain", headers=TYPED)
+    cluster.client.send(name, b"urgent", priority=2)
+    cluster.client.send(name, b"delayed", delay="30d")
+    cluster.client.send(name, b"scheduled", deliver_at=LATER)
+    return name
+
+
+def received(cluster, name):
+    return [bytes(each.body) for each in cluster.client.receive(name, max_messages=100, wait=5)]
+
+
+def assert_copied(cluster, name, copy):
+    def due(queue):
+        return [row["deliver_at"] for row in read(cluster.options(queue))]
+
+    [_, _, delayed, scheduled] = due(name)
+    assert scheduled == LATER
+    assert abs(delayed - datetime.now(UTC) - timedelta(days=30)) < timedelta(hours=1)
+    assert due(copy) == [None, None, delayed, LATER]
+    assert cluster.messages(copy)[0].headers == TYPED
+    assert cluster.client.describe_queue(copy).delayed == 2
+    assert received(cluster, copy) == [b"urgent", b"plain"]
+
+
+def rows_of(cluster, name):
+    reader = live.LiveReader(cluster.options(name), live.SCHEMA)
+    return pa.concat_batches([rows for task in reader.partitions() for rows in reader.read(task)])
+
+
+def write(cluster, name, rows, **options):
+    writer = shipped(QueueWriter(cluster.options(name, writeId="job", **options), from_arrow_schema(rows.schema)))
+    writer.commit([writer.write_task(iter([rows]), "job", 0, 0)])
+
+
+@pytest.mark.parametrize("kind", SOURCES)
+def test_a_replay_keeps_due_times_priorities_and_the_types_of_headers(cluster, kind):
+    name = with_options(cluster)
+    assert replay(recorded(cluster, kind), cluster.url, speed="max", prefix="copy-").verified
+    assert_copied(cluster, name, f"copy-{name}")
+
+
+@pytest.mark.parametrize(
+    ("options", "lost"), [({"priorities": 2}, "priority 2"), ({"ordering": "timestamp"}, "not due yet")]
+)
+def test_a_replay_publishes_nothing_to_a_queue_that_would_lose_an_option(cluster, options, lost):
+    name = cluster.queue(5, priorities=3)
+    cluster.client.create_queue(f"copy-{name}", **options)
+    cluster.client.send(name, b"5", delay=0.001)
+    replay(cluster.url, cluster.url, speed="max", queues=[name], prefix="copy-", verify=False)
+    cluster.client.send(name, b"6", **({"priority": 2} if "priorities" in options else {"delay": "1d"}))
+    with pytest.raises(raftq.InvalidArgument, match=lost):
+        replay(cluster.url, cluster.url, speed="max", queues=[name], prefix="copy-")
+    assert cluster.numbers(f"copy-{name}") == list(range(6))
+
+
+def test_a_replay_keeps_the_delay_of_a_queue_in_one_that_has_none(cluster):
+    name = cluster.queue(3, delay="1d")
+    cluster.client.create_queue(f"copy-{name}")
+    assert replay(cluster.url, cluster.url, speed="max", queues=[name], prefix="copy-").verified
+    assert cluster.client.describe_queue(f"copy-{name}").delayed == 3
+
+
+@pytest.mark.parametrize("kind", SOURCES)
+def test_a_replay_runs_into_its_own_source_only_if_asked(cluster, kind):
+    name = cluster.queue(3)
+    source = recorded(cluster, kind)
+    with pytest.raises(raftq.InvalidArgument, match="into itself"):
+        replay(source, cluster.url, speed="max", into_source=kind == "cluster")
+    assert cluster.numbers(name) == [0, 1, 2]
+    if kind in {"export", "archive", "backup"}:
+        run("replay", source, "--to", cluster.url, "--speed", "max", "--into-source")
+        assert cluster.numbers(name) == [0, 1, 2] * 2
+
+
+def test_a_prefix_does_not_lead_a_replay_into_another_queue_of_its_source(cluster):
+    name = cluster.queue(3)
+    cluster.client.create_queue(f"copy-{name}")
+    with pytest.raises(raftq.InvalidArgument, match=f"'copy-{name}' would be replayed into itself"):
+        replay(cluster.url, cluster.url, speed="max", prefix="copy-")
+
+
+def test_spark_copies_a_queue_with_the_default_columns(cluster, spark):
+    register(spark)
+    name, copy = with_options(cluster), cluster.queue(priorities=3)
+    rows = spark.read.format("raftq").load(**cluster.options(name))
+    rows.write.save(format="raftq", mode="append", **cluster.options(copy))
+    assert_copied(cluster, name, copy)
+
+
+@pytest.mark.parametrize(
+    ("options", "dropped", "lost"),
+    [({}, "deliver_at", "priority 2"), ({"ordering": "timestamp"}, "priority", "not due")],
+)
+def test_the_sink_refuses_a_queue_that_would_lose_an_option(cluster, options, dropped, lost):
+    rows, copy = rows_of(cluster, with_options(cluster)), cluster.queue(**options)
+    with pytest.raises(raftq.InvalidArgument, match=lost):
+        write(cluster, copy, rows.drop_columns(dropped))
+    assert cluster.messages(copy) == []
+    write(cluster, copy, rows.drop_columns(["priority", "deliver_at"]))
+    assert len(cluster.messages(copy)) == 4
+
+
+def test_only_unchanged_headers_get_their_types_back(cluster):
+    rows = rows_of(cluster, with_options(cluster))[:1]
+    changed = pa.array([{"n": "8", "flag": "true", "new": "1"}], rows["headers"].type)
+    cases = [
+        (rows.drop_columns("headers").append_column("headers", changed), {"n": "8", "flag": True, "new": "1"}),
+        (rows.drop_columns("headers"), {}),
+    ]
+    for given, expected in cases:
+        write(cluster, copy := cluster.queue(), given)
+        assert dict(cluster.messages(copy)[0].headers) == expected
+
+
+def test_the_sink_refuses_text_that_a_filter_wants_with_its_type(cluster):
+    rows, copy = rows_of(cluster, with_options(cluster)).select(["body", "headers"]), cluster.queue()
+    cluster.client.subscribe(copy, "sevens", filter={"n": 7})
+    with pytest.raises(raftq.InvalidArgument, match="keep the source's column raw_headers"):
+        write(cluster, copy, rows)
+    assert cluster.messages(copy) == []
+
+
+def test_a_repeated_write_tells_rows_apart_by_their_options(cluster):
+    def rows(*options):
+        priorities, times = zip(*options, strict=True)
+        due = pa.array(times, pa.timestamp("us", tz="UTC"))
+        return pa.record_batch({"body": ["same"] * len(options), "priority": priorities, "deliver_at": due})
+
+    name, options = cluster.queue(priorities=2), [(0, None), (1, None), (0, LATER)]
+    write(cluster, name, rows(*options[:1]))
+    for _ in range(2):
+        write(cluster, name, rows(*reversed(options)))
+    stored = [(row["priority"], row["deliver_at"]) for row in read(cluster.options(name))]
+    assert stored == [options[0], options[2], options[1]]
+
+
+def test_a_due_time_in_1970_is_no_delay(cluster):
+    name, due = cluster.queue(), pa.array([86_400 * 10**6], pa.timestamp("us", tz="UTC"))
+    write(cluster, name, pa.record_batch({"body": ["old"], "deliver_at": due, "priority": ["ignored"]}))
+    assert received(cluster, name) == [b"old"]
+
+
+@pytest.mark.parametrize("writer", [QueueWriter, QueueStreamWriter])
+def test_the_sink_refuses_an_unknown_option(cluster, writer):
+    with pytest.raises(raftq.InvalidArgument, match=r"'idempotant'.*'idempotent'"):
+        writer(cluster.options(cluster.queue(), idempotant="false"), live.SCHEMA)
