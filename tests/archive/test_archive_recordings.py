@@ -26,7 +26,6 @@ from raftq.sim.backups.store import MemoryStore
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.sources import open_recording
-from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT
 from raftq.spark.time_span import TimeSpan
 
 
@@ -173,10 +172,7 @@ def test_duplicates_are_known_after_truncations_and_a_changed_window(tmp_path, i
             world.run(20)
             catch_up(world, job)
         saved = save_both(world, store, tmp_path)
-    assert open_recording(saved.directories).queues["jobs"].repeats[0].is_repeat(1) is None
-    rows = played(saved.archive)["jobs", 0]
-    assert len(rows) == 44
-    assert [row["offset"] for row in rows if row[IS_REPEAT]] == [1, 3]
+    assert [row["offset"] for row in played(saved.archive)["jobs", 0]] == [0, 2, *range(4, 44)]
 
 
 def test_a_restore_that_the_archiver_has_missed_gives_no_offset_twice(tmp_path):

@@ -8,8 +8,10 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow as pa
+import pyarrow.dataset
 from pyspark.sql.pandas.types import from_arrow_schema
 from spark_live import InProcess, live_cluster, read, shipped
+from support.waiting import until
 from typer.testing import CliRunner
 
 import raftq
@@ -17,6 +19,7 @@ from raftq.cli.main import app
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.export import export
+from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.pipeline.writing.sink import QueueStreamWriter, QueueWriter
 from raftq.spark.source import register
@@ -94,6 +97,73 @@ def rows_of(cluster, name):
 def write(cluster, name, rows, **options):
     writer = shipped(QueueWriter(cluster.options(name, writeId="job", **options), from_arrow_schema(rows.schema)))
     writer.commit([writer.write_task(iter([rows]), "job", 0, 0)])
+
+
+def exported(root, *columns):
+    rows = pyarrow.dataset.dataset(root, partitioning="hive").to_table().sort_by("offset")
+    return [tuple(row.values()) for row in rows.select(columns).to_pylist()]
+
+
+def with_hidden(cluster):
+    """A log whose consumers get the offsets 1 and 4."""
+    name, client = cluster.queue(retain="log", index_keys=True, dedup_window="1h"), cluster.client
+    client.send(name, b"erased", key=b"erased")
+    client.send_many(name, [b"1", b"duplicate"], dedup_id=["a", "a"])
+    client.cancel(name, client.send(name, b"cancelled", delay="1d"))
+    client.send_many(name, [b"4", b"duplicate"], dedup_id=["b", "b"])
+    client.delete_key(name, b"erased")
+    return name
+
+
+@pytest.mark.parametrize("kind", SOURCES)
+def test_exports_and_replays_have_only_what_consumers_get(cluster, tmp_path, kind):
+    name, root = with_hidden(cluster), tmp_path / "out"
+    source = recorded(cluster, kind)
+    report = export(source, root)
+    assert (report.messages, report.queues[0].files, report.skipped, report.warnings) == (2, 1, 0, [])
+    assert exported(root, "offset", "body") == [(1, b"1"), (4, b"4")]
+    assert export(source, root).messages == 0
+    for prefix, origin in (("direct-", source), ("exported-", root)):
+        report = replay(origin, cluster.url, speed="max", queues=[name], prefix=prefix)
+        assert (report.messages, report.skipped, report.verified) == (2, 0, True)
+        assert cluster.numbers(prefix + name) == [1, 4]
+    cluster.client.send(name, b"6")
+    assert export(cluster.url, root, queues=[name]).queues[0].total_messages == 3
+
+
+@pytest.mark.parametrize("kind", ["cluster", "archive"])
+def test_a_physical_export_says_what_each_row_is_and_stays_physical(cluster, tmp_path, kind):
+    with_hidden(cluster)
+    source, root = recorded(cluster, kind), tmp_path / "out"
+    run("export", source, "--to", root, "--physical")
+    kinds = ["erased", "message", "duplicate", "cancelled", "message", "duplicate"]
+    assert exported(root, "offset", "kind") == list(enumerate(kinds))[kind == "cluster" :]
+    with pytest.raises(raftq.InvalidArgument, match="exported with --physical"):
+        export(source, root)
+    with pytest.raises(raftq.InvalidArgument, match="is a physical export"):
+        replay(root, cluster.url, prefix="copy-")
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_an_archive_gives_superseded_values_but_none_of_an_erased_key(cluster, tmp_path, monkeypatch, is_interrupted):
+    name, root = cluster.queue(retain="log", index_keys=True, keep_last=1), tmp_path / "out"
+    for number, key in enumerate(b"kekek"):
+        cluster.client.send(name, b"%d" % number, key=bytes([key]))
+    until(lambda: cluster.numbers(name) == [3, 4])
+    cluster.client.delete_key(name, b"e")
+    source = recorded(cluster, "archive")
+    if is_interrupted:
+        with monkeypatch.context() as patch:
+            write = export_files.write_manifest
+            # The run ends before it has noted what its tasks left out.
+            patch.setattr(export_files, "write_manifest", lambda *args: any(root.rglob("*.parquet")) or write(*args))
+            export(source, root)
+    assert export(source, root).queues[0].total_messages == 3
+    assert exported(root, "body") == [(b"0",), (b"2",), (b"4",)]
+    for prefix, origin in (("direct-", source), ("exported-", root)):
+        cluster.client.create_queue(prefix + name)
+        assert replay(origin, cluster.url, speed="max", queues=[name], prefix=prefix).verified
+        assert cluster.numbers(prefix + name) == [0, 2, 4]
 
 
 @pytest.mark.parametrize("kind", SOURCES)

@@ -27,7 +27,7 @@ from raftq.spark.pipeline import blocks, export, live, mirror_audit
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.recording import Recording, RecordingCursor
 from raftq.spark.pipeline.recordings.sources import _open_cluster
-from raftq.spark.pipeline.writing import sink, stored_rows
+from raftq.spark.pipeline.writing import input_rows, sink, stored_rows
 from raftq.spark.pipeline.writing.fencing import take_token
 from raftq.spark.pipeline.writing.write_history import WriteRun
 
@@ -247,13 +247,13 @@ async def offsets_in(recording, client=None):
 
 async def run_export(root, recording, client):
     """Do what `export` does, with one task in this event loop. Returns the queue's summary."""
-    failures = {}
+    failures, recording = {}, recording.filtered()
     manifest = export._prepare(root, recording, (), failures)
     before = {part for each in export._partitions(root, recording) for part in each.parts}
     with patch.object(Recording, "client", lambda _: nullcontext(client)):
         result = await export._export(root, failures, recording)
     executors = SimpleNamespace(slots=1, map=lambda *_: [result])
-    assert export._export_in_order(executors, root, manifest, recording, failures) == 0
+    assert export._export_in_order(executors, root, manifest, recording, failures, pytest.fail) == 0
     assert not failures
     export_files.write_manifest(root, manifest)
     after = export._partitions(root, recording)
@@ -397,8 +397,8 @@ async def run_write(client, *tasks):
         attempt = sink._TaskAttempt(client, queue, write, number)
         await attempt.open(is_idempotent=True)
         for body in bodies:
-            columns = [pa.array([value], pa.binary()) for value in (b"key", body, None)]
-            await attempt.write(pa.record_batch(columns, names=blocks.CONTENT))
+            rows = pa.record_batch({"key": [b"key"], "body": [body]})
+            await attempt.write(input_rows.messages_of(rows, {"key": 0, "body": 1}, has_text_headers=False))
         results.append(await attempt.finish())
     matched = stored_rows.from_runs([run for result in results for run in result.matched])
     if len(set(matched)) < len(matched):

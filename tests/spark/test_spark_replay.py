@@ -81,12 +81,14 @@ def test_the_target_holds_what_the_source_held(source, target, tmp_path, kind):
     export(source.data, tmp_path, queues=[name])
     origin = {"cluster": source.url, "directories": source.data, "export": tmp_path.as_uri()}[kind]
     report = replay(origin, target.url, speed="max", queues=[name])
-    assert (report.messages, report.created, report.verified) == (302, [name], True)
-    assert contents(target, name) == contents(source, name)
+    assert (report.messages, report.created, report.verified) == (301, [name], True)
+    *given, duplicate = sorted(contents(source, name), key=lambda each: not each[2])
+    assert sorted(contents(target, name), key=lambda each: not each[2]) == given
+    assert duplicate == given[-1]
     made = target.client.describe_queue(name)
     assert (made.ready, made.config["compression"], made.config.get("max_messages")) == (301, "zstd", None)
     priorities = read(target.options(name), live.types.StructType().add("priority", "integer"))
-    assert priorities.count({"priority": 2}) == 2
+    assert priorities.count({"priority": 2}) == 1
 
 
 def test_three_replicas_that_stopped_abruptly_give_each_message_once(target, tmp_path):

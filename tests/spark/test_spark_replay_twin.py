@@ -2,13 +2,12 @@
 
 The intended differences are these:
 
-- Settlement is not replayed. A message that was cancelled, purged, dropped, late or expired in the
-  source is delivered by the target.
-- A message's own delay is not replayed, so it does not change the order in the target.
+- Settlement is not replayed. A message that was purged, dropped, late or expired in the source is delivered by
+  the target.
+- A delay that has passed does not change the order in the target.
 - A message that missed the reorder window is replayed where it arrived, as a consumer that keeps up gets it.
 """
 
-import json
 import random
 import time
 from collections import defaultdict
@@ -20,7 +19,6 @@ from support.waiting import until
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-import pyarrow as pa
 from spark_live import InProcess, live_cluster
 
 from raftq.base import batch
@@ -28,9 +26,9 @@ from raftq.base.wire.reading import StoredBatch
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.export import export
-from raftq.spark.pipeline.recordings.export_files import MANIFEST, read_manifest
+from raftq.spark.pipeline.recordings.unfiltered import DuplicateGuesser, Unfiltered
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
+from raftq.spark.pipeline.replaying.dedup_ids import TargetIds
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
 
 WINDOW = 0.3
@@ -93,7 +91,7 @@ class Twin:
         self.name = cluster.queue(**self.options)
         self.label = f"seed {seed}: {self.options}"
         self.numbers, self.accepted, self.scheduled, self.duplicates = count(), [], set(), 0
-        self.delivered, self.overdue = [], set()
+        self.delivered, self.overdue, self.cancelled = [], set(), 0
 
     def operate(self):
         for _ in range(10):
@@ -111,7 +109,9 @@ class Twin:
         if "priorities" in self.options:
             options["priority"] = chance.randrange(3)
         if self.options["ordering"] != "timestamp" and chance.random() < 0.2:
-            options["delay"] = chance.choice((0.1, 3600))
+            # A message that expires or is dropped before it is cancelled would wait in the copy.
+            may_end = options["ttl"] == 0.01 or self.options.get("message_ttl") == WINDOW or "overflow" in self.options
+            options["delay"] = 0.1 if may_end else chance.choice((0.1, 3600))
             self.scheduled.add(body)
         if self.options.get("overflow") or self.has_room():
             receipt = self.client.send(self.name, body, **options)
@@ -120,9 +120,11 @@ class Twin:
             if self.options["ordering"] == "timestamp" and options["timestamp"] < time.time() - WINDOW:
                 self.overdue.add(body)
             if not receipt.duplicate:
-                self.accepted.append(body)
                 if options.get("delay") == 3600:
-                    self.client.cancel(self.name, receipt)
+                    assert self.client.cancel(self.name, receipt) == 1
+                    self.cancelled += 1
+                else:
+                    self.accepted.append(body)
 
     def has_room(self):
         if "max_messages" not in self.options:
@@ -135,7 +137,7 @@ class Twin:
         copied = drain(self.client, copy_name)
         assert sorted(each.body for each in copied) == sorted(self.accepted), self.label
         source = self.client.describe_queue(self.name).counts
-        not_delivered = source.dead + source.discarded - self.duplicates
+        not_delivered = source.dead + source.discarded - self.duplicates - self.cancelled
         assert len(copied) == len(self.delivered) + not_delivered, self.label
         both = {each.body for each in self.delivered}
         assert self.view(copied, both) == self.view(self.delivered, both), self.label
@@ -229,7 +231,7 @@ def test_a_target_without_deduplication_gets_no_duplicates(cluster):
 
 
 def reuse_an_id(cluster, later_window):
-    """A queue that delivers a, a, b and c. It has also discarded a duplicate and a cancelled message."""
+    """A queue that delivers a, a and b. It has also discarded a duplicate and a cancelled message."""
     name, client = cluster.queue(dedup_window=0.001), cluster.client
     for body in (b"a", b"a", b"b"):
         time.sleep(0.01)
@@ -249,32 +251,7 @@ def test_a_changed_window_changes_nothing_that_is_delivered(cluster, tmp_path, l
     for at, source in enumerate((cluster.url, cluster.data, tmp_path / "live", tmp_path / "files")):
         assert copy(cluster, [name], f"copy{at}-", source).verified
         bodies = [each.body for each in drain(cluster.client, f"copy{at}-{name}")]
-        assert bodies == [b"a", b"a", b"b", b"c"]
-
-
-def test_an_export_that_does_not_record_duplicates_is_not_verified(cluster, tmp_path):
-    name = reuse_an_id(cluster, 3600)
-    export(cluster.url, tmp_path, queues=[name])
-    manifest = json.loads((tmp_path / MANIFEST).read_text())
-    for field in ("discarded", "repeats", "has_one_window"):
-        del manifest["queues"][name][field]
-    (tmp_path / MANIFEST).write_text(json.dumps(manifest))
-    report = copy(cluster, [name], source=tmp_path)
-    assert report.verified is False
-    assert "does not record" in report.mismatches[0]
-    assert {each.body for each in drain(cluster.client, f"copy-{name}")} >= {b"a", b"b", b"c"}
-    export(cluster.url, tmp_path, queues=[name])
-    assert copy(cluster, [name], "again-", tmp_path).verified
-
-
-def test_records_of_duplicates_span_pages_and_export_runs(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr("raftq.broker.queue.administration.unsettled._PAGE_RANGES", 2)
-    name = cluster.queue(dedup_window=3600)
-    for ids in ("aabbccdd", "eeff"):
-        cluster.client.send_many(name, [b""] * len(ids), dedup_id=list(ids))
-        export(cluster.url, tmp_path, queues=[name])
-    record = read_manifest(tmp_path).queues[name].repeats[0]
-    assert [record.is_repeat(offset) for offset in range(13)] == [False, True] * 6 + [None]
+        assert bodies == [b"a", b"a", b"b"]
 
 
 @pytest.mark.parametrize(
@@ -282,9 +259,15 @@ def test_records_of_duplicates_span_pages_and_export_runs(cluster, tmp_path, mon
     [(0, [0, 0, 0], False), (1, [0, 1, 0], True), (2, [0, 1, 1], False), (3, [0, 1, 1], True)],
 )
 def test_guessed_duplicates_must_add_up_to_the_discarded_ones(discarded, expected, is_doubtful):
-    repeats = DuplicateMarker(10, (0, discarded))
-    marked = repeats.mark(block_of([(at, b"%d" % at, b"x" * 16, 1) for at in (1, 2, 3)]))
-    assert (marked[IS_REPEAT].to_pylist(), repeats.is_doubtful) == (expected, is_doubtful)
+    guesser = DuplicateGuesser(Unfiltered({0: 99}, dedup_window_us=10, discarded={0: (0, discarded)}), 0)
+    marks = guessed(guesser, block_of([(at, b"%d" % at, b"x" * 16, 1) for at in (1, 2, 3)]))
+    assert (marks, guesser.is_doubtful) == (expected, is_doubtful)
+
+
+def guessed(guesser, block):
+    """For each row of an earlier release's export, whether it is taken for a duplicate."""
+    originals = guesser.originals(block)["offset"].to_pylist()
+    return [offset not in originals for offset in block["offset"].to_pylist()]
 
 
 def block_of(messages, first=0):
@@ -303,20 +286,14 @@ def block_of(messages, first=0):
 def test_an_id_whose_first_use_may_be_gone_hides_only_equal_messages(first, expected):
     sent = zip((1, 2, 9, 11, 12), (b"a", b"a", b"b", b"b", b"c"), strict=True)
     block = block_of([(at, body, b"x" * 16, 1) for at, body in sent], first)
-    assert DuplicateMarker(10, None, has_one_window=True).mark(block)[IS_REPEAT].to_pylist() == expected
+    guesser = DuplicateGuesser(Unfiltered({0: 99}, dedup_window_us=10, has_one_window=True), 0)
+    assert guessed(guesser, block) == expected
 
 
-def test_an_id_is_sent_again_only_when_the_target_surely_knows_or_has_forgotten_it():
+def test_an_id_is_sent_again_only_when_the_target_has_surely_forgotten_it():
     dedup, ids = b"x" * 16, TargetIds(100_000_000)
-    for now, is_repeat, expected in [
-        (0, False, dedup),
-        (1, True, dedup),
-        (90, True, batch.ALWAYS_REPEATED),
-        (110, False, None),
-        (200, False, dedup),
-    ]:
-        rows = block_of([(1, b"", dedup, 1)]).append_column(IS_REPEAT, pa.array([is_repeat]))
-        assert ids.assign(rows, now)["dedup_hash"].to_pylist() == [expected]
+    for now, expected in [(0, dedup), (110, None), (200, dedup)]:
+        assert ids.assign(block_of([(1, b"", dedup, 1)]), now)["dedup_hash"].to_pylist() == [expected]
 
 
 @pytest.mark.parametrize("small_bytes", [1, 1 << 20])

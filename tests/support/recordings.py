@@ -8,7 +8,6 @@ from raftq.spark import tasks as spark_tasks
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.recording import RecordingCursor
 from raftq.spark.pipeline.recordings.sources import open_recording
-from raftq.spark.pipeline.replaying.dedup_ids import DuplicateMarker
 
 
 class Backwards:
@@ -39,26 +38,16 @@ def run_backwards(monkeypatch):
 
 
 def played(source, **options):
-    """By partition, the messages in the order in which a replay gets them, with its verdict on duplicates."""
-    recording = pickle.loads(pickle.dumps(open_recording(source, **options)))
+    """By partition, the messages in the order in which a replay gets them."""
+    recording = pickle.loads(pickle.dumps(open_recording(source, **options).filtered()))
     messages = {}
-    markers = {}
 
     async def play():
         for split in recording.splits:
             async for window in RecordingCursor(recording, None).read(split):
-                for (name, number), blocks in window.items():
-                    queue = recording.queues[name]
-                    new = DuplicateMarker(
-                        queue.config.get("dedup_window_us", 0),
-                        None,
-                        queue.repeats.get(number),
-                        has_one_window=queue.has_one_window,
-                    )
-                    marker = markers.setdefault((name, number), new)
+                for key, blocks in window.items():
                     for block in blocks:
-                        messages.setdefault((name, number), []).extend(marker.mark(block).to_pylist())
+                        messages.setdefault(key, []).extend(block.to_pylist())
 
     asyncio.run(play())
-    assert not any(marker.is_doubtful for marker in markers.values())
     return messages

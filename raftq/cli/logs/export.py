@@ -24,6 +24,10 @@ def export(
     since: spark_jobs.SinceOption = None,
     until: spark_jobs.UntilOption = None,
     allow_gaps: spark_jobs.AllowGapsOption = False,
+    physical: Annotated[
+        bool,
+        typer.Option("--physical", help="Also export what consumers were not given, with the column `kind`."),
+    ] = False,
     master: spark_jobs.MasterOption = spark_jobs.DEFAULT_MASTER,
     url: Annotated[
         str, typer.Option("--url", envvar="RAFTQ_URL", metavar="URL", help="The cluster, if no SOURCE is given.")
@@ -34,6 +38,7 @@ def export(
     """Export messages to Parquet, partitioned by queue and day, so that they outlive retention.
 
     Each run adds what is new, and an interrupted run can be repeated. Nothing is consumed.
+    Duplicates, cancelled messages and erased keys are left out.
     `raftq replay` and any Parquet reader can read the result. Needs the extra `spark`.
 
     ```
@@ -54,6 +59,7 @@ def export(
             since=since,
             until=until,
             allow_gaps=allow_gaps,
+            physical=physical,
             master=master,
             progress=spark_jobs.steps(progress),
         )

@@ -9,6 +9,7 @@ A recording is any input of an export or a replay: a cluster, its log files, an 
     recordings/        the inputs of export and replay
     live.py, writing/  `format("raftq")` with the option `servers`: the source and the sink
     stream_cursor.py   a stream's option `cursor`
+    delivery_options.py  fits priorities and due times to a queue, for the sink and a replay
     blocks.py          converts stored batches to Arrow and back
 
 Everything that runs in a task is plain Python and Arrow, and needs no JVM.

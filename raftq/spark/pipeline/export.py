@@ -7,6 +7,7 @@ backup or another export. Spark tasks write the files, and the driver then updat
 
 import fcntl
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import asdict, dataclass, field, replace
@@ -19,6 +20,7 @@ from pyspark.sql import SparkSession
 from raftq.base.env.lookups import entries
 from raftq.base.env.offload import offload
 from raftq.base.text.parsing import LOST_AND_FOUND
+from raftq.base.text.plurals import counted
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.absent import may_remove
 from raftq.copies.stores.opening import is_s3, open_s3
@@ -73,12 +75,14 @@ def export(
     since: Moment | None = None,
     until: Moment | None = None,
     allow_gaps: bool = False,
+    physical: bool = False,
     spark: SparkSession | None = None,
     master: str = spark_tasks.DEFAULT_MASTER,
     progress: spark_tasks.Progress = spark_tasks.no_progress,
 ) -> ExportReport:
     """Add the messages of `source` that the export in `to` does not hold yet.
 
+    Duplicates are left out, and so is what has been cancelled or erased by now.
     An error of one queue is raised after the others have been exported. A queue that is deleted
     meanwhile is only a warning, unless `queues` names it.
 
@@ -91,6 +95,7 @@ def export(
             1970, or a duration before now such as "24h".
         until: For a log archive, the log time before which the export ends.
         allow_gaps: Continue if unexported messages are gone, as by retention, or the source has lost exported ones.
+        physical: Also export the stored messages that consumers were not given, with the column `kind`.
         spark: The session to run on. Without one, a session is started and stopped.
         master: The Spark master of that session.
         progress: Called with a description, the work done and the total.
@@ -108,7 +113,13 @@ def export(
     destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else local_path(to)
     failures: Failures = {}
     span = TimeSpan.parse(since, until)
-    reopen = partial(open_recording, allow_gaps=allow_gaps, failures=failures, span=span, by_interval=True)
+
+    def reopen(origin: Source, names: Sequence[str]) -> Recording:
+        found = open_recording(origin, names, allow_gaps=allow_gaps, failures=failures, span=span, by_interval=True)
+        if physical and any(queue.unfiltered for queue in found.queues.values()):
+            raise InvalidArgument(f"{found.name} does not tell what each of its rows is; leave out --physical")
+        return found if physical else found.filtered()
+
     recording = reopen(source, queues)
     if queues and not recording.queues:
         _raise_first(failures, 0)
@@ -126,10 +137,11 @@ def export(
             warnings += check_continuity(executors, earlier, recording, failures)
             recording = _without_failed(recording, failures)
             progress("exporting", 0, None)
-            if not recording.is_ordered:  # A log archive, whose intervals are read in parallel.
+            if recording.is_ordered:
+                skipped = _export_in_order(executors, root, manifest, recording, failures, warnings.append)
+            else:  # A log archive, whose intervals are read in parallel.
                 warnings += older_messages(executors, manifest, recording)
-            write = _export_in_order if recording.is_ordered else export_intervals
-            skipped = write(executors, root, manifest, recording, failures)
+                skipped = export_intervals(executors, root, manifest, recording, failures)
         after = _partitions(root, recording)
         exported = len(recording.queues.keys() - failures.keys())
         warnings += _forget_deleted(root, manifest, queues, failures)
@@ -157,6 +169,7 @@ def _export_in_order(
     manifest: export_files.ExportManifest,
     recording: Recording,
     failures: Failures,
+    warn: Callable[[str], None],
 ) -> int:
     """Write the files, and update `manifest`, which the caller stores. Returns how many offsets were missing."""
     ends = {each.key: each.held.stop for each in _partitions(root, recording)}
@@ -171,12 +184,17 @@ def _export_in_order(
     first = {each.key: each.held.start for each in _partitions(root, recording)}
     for result in results:
         failures |= result.failures
-        for (name, partition), ranges in result.removed_since.items():
+        for (name, partition), ranges in result.left_out.items():
             manifest.queues[name].note_removed(partition, ranges)
         for (name, partition), end in result.positions.items():
             manifest.queues[name].offsets[partition] = (first.get((name, partition), end), end)
     for name in recording.queues.keys() - failures.keys():
         manifest.queues[name].is_unfinished = False
+    for name, count in sorted(sum((result.passed_over for result in results), Counter[str]()).items()):
+        warn(
+            f"queue {name!r} still has {counted(count, 'message', grouped=True)} from before the offsets where it is "
+            "complete and this export begins; to get those too, export to a new directory with --allow-gaps"
+        )
     return sum(result.skipped for result in results)
 
 
@@ -253,8 +271,7 @@ def _prepare(
 
     A recreated queue replaces its predecessor only if that has no files and the user has not `named` any queue.
     """
-    exists = export_files.has_manifest(root)
-    manifest = export_files.read_manifest(root) if exists else export_files.ExportManifest({})
+    manifest = _continued_manifest(root, is_physical=not recording.is_filtered)
     clusters = {_cluster_of(each.id) for each in manifest.queues.values()}
     for name, queue in recording.queues.items():
         new = export_files.ExportedQueue(queue.id, queue.partitions, queue.config)
@@ -281,14 +298,24 @@ def _prepare(
             with isolated(name, failures):  # It records the queue's error, and goes on.
                 export_files.refuse_unfinished(root, name, known)
         known.partitions = max(known.partitions, queue.partitions)
-        known.config, known.discarded = queue.config, dict(queue.discarded)
-        known.has_one_window = queue.has_one_window
-        for partition, record in queue.repeats.items():  # Which messages were duplicates.
-            known.repeats[partition] = record.merged(known.repeats.get(partition, record))
-        # The offsets that were removed by key, or skipped by a standby's promotion. They are no gap.
+        known.config = queue.config
+        if queue.unfiltered is not None:
+            known.unfiltered = queue.unfiltered.after(known.unfiltered)
+        # The offsets that are left out, or were skipped by a standby's promotion. They are no gap.
         for partition, absent in queue.absent.items():
             known.note_absent(partition, absent)
     export_files.write_manifest(root, manifest)
+    return manifest
+
+
+def _continued_manifest(root: Location, *, is_physical: bool) -> export_files.ExportManifest:
+    if not export_files.has_manifest(root):
+        return export_files.ExportManifest({}, is_physical=is_physical)
+    manifest = export_files.read_manifest(root)
+    if manifest.is_physical != is_physical:
+        made = "with" if manifest.is_physical else "without"
+        raise InvalidArgument(f"{root} was exported {made} --physical; go on {made} it, or export to a new directory")
+    export_files.end_unfiltered(root, manifest)
     return manifest
 
 
@@ -324,12 +351,14 @@ def _partitions(root: Location, recording: Recording) -> list[export_files.Expor
 
 
 class _ExportTaskResult(NamedTuple):
-    """Apart from `failures` and `files`, these are the attributes of the task's `RecordingCursor`."""
+    """The first three are the attributes of the task's `RecordingCursor`."""
 
     positions: dict[QueuePartition, int]
     skipped: int
+    passed_over: Counter[str]
     failures: Failures
-    removed_since: dict[QueuePartition, list[tuple[int, int]]]
+    left_out: dict[QueuePartition, list[tuple[int, int]]]
+    """The offsets that it left out, and that the manifest may not list."""
     files: dict[QueuePartition, set[range]]
     """The offsets of the files that it wrote, or took over from its failed attempts."""
 
@@ -343,23 +372,27 @@ async def _export(
     resume = {each.key: each.held.stop for each in exported}  # Where the export ends so far.
     ends = resume if ends is None else ends
     taken_over = {each.key: [part.offsets for part in _added(each, ends)] for each in exported}
-    interrupted = {key: found[-1] for key, found in taken_over.items() if key not in ends}
     files = {key: set(found) for key, found in taken_over.items()}
     async with recording.client() as client:
-        cursor = RecordingCursor(recording, client, resume, failures, skips_old_gaps=True, interrupted=interrupted)
+        cursor = RecordingCursor(recording, client, resume, failures, starts_complete=not recording.allow_gaps)
+
+        def writer_of(key: QueuePartition) -> export_files.PartWriter:
+            kinds = None if recording.is_filtered else cursor.kinds_in(key)
+            return export_files.PartWriter(root, key, partial(cursor.is_removed, key), kinds)
+
         for each in exported:
             name, _ = each.key
             if client is not None and may_remove(recording.queues[name].config):
                 with isolated(name, failures):
                     cursor.removed_since[each.key] = await _forgotten(client, each, queues[name])
+            elif recording.kinds_in(each.key).columns:
+                cursor.hidden[each.key] = await _forgotten(None, each, queues[name])
             position = ends.get(each.key, 0)
             for offsets in taken_over[each.key]:
                 cursor.count_skipped(each.key, range(position, offsets.start))
                 position = offsets.stop
         for split in recording.splits:
-            writers = {
-                key: export_files.PartWriter(root, key, partial(cursor.is_removed, key)) for key in split.offsets
-            }
+            writers = {key: writer_of(key) for key in split.offsets}
             try:
                 async with aclosing(cursor.read(split)) as windows:
                     async for window in windows:
@@ -372,13 +405,14 @@ async def _export(
             finally:
                 for writer in writers.values():
                     writer.discard()
-    return _ExportTaskResult(cursor.positions, cursor.skipped, failures, cursor.removed_since, files)
+    left_out = {key: cursor.removed_since.get(key, []) + cursor.hidden.get(key, []) for key in cursor.positions}
+    return _ExportTaskResult(cursor.positions, cursor.skipped, cursor.passed_over, failures, left_out, files)
 
 
 async def _forgotten(
-    client: PartitionClient, exported: export_files.ExportedPartition, queue: export_files.ExportedQueue
+    client: PartitionClient | None, exported: export_files.ExportedPartition, queue: export_files.ExportedQueue
 ) -> list[tuple[int, int]]:
-    """Return the offsets, removed by key, that a failed attempt left out and that the manifest does not list.
+    """Return the offsets that a failed attempt left out and that the manifest does not list.
 
     They would pass for a gap. A file has no real gap inside it, and the cluster is asked about those between files.
     """
@@ -389,9 +423,9 @@ async def _forgotten(
     for part in exported.parts:
         if part.stop <= position:
             continue
-        between = range(position, part.start)
-        removed = await client.removed(await client.queue_info(name), partition, between)
-        holes += [range(*each) for each in removed.covered(position, part.start)]
+        if client is not None:
+            removed = await client.removed(await client.queue_info(name), partition, range(position, part.start))
+            holes += [range(*each) for each in removed.covered(position, part.start)]
         holes += await _call(part.path, export_files.holes_in, part)
         position = part.stop
     return [(each.start, each.stop) for hole in holes for each in known.around(hole)]

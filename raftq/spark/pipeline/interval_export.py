@@ -13,16 +13,19 @@ Rules:
    holes would stay unnoticed.
 """
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple
 
-from raftq.broker.queue.structures.ranges import union
+import pyarrow as pa
+
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.client.reading.absent import OffsetSet
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings import export_files
+from raftq.spark.pipeline.recordings import export_files, given
 from raftq.spark.pipeline.recordings.export_files import ExportedQueue, ExportManifest, Location
 from raftq.spark.pipeline.recordings.recording import (
     GAP_ADVICE,
@@ -33,6 +36,7 @@ from raftq.spark.pipeline.recordings.recording import (
     isolated,
 )
 from raftq.spark.tasks import TaskRunner
+from raftq.spark.view.kinds import PartitionKinds
 
 
 class _IntervalTask(NamedTuple):
@@ -40,10 +44,15 @@ class _IntervalTask(NamedTuple):
     excluded: Mapping[QueuePartition, OffsetSet]
     """The offsets that are not to be written."""
     removed: Mapping[QueuePartition, OffsetSet]
-    """Those of them that were removed by key, across which a file continues."""
+    """Those of them that are left out, across which a file continues."""
+    kinds: Mapping[QueuePartition, PartitionKinds]
+    is_filtered: bool
 
-    def is_removed(self, key: QueuePartition, offsets: range) -> bool:
-        return bool(offsets) and not any(self.removed[key].around(offsets))
+
+class _IntervalResult(NamedTuple):
+    failures: Failures
+    hidden: Mapping[QueuePartition, RangeSet]
+    """The offsets that it left out for their content."""
 
 
 def export_intervals(
@@ -57,12 +66,19 @@ def export_intervals(
     tasks = []
     for split in recording.splits:
         keys = [key for key in split.offsets if key in excluded]
-        if any(_may_have_new(split.offsets[key], excluded[key]) for key in keys):
+        if any(_is_unread(split.offsets[key], key, excluded[key], manifest, recording) for key in keys):
             removed = {(name, number): manifest.queues[name].absent_in(number).removed for name, number in keys}
-            tasks.append(_IntervalTask(split, {key: excluded[key] for key in keys}, removed))
-    for failed in executors.map(partial(_export_interval, root), tasks):
-        for name, error in failed.items():
+            kinds = {key: recording.kinds_in(key) for key in keys}
+            own = {key: excluded[key] for key in keys}
+            tasks.append(_IntervalTask(split, own, removed, kinds, recording.is_filtered))
+    hidden = defaultdict[QueuePartition, list[tuple[int, int]]](list)
+    for result in executors.map(partial(_export_interval, root), tasks):
+        for name, error in result.failures.items():
             failures.setdefault(name, error)
+        for key, ranges in result.hidden.items():
+            hidden[key] += ranges
+    for (name, number), found in hidden.items():
+        manifest.queues[name].note_removed(number, found)
     missing = 0
     for name in recording.queues.keys() - failures.keys():
         with isolated(name, failures):
@@ -125,30 +141,54 @@ def _begin(root: Location, name: str, queue: ExportedQueue) -> dict[QueuePartiti
     return {(name, number): OffsetSet(list(union(pairs))) for number, pairs in ranges.items()}
 
 
-def _may_have_new(offsets: range | None, excluded: OffsetSet) -> bool:
-    return offsets is None or any(excluded.around(offsets))
+def _is_unread(
+    offsets: range | None, key: QueuePartition, excluded: OffsetSet, manifest: ExportManifest, recording: Recording
+) -> bool:
+    """Whether an interval may have messages to write, or to leave out for their content, which only a read shows."""
+    if offsets is None or any(excluded.around(offsets)):
+        return True
+    name, number = key
+    _, end = manifest.queues[name].offsets.get(number, (0, 0))
+    return offsets.stop > end and bool(recording.kinds_in(key).columns)
 
 
-async def _export_interval(root: Location, task: _IntervalTask) -> Failures:
-    """Write one interval's files, and return its queues' errors. A repeated attempt writes the same files again."""
+async def _export_interval(root: Location, task: _IntervalTask) -> _IntervalResult:
+    """Write one interval's files. A repeated attempt writes the same files again."""
     if not export_files.has_manifest(root):
         raise InvalidArgument(f"an executor cannot see {root}; export to a shared file system")
-    writers = {key: export_files.PartWriter(root, key, partial(task.is_removed, key)) for key in task.excluded}
+    hidden = {key: RangeSet() for key in task.excluded}
+
+    def is_left_out(key: QueuePartition, offsets: range) -> bool:
+        unlisted = task.removed[key].around(offsets)
+        return bool(offsets) and not any(any(hidden[key].missing(part.start, part.stop)) for part in unlisted)
+
+    def wanted_in(key: QueuePartition, block: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        by_content = given.hidden_by_content(block, task.kinds[key]) if task.is_filtered else OffsetSet()
+        for part in by_content.ranges:
+            hidden[key].include(*part)
+        for new in task.excluded[key].around(blocks.offsets_of(block)):
+            for wanted in by_content.around(new):
+                yield blocks.trim(block, wanted)
+
+    writers = {
+        key: export_files.PartWriter(root, key, partial(is_left_out, key), None if task.is_filtered else kinds)
+        for key, kinds in task.kinds.items()
+    }
     try:
         async with aclosing(task.split.read(None, {})) as windows:
             async for window in windows:
                 for key, writer in writers.items():
                     for block in window.get(key, ()):
-                        for wanted in task.excluded[key].around(blocks.offsets_of(block)):
-                            writer.write(blocks.trim(block, wanted))
+                        for wanted in wanted_in(key, block):
+                            writer.write(wanted)
         for writer in writers.values():
             writer.close()
     except Corrupted as error:
-        return {name: error for name, _partition in writers}
+        return _IntervalResult({name: error for name, _partition in writers}, hidden)
     finally:
         for writer in writers.values():
             writer.discard()
-    return {}
+    return _IntervalResult({}, hidden)
 
 
 def _finish(root: Location, name: str, queue: ExportedQueue, *, allow_gaps: bool) -> int:

@@ -118,6 +118,8 @@ def replay(
 ) -> ReplayReport:
     """Publish the messages of `source` to a cluster, creating the queues that it lacks.
 
+    Duplicates are left out, and so is what has been cancelled or erased by now.
+
     Args:
         source: A cluster's URL or `Connection`, data directories, a backup, a log archive, or an export.
         to: The target cluster's URL or `Connection`.
@@ -182,10 +184,10 @@ def replay(
 def _replay(source: Source, queues: Sequence[str], settings: _ReplaySettings, *, allow_gaps: bool) -> ReplayReport:
     if not settings.slots.amounts:
         recording = open_recording(source, queues, allow_gaps=allow_gaps, span=settings.span)
-        return _replay_messages(recording, settings)
+        return _replay_messages(recording.filtered(), settings)
     queues = queues or settings.slots.queues
     with recorded.open_logs(source, queues, allow_gaps=allow_gaps, span=settings.span) as recording:
-        return _replay_with_consumers(source, recording, settings)
+        return _replay_with_consumers(source, recording.filtered(), settings)
 
 
 def _connection(to: str | Connection) -> Connection:
@@ -278,7 +280,7 @@ def _with_backlog(source: Source, recording: Recording, backlog: recorded.Earlie
     """The recording from the backlog's first message on. The tasks pass over the other early ones."""
     longer = span._replace(since=backlog.first_send_us)
     queues = list(recording.queues)
-    return open_recording(source, queues, allow_gaps=recording.allow_gaps, span=longer)
+    return open_recording(source, queues, allow_gaps=recording.allow_gaps, span=longer).filtered()
 
 
 def _play_consumers(
@@ -534,14 +536,12 @@ def _verify(
         for each in played:
             expected |= each.expected.get((name, partition), {})
         offsets = range(before[name, partition], end)
-        # The duplicates that the target should have discarded.
-        repeats = sum(each.repeats[name, partition] for each in played)
         outcomes = None
         if name not in consumed:
             filtered = Counter[str]()
             for each in played:
                 filtered.update(each.filtered.get((name, partition), {}))
-            outcomes = SubscriptionOutcomes(counts_before[name, partition], counts[name, partition], repeats, filtered)
+            outcomes = SubscriptionOutcomes(counts_before[name, partition], counts[name, partition], filtered)
         checks.append(TargetCheck(target.queues[name], partition, offsets, expected, outcomes))
     count = min(executors.slots, len(checks))
     shares = [checks[at::count] for at in range(count)]

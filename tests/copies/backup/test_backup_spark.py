@@ -328,8 +328,7 @@ def test_a_backup_is_a_source_of_exports_and_replays(backups):
     assert asyncio.run(recorded_bodies(recording, {("orders", 0): 12})) == ORDERS[12:]
     earlier = backup_at([backups.path], backups.repository.backups()[0])
     assert asyncio.run(recorded_bodies(open_recording(earlier, ["orders"]), {})) == ORDERS[:10]
-    record = open_recording(backups.path).queues["once"].repeats[0]
-    assert [record.is_repeat(offset) for offset in range(3)] == [False, True, None]
+    assert list(open_recording(backups.path).filtered().absent_in(("once", 0)).around(range(2))) == [range(1)]
 
 
 def test_spark_reads_and_audits_a_backup(backups, spark):

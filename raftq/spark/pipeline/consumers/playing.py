@@ -30,7 +30,7 @@ from raftq.client.message import Message
 from raftq.errors import InvalidArgument
 from raftq.spark.client import PipelineClient, producer_id
 from raftq.spark.headers import addressees
-from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline import blocks, delivery_options
 from raftq.spark.pipeline.consumers.figures import SubscriptionTally
 from raftq.spark.pipeline.consumers.origins import MessageOrigins, SentMessage
 from raftq.spark.pipeline.consumers.scripts import RecordedAttempt, ScriptStep, due_from, own_delay, scaled, script_of
@@ -39,7 +39,6 @@ from raftq.spark.pipeline.consumers.slots import ConsumerSlots, ScriptedMessage
 from raftq.spark.pipeline.measurements import LatencyHistogram, SubscriptionReport
 from raftq.spark.pipeline.recordings.recording import Recording
 from raftq.spark.pipeline.replaying import player
-from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT
 from raftq.spark.pipeline.replaying.player import PublishResults, ReplaySchedule, ReplayTarget
 from raftq.spark.pipeline.replaying.publish_listener import NumberedMessage, ReplayFlow
 from raftq.spark.pipeline.replaying.wanted import SubscriptionFilters
@@ -220,18 +219,16 @@ class PlayedConsumers:
         """Note the origins of the rows, and return their delays as the column `due` of a batch."""
         # A flow is the messages from one source partition to one target partition, numbered by their producer.
         if not self._by_queue[first.flow.queue]:
-            return None
+            return delivery_options.columns_of(rows).due
         self._is_resumed |= is_stored
         offsets = blocks.to_list(rows["offset"])
-        repeats = blocks.to_list(rows[IS_REPEAT])  # Duplicates, which no consumer gets.
         uninterested = self._uninterested(first.flow.queue, rows)
         # `divide` has kept the backlog's rows apart from the others.
         is_backlog = bool(self._is_earlier(rows).any())
         lead_us = self._micros_until_start() if is_backlog else None
         add = partial(self._add, first.flow, is_stored=is_stored, lead_us=lead_us)
         messages = [
-            SentMessage(offset, 0 if is_repeat else add(offset, names))
-            for offset, is_repeat, names in zip(offsets, repeats, uninterested, strict=True)
+            SentMessage(offset, add(offset, names)) for offset, names in zip(offsets, uninterested, strict=True)
         ]
         self._origins.note_sent(first, messages)
         self._noted.set()

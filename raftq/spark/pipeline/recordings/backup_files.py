@@ -14,7 +14,6 @@ from raftq.errors import Corrupted
 from raftq.spark.backups import shares
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings import duplicate_records
 from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording, Window, select
 from raftq.spark.view.states import kinds_in_backup, saved_offsets
 
@@ -72,14 +71,13 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
     by_name = {each.name: each for each in manifest.queues}
     queues, splits = {}, []
     for name in select(by_name, wanted, where):
-        queue, repeats, absent, kinds = by_name[name], {}, {}, {}
+        queue, absent, kinds = by_name[name], {}, {}
         for place, saved in shares.partitions_of([queue]):
             try:
                 state = shares.read_state(repository, place, saved.state)
                 own = shares.absent_offsets(repository, place, state, saved.pieces)
             except Corrupted as error:
                 raise shares.damaged(manifest.name, place, error) from error
-            repeats[place.partition] = duplicate_records.read_partition(state)
             absent[place.partition] = own
             kinds[place.partition] = kinds_in_backup(state, saved_offsets(saved.pieces), own.skipped)
             splits.append(_BackupSplit(location, place, saved.pieces, start=own.known_from))
@@ -87,9 +85,7 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
             f"{manifest.cluster}/{queue.id}",
             len(queue.partitions),
             queue.config,
-            {},
-            repeats,
             absent=absent,
             kinds=kinds,
         )
-    return Recording(where, queues, splits, has_deliveries=False, is_secured=manifest.is_secured)
+    return Recording(where, queues, splits, has_deliveries=False, is_secured=manifest.is_secured, has_settled=False)

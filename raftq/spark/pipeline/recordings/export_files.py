@@ -1,12 +1,12 @@
 """Writes and reads the files of `raftq export`, locally or in S3. An export can be the input of a replay too.
 
     _raftq_export.json                                              queues, and the offsets exported
-    queue_name=orders/date=2030-12-24/part-3-<first>-<end>.parquet  consecutive messages of partition 3
+    queue_name=orders/date=2030-12-24/part-3-<first>-<end>.parquet  messages of partition 3, in order
 
 `date` is the UTC day of the log time. A file gets its name only when it is complete and synced, in
 offset order, so the names tell where an interrupted export continues. The manifest is updated last;
 it tells that files are missing. An export from a log archive has other rules: see `interval_export`.
-A file continues across offsets that `keep_last` or `delete_key` removed, which the manifest lists.
+A file continues across the offsets that are left out, such as those of duplicates, which the manifest lists.
 For S3, a file is written to an unnamed local one and then uploaded.
 """
 
@@ -30,7 +30,7 @@ import pyarrow.parquet as pq
 from raftq.base.env.lookups import entries, is_present
 from raftq.base.env.syncing import sync_path
 from raftq.base.jumps import NO_JUMPS, Jumps
-from raftq.base.limits import MAX_PARTITIONS, MIB, SECOND
+from raftq.base.limits import MAX_PARTITIONS, MIB, OFFSET_MAX, SECOND
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.broker.queue.config import check_queue_name
 from raftq.client.partitions import PartitionClient
@@ -38,7 +38,6 @@ from raftq.client.reading.absent import AbsentOffsets, OffsetSet, united
 from raftq.errors import Corrupted, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.spark.headers import HEADERS, header_maps
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
 from raftq.spark.pipeline.recordings.recording import (
     GAP_ADVICE,
     QueuePartition,
@@ -48,6 +47,8 @@ from raftq.spark.pipeline.recordings.recording import (
     select,
 )
 from raftq.spark.pipeline.recordings.s3_files import S3Path
+from raftq.spark.pipeline.recordings.unfiltered import Unfiltered
+from raftq.spark.view.kinds import PartitionKinds
 
 Location = Path | S3Path
 
@@ -56,40 +57,36 @@ FILE_BYTES: Final = 256 * MIB
 ROW_GROUP_BYTES: Final = 4 * MIB
 """Both before compression. A reader or writer holds one row group for each partition."""
 
-_FORMAT: Final = 1
-_UNFINISHED_FORMAT: Final = 2
-"""The format while a queue `is_unfinished`. A release that ignores that mark then refuses the export."""
-_SPARSE_FORMAT: Final = 3
-"""The format once a queue has `removed` offsets. A release that ignores them would report damage."""
+_FORMAT: Final = 4
+_UNFILTERED_FORMATS: Final = (1, 2, 3)
+"""Those of releases before 0.10.0, which exported every stored message."""
 _BLOCKS_MAX: Final = 1_000
 _DAY_US: Final = 86_400 * SECOND
 _NAME: Final = re.compile(r"part-(\d+)-(\d+)-(\d+)\.parquet")
 _UNFINISHED: Final = ".raftq-unfinished-"
 _SCHEMA: Final = pa.schema([("partition", pa.int64()), *blocks.BLOCK, ("headers", HEADERS)])
+_PHYSICAL_SCHEMA: Final = _SCHEMA.append(pa.field("kind", pa.string()))
 
 
 class ExportedQueue(msgspec.Struct):
     """A queue in the manifest. `offsets` has the first exported offset and the end, by partition.
 
-    The other fields are those of `RecordedQueue`, as of the last run. `repeats` and `skipped` cover all runs.
+    The other fields are those of `RecordedQueue`, as of the last run. `skipped` covers all runs.
     """
 
     id: str
     partitions: Annotated[int, msgspec.Meta(ge=1, le=MAX_PARTITIONS)]
     config: dict[str, Any]
     offsets: dict[int, tuple[int, int]] = {}
-    discarded: dict[int, tuple[int, int]] = {}
-    repeats: dict[int, DuplicateRecord] = {}
-    has_one_window: bool = False
-    """Whether `dedup_window` never changed. With the two fields above, it lets a replay tell duplicates."""
     skipped: dict[int, list[tuple[int, int]]] = {}
     """The offsets that the promotion of a standby queue has left out. They are no gap."""
     is_unfinished: bool = False
     """Whether the files beyond `offsets` may have holes; see `interval_export`."""
     removed: dict[int, list[tuple[int, int]]] = {}
-    """The offsets that `keep_last` or `delete_key` had removed before they could be exported, and jumps."""
+    """The offsets of jumps, duplicates, and what was cancelled or removed by key before it could be exported."""
     jumps: dict[int, list[tuple[int, int]]] = {}
     """The source's jumps as of the last run. The files have messages inside one only if that loss was accepted."""
+    unfiltered: Unfiltered | None = None
 
     def note_removed(self, partition: int, ranges: Iterable[tuple[int, int]]) -> None:
         """Record those of the removed ranges that are beyond `offsets`. What is exported stays."""
@@ -121,15 +118,26 @@ class ExportManifest(msgspec.Struct):
 
     queues: dict[str, ExportedQueue]
     format: int = _FORMAT
+    is_physical: bool = False
+    """Whether the files also have what consumers were not given, and the column `kind`."""
+
+
+class _UnfilteredManifest(msgspec.Struct):
+    """What only the earlier formats have."""
+
+    queues: dict[str, Unfiltered]
 
 
 def read_manifest(root: Location) -> ExportManifest:
     """Read and validate an export's manifest. Raises: Corrupted, UnsupportedVersion, InvalidQueueName."""
+    data = (root / MANIFEST).read_bytes()
     try:
-        manifest = msgspec.json.decode((root / MANIFEST).read_bytes(), type=ExportManifest)
+        manifest = msgspec.json.decode(data, type=ExportManifest)
+        if manifest.format in _UNFILTERED_FORMATS:
+            _add_unfiltered(manifest, msgspec.json.decode(data, type=_UnfilteredManifest))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise Corrupted(f"{root / MANIFEST} cannot be read: {error}") from error
-    if manifest.format not in {_FORMAT, _UNFINISHED_FORMAT, _SPARSE_FORMAT}:
+    if manifest.format not in {_FORMAT, *_UNFILTERED_FORMATS}:
         raise UnsupportedVersion(f"{root} has export format {manifest.format}; upgrade raftq")
     for name in manifest.queues:
         if name not in SYSTEM_QUEUES:
@@ -137,11 +145,23 @@ def read_manifest(root: Location) -> ExportManifest:
     return manifest
 
 
+def _add_unfiltered(manifest: ExportManifest, earlier: _UnfilteredManifest) -> None:
+    for name, queue in manifest.queues.items():
+        queue.unfiltered = earlier.queues[name]
+        queue.unfiltered.dedup_window_us = queue.config.get("dedup_window_us", 0)
+        queue.unfiltered.ends = dict.fromkeys(range(queue.partitions), OFFSET_MAX)
+
+
+def end_unfiltered(root: Location, manifest: ExportManifest) -> None:
+    """Note where an earlier release has stopped, which only the files tell after an interrupted run."""
+    for name, queue in manifest.queues.items():
+        if queue.unfiltered is not None:
+            stops = {each.key[1]: each.held.stop for each in exported_partitions(root, name, queue)}
+            queue.unfiltered.ends = {n: min(end, stops.get(n, 0)) for n, end in queue.unfiltered.ends.items()}
+
+
 def write_manifest(root: Location, manifest: ExportManifest) -> None:
-    is_unfinished = any(queue.is_unfinished for queue in manifest.queues.values())
-    manifest.format = _UNFINISHED_FORMAT if is_unfinished else _FORMAT
-    if any(queue.removed for queue in manifest.queues.values()):
-        manifest.format = _SPARSE_FORMAT
+    manifest.format = _FORMAT
     data = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
     if isinstance(root, S3Path):
         (root / MANIFEST).upload(data)
@@ -305,9 +325,14 @@ def refuse_unfinished(root: Location, name: str, queue: ExportedQueue) -> None:
 def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> Recording:
     """Open an export as the input of a replay or of another export.
 
-    Raises: OffsetOutOfRange if a file is missing, QueueNotFound, Corrupted, UnsupportedVersion.
+    Raises: OffsetOutOfRange if a file is missing, InvalidArgument, QueueNotFound, Corrupted, UnsupportedVersion.
     """
     manifest, queues, splits = read_manifest(root), {}, []
+    if manifest.is_physical:
+        raise InvalidArgument(
+            f"{root} is a physical export, with rows that consumers were not given; use one made without --physical"
+        )
+    end_unfiltered(root, manifest)
     for name in select(manifest.queues, wanted, str(root)):
         queue = manifest.queues[name]
         if not allow_gaps:
@@ -316,10 +341,8 @@ def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> R
             queue.id,
             queue.partitions,
             queue.config,
-            queue.discarded,
-            queue.repeats,
-            queue.has_one_window,
-            {number: queue.absent_in(number) for number in (*queue.skipped, *queue.removed, *queue.jumps)},
+            absent={number: queue.absent_in(number) for number in (*queue.skipped, *queue.removed, *queue.jumps)},
+            unfiltered=queue.unfiltered,
         )
         splits += exported_partitions(root, name, queue)
     recording = Recording(str(root), queues, splits, has_deliveries=False)
@@ -337,12 +360,18 @@ class PartWriter:
     """Appends the blocks of one partition. A new day, a gap or `FILE_BYTES` starts a new file.
 
     `is_removed` tells the ranges of offsets that are no gap. A log with `keep_last` would otherwise get a
-    file for each message.
+    file for each message. With `kinds`, the files are physical.
     """
 
     def __init__(
-        self, root: Location, key: QueuePartition, is_removed: Callable[[range], bool] = lambda _offsets: False
+        self,
+        root: Location,
+        key: QueuePartition,
+        is_removed: Callable[[range], bool] = lambda _offsets: False,
+        kinds: PartitionKinds | None = None,
     ) -> None:
+        self._kinds = kinds
+        self._schema = _SCHEMA if kinds is None else _PHYSICAL_SCHEMA
         self.finished: list[range] = []
         """The offsets of each file that it has finished."""
         self._is_removed = is_removed
@@ -383,20 +412,22 @@ class PartWriter:
             )
             self._file = self._file or pq.ParquetWriter(
                 self._temporary,
-                _SCHEMA,
+                self._schema,
                 compression="zstd",
                 write_page_checksum=True,
                 write_statistics=["partition", "offset", "timestamp", "log_time"],
             )
             # A log with `keep_last` can have a block for each message, so they are joined first.
             joined = pa.Table.from_batches(self._buffer).combine_chunks().to_batches()
-            self._file.write_table(pa.Table.from_batches(map(self._rows_of, joined), _SCHEMA))
+            self._file.write_table(pa.Table.from_batches(map(self._rows_of, joined), self._schema))
             self._buffer, self._buffered = [], 0
 
     def _rows_of(self, block: pa.RecordBatch) -> pa.RecordBatch:
         partition = pa.repeat(self._partition, len(block))
         columns = [partition, *block.columns, header_maps(block["raw_headers"])]
-        return pa.record_batch(columns, schema=_SCHEMA)
+        if self._kinds is not None:
+            columns.append(self._kinds.kinds(block))
+        return pa.record_batch(columns, schema=self._schema)
 
     def close(self) -> None:
         """Finish the current file, if there is one."""

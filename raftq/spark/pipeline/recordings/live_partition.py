@@ -66,7 +66,7 @@ class LivePartition(NamedTuple):
         # With `keep_last`, the superseded offsets may have expired, or a failed task may have passed them.
         if not (removed_since or self.queue.config.get("keep_last")):
             return
-        # The recording has no records of later duplicates, so a replay would take them for new values.
+        # The recording's kinds do not cover these messages.
         view = ClusterView(client.reads(self.queue), self.partition)
         rest = await client.catch_up(self.queue, self.partition, max(start, self.held.stop), narrow=view.narrow)
         async with aclosing(rest):

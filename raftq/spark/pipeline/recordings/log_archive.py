@@ -19,7 +19,6 @@ from raftq.spark.archived_logs.copies import imports_in
 from raftq.spark.archived_logs.parts import PartKey, with_indexed_offsets
 from raftq.spark.archived_logs.selection import ArchivedLogs, ArchiveGap
 from raftq.spark.archived_logs.source import ArchiveSource
-from raftq.spark.pipeline.recordings.archived_duplicates import read_duplicate_records
 from raftq.spark.pipeline.recordings.log_files import (
     GroupSplit,
     SplitPart,
@@ -58,14 +57,13 @@ def open_log_archive(
         gaps = []
     # The copy that a partition's move to another group has made can then replace a missing original.
     logs.leave_out(missing.keys())
-    records = read_duplicate_records(logs, source.parts_with_batches, names.keys())
     cluster = logs.contents.origin.owner
     absent = dict(source.copies.absent)
     for key, jumped in source.jumps(names.keys()).items():
         absent[key] = jumped | absent.get(key, NOTHING_ABSENT)
     damage: list[Corrupted] = []
     kinds = kinds_in_archive(source, damage.append if allow_gaps else fail)
-    queues = recorded_queues(logs.catalog, cluster, names, records, absent, kinds)
+    queues = recorded_queues(logs.catalog, cluster, names, absent, kinds)
     unbounded = _interval_splits(source, names) if by_interval else group_splits(source, names, queues)
     splits = [split._replace(span=span) for split in unbounded]
     lacking = [*(gap.text for gap in gaps), *map(str, damage), *_describe_namesakes(logs.catalog, names, span)]

@@ -34,14 +34,12 @@ from raftq.spark.logs.plan import (
     SegmentChunk,
     catalog_of,
     distinct_kept,
-    most_recent,
     plan_nodes,
 )
 from raftq.spark.logs.rows import batch_rows, entry_rows
 from raftq.spark.logs.skipped import AbsentInLogs
 from raftq.spark.logs.source import LogSource
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord, read_replica
 from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording, Window, select
 from raftq.spark.time_span import ALL_TIME, TimeSpan
 from raftq.spark.view.directories import kinds_in_directories
@@ -278,20 +276,16 @@ def recorded_queues(
     catalog: Catalog,
     cluster: str,
     names: Mapping[int, str],
-    records: Mapping[tuple[int, int], DuplicateRecord],
     absent: AbsentInLogs,
     kinds: QueueKinds,
 ) -> dict[str, RecordedQueue]:
     queues = {}
     for queue_id, name in names.items():
         queue = catalog.queues[queue_id]
-        partitions = range(len(queue.groups))
         queues[name] = RecordedQueue(
             id=f"{cluster}/{queue_id}",
-            partitions=len(partitions),
+            partitions=len(queue.groups),
             config=queue.config,
-            repeats={n: records[queue_id, n] for n in partitions if (queue_id, n) in records},
-            has_one_window=queue.version == 1,  # Its `dedup_window` has never changed.
             absent=of_queue(absent, queue_id),
             kinds=kinds_of_queue(kinds, queue_id),
         )
@@ -323,16 +317,10 @@ def recording_of(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) 
     absent = dict(source.copies.absent)
     for key, removed in find_absent(source.planned, catalog, names).items():
         absent[key] = removed | absent.get(key, NOTHING_ABSENT)
-    records = {}
-    records_in = cache(lambda group: read_replica(most_recent(source.groups[group])))
-    for queue in (catalog.queues[queue_id] for queue_id in names):
-        for partition, group in enumerate(queue.groups):
-            if group not in source.groups:
-                raise InvalidArgument(f"no replica of group {group} was found; name every data directory")
-            # If its options never changed, `dedup_window` tells the duplicates. Otherwise the records must.
-            if queue.version != 1 and (record := records_in(group).get((queue.queue, partition))):
-                records[int(queue.queue), partition] = record
-    queues = recorded_queues(catalog, f"{cluster:032x}", names, records, absent, kinds_in_directories(source))
+    for group in (group for queue_id in names for group in catalog.queues[queue_id].groups):
+        if group not in source.groups:
+            raise InvalidArgument(f"no replica of group {group} was found; name every data directory")
+    queues = recorded_queues(catalog, f"{cluster:032x}", names, absent, kinds_in_directories(source))
     kept = list(distinct_kept(source.planned))
     splits = [_with_kept(split, kept) for split in group_splits(source, names, queues)]
     namesakes = [text for text, _deleted_at in earlier_namesakes(catalog, names, ALL_TIME)]

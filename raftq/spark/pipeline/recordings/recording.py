@@ -4,6 +4,7 @@ A recording has queues, and input splits: sets of partitions that one Spark task
 one. A task reads through a `RecordingCursor`, which gives each message once and notices missing offsets.
 """
 
+from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -13,12 +14,13 @@ import pyarrow as pa
 
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.client.partitions import PartitionClient
-from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet
+from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet, united
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
 from raftq.spark.connection import Connection
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings.duplicate_records import DuplicateRecord
+from raftq.spark.pipeline.recordings import given
 from raftq.spark.pipeline.recordings.live_partition import LivePartition
+from raftq.spark.pipeline.recordings.unfiltered import Unfiltered
 from raftq.spark.view.kinds import ALL_MESSAGES, PartitionKinds
 
 QueuePartition = tuple[str, int]
@@ -46,9 +48,6 @@ def isolated(name: str, failures: Failures | None) -> Iterator[None]:
 class RecordedQueue(NamedTuple):
     """A queue of a recording. `id` names the cluster and the queue; `config` is as the metadata stores it.
 
-    `discarded` has, by partition, an offset and the most messages from there on that the queue has
-    discarded, for any reason. It is known only for some sources, and so are each partition's
-    duplicates (`repeats`). `has_one_window` means that the queue's `dedup_window` has never changed.
     `absent` has, by partition, the offsets that readers leave out. They are not missing if a split lacks them,
     and not read if it has them: an old value may be stored for longer than a newer one of its key.
     """
@@ -56,12 +55,11 @@ class RecordedQueue(NamedTuple):
     id: str
     partitions: int
     config: dict[str, Any]
-    discarded: Mapping[int, tuple[int, int]] = {}
-    repeats: Mapping[int, DuplicateRecord] = {}
-    has_one_window: bool = False
     absent: Mapping[int, AbsentOffsets] = {}
     kinds: Mapping[int, PartitionKinds] = {}
     """By partition, what each stored message is."""
+    unfiltered: Unfiltered | None = None
+    """What an earlier release has exported, which `kinds` does not cover."""
 
 
 class InputSplit(Protocol):
@@ -96,6 +94,18 @@ class Recording:
     """Whether its source also records what consumers did, as a log does and a copy of messages does not."""
     is_secured: bool = False
     """Whether it is known to be from a cluster with users, as a live cluster or a backup tells."""
+    has_settled: bool = True
+    """False for a backup, which leaves out settled messages. Its holes do not tell where it is complete."""
+    is_filtered: bool = False
+    """Whether a read leaves out what consumers were not given; see `filtered`."""
+
+    def filtered(self) -> "Recording":
+        """The recording without duplicates, and without cancelled and erased messages."""
+        queues = {}
+        for name, queue in self.queues.items():
+            more = {n: given.with_left_out(self.absent_in((name, n)), kinds) for n, kinds in queue.kinds.items()}
+            queues[name] = queue._replace(absent={**queue.absent, **more})
+        return replace(self, queues=queues, is_filtered=True)
 
     @property
     def messages(self) -> int | None:
@@ -138,9 +148,8 @@ class RecordingCursor:
     A partition starts at its first retained message, or at its offset in `resume`. Offsets that are
     missing after that raise OffsetOutOfRange, unless the recording allows gaps. In a live cluster
     the first retained message is the first one that a read returns, since retention goes on.
-    With `failures`, an error ends only its own queue. With `skips_old_gaps`, a live partition that is
-    not resumed may have `blocks.OldGaps`. So may one in `interrupted`, which has the last consecutive offsets
-    of a first read that failed. Offsets that a standby queue's promotion skipped are neither read nor missing.
+    With `failures`, an error ends only its own queue. With `starts_complete`, a partition that is not resumed
+    starts where the source is complete. Offsets that a standby queue's promotion skipped are neither read nor missing.
     Those that `keep_last` or `delete_key` removed are not missing, even if that was after the opening.
     """
 
@@ -151,12 +160,10 @@ class RecordingCursor:
         resume: Mapping[QueuePartition, int] | None = None,
         failures: Failures | None = None,
         *,
-        skips_old_gaps: bool = False,
-        interrupted: Mapping[QueuePartition, range] | None = None,
+        starts_complete: bool = False,
     ) -> None:
         self._failures = failures
-        self._skips_old_gaps = skips_old_gaps
-        self._interrupted = interrupted or {}
+        self._starts_complete = starts_complete and recording.has_settled
         self.positions = dict(resume or {})
         self.skipped = 0
         """Offsets that the recording no longer has, before its start or in gaps."""
@@ -164,9 +171,15 @@ class RecordingCursor:
         """Partitions of a live cluster that lost messages after the recording was opened."""
         self.removed_since: dict[QueuePartition, list[tuple[int, int]]] = {}
         """The ranges that were left out because they were removed after the recording was opened."""
+        self.hidden: dict[QueuePartition, list[tuple[int, int]]] = {}
+        """The ranges that were left out for their content; see `given.hidden_by_content`."""
+        self.passed_over = Counter[str]()
+        """By queue, the messages that the source has from before the offset where it is complete."""
         self._opened: dict[QueuePartition, range] = {}
         self._allow_gaps = recording.allow_gaps
         self._absent_in = recording.absent_in
+        self._recorded_kinds_in = recording.kinds_in
+        self._is_filtered = recording.is_filtered
         self._is_live = recording.connection is not None
         self._client = client
 
@@ -180,28 +193,11 @@ class RecordingCursor:
         if all(map(self._has_failed, names)):
             return
         with isolated(min(names), self._failures if len(names) == 1 else None):
-            old_gaps = await self._old_gaps(known)
             async with aclosing(self._windows(split)) as windows:
                 async for window in windows:
-                    for key, gaps in old_gaps.items():
-                        [block] = window[key]
-                        await self._skip(key, gaps, blocks.offsets_of(block))
                     yield {key: list(self._unread(key, found)) for key, found in window.items()}
-            for key, gaps in old_gaps.items():
-                await self._skip(key, gaps, range(known[key].stop, known[key].stop))
         for key, offsets in known.items():
             self._advance(key, offsets.stop)
-
-    async def _old_gaps(self, known: Mapping[QueuePartition, range]) -> dict[QueuePartition, blocks.OldGaps]:
-        if (client := self._client) is None or not self._skips_old_gaps:
-            return {}
-        return {
-            key: blocks.OldGaps(
-                client, await client.queue_info(key[0]), key[1], offsets.stop, self._interrupted.get(key, range(0))
-            )
-            for key, offsets in known.items()
-            if offsets and (key not in self.positions or key in self._interrupted)
-        }
 
     def _windows(self, split: InputSplit) -> AsyncGenerator[Window]:
         resume = dict(self.positions)
@@ -214,38 +210,57 @@ class RecordingCursor:
 
     def _missing(self, key: QueuePartition, passed: range) -> list[range]:
         """The parts of offsets without messages that were neither absent at the opening nor removed since."""
-        expected = self._absent_in(key).around(passed)
-        return [gap for part in expected for gap in self._removed_since(key).around(part)]
+        expected = list(self._absent_in(key).around(passed))
+        for left_out in (self._removed_since(key), OffsetSet(self.hidden.get(key, ()))):
+            expected = [gap for part in expected for gap in left_out.around(part)]
+        return expected
 
     def count_skipped(self, key: QueuePartition, passed: range) -> None:
         """Count the missing ones among offsets that a failed attempt has passed over."""
         self.skipped += sum(map(len, self._missing(key, passed)))
 
     def is_removed(self, key: QueuePartition, offsets: range) -> bool:
-        """Whether these offsets, which precede the last window's, were left out because of a removal."""
+        """Whether these offsets, which precede the last window's, were left out on purpose."""
         is_only_skipped = not any(self._absent_in(key).skipped.around(offsets))
         return not is_only_skipped and not self._missing(key, offsets)
-
-    async def _skip(self, key: QueuePartition, gaps: blocks.OldGaps, offsets: range) -> None:
-        passed = range(self.positions.get(key, offsets.start), offsets.start)
-        if self.is_removed(key, passed):
-            offsets = range(passed.start, offsets.stop)  # `gaps` must not take them for a gap.
-        if not self._has_failed(key[0]) and await gaps.precedes(offsets):
-            self.skipped += sum(map(len, self._gaps(key, offsets.start)))
-            self.positions[key] = offsets.start
 
     def _has_failed(self, name: str) -> bool:
         return name in (self._failures or ())
 
     def _unread(self, key: QueuePartition, found: list[pa.RecordBatch]) -> Iterable[pa.RecordBatch]:
-        for block in found:
+        for block in self._readable(key, found):
             offsets = blocks.offsets_of(block)
             self._advance(key, offsets.start)
             if not self._has_failed(key[0]) and offsets.stop > self.positions[key]:
-                unread = range(self.positions[key], offsets.stop)
-                for part in self._absent_in(key).around(unread):
-                    yield block[part.start - offsets.start : part.stop - offsets.start]
+                hidden = self._hide(key, blocks.trim(block, unread := range(self.positions[key], offsets.stop)))
+                for present in self._absent_in(key).around(unread):
+                    for part in hidden.around(present):
+                        yield block[part.start - offsets.start : part.stop - offsets.start]
                 self.positions[key] = offsets.stop
+
+    def kinds_in(self, key: QueuePartition) -> PartitionKinds:
+        kinds = self._recorded_kinds_in(key)
+        # A cluster serves only committed messages, and a catch-up reads beyond the end that it had.
+        return replace(kinds, end=None) if self._is_live else kinds
+
+    def _readable(self, key: QueuePartition, found: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Drop the messages that are uncommitted or of unknown kind, and those before the start."""
+        kinds = self.kinds_in(key)
+        for stored in found:
+            for block in given.known_parts(stored, kinds, is_filtered=self._is_filtered):
+                is_cut = self._starts_complete and key not in self.positions
+                early = max(kinds.start - blocks.offsets_of(block).start, 0) if is_cut else 0
+                if early:
+                    self.passed_over[key[0]] += int(kinds.is_shown(block[:early]).sum())
+                if early < len(block):
+                    yield block[early:]
+
+    def _hide(self, key: QueuePartition, block: pa.RecordBatch) -> OffsetSet:
+        hidden = given.hidden_by_content(block, self.kinds_in(key)) if self._is_filtered else OffsetSet()
+        if hidden:
+            ranges = self.hidden.setdefault(key, [])
+            ranges[-1:] = united([*ranges[-1:], *hidden.ranges]).ranges
+        return hidden
 
     def _gaps(self, key: QueuePartition, offset: int) -> list[range]:
         """What is missing if the next message has this offset."""

@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftq.archive.repository import ArchiveRepository
-from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.task_groups import together
 from raftq.client.partitions import PartitionClient
@@ -19,7 +18,7 @@ from raftq.spark.backups.location import BackupLocation, find_backup
 from raftq.spark.connection import Connection
 from raftq.spark.logs.skipped import of_jumps
 from raftq.spark.opening import open_source
-from raftq.spark.pipeline.recordings import duplicate_records, export_files, log_files
+from raftq.spark.pipeline.recordings import export_files, log_files
 from raftq.spark.pipeline.recordings.backup_files import open_backup
 from raftq.spark.pipeline.recordings.live_partition import LivePartition
 from raftq.spark.pipeline.recordings.log_archive import open_log_archive
@@ -109,43 +108,14 @@ async def _open_cluster(
             bounds = await client.bounds(info)
             jumps = await together(client.jumps(info, at) for at in partitions)
             absent = [each | of_jumps(own) for each, own in zip(absent, jumps, strict=True)]
-            discarded = await _discarded(client, name, jumps) if info.config.get("dedup_window_us") else {}
             # These come last, so they cover the bounds.
             kinds = await together(kinds_in_cluster(client.reads(info), at) for at in partitions)
-            repeats = await duplicate_records.read_cluster(client, name, len(info.groups))
             queues[name] = RecordedQueue(
                 f"{cluster}/{info.id}",
                 len(info.groups),
                 dict(info.config),
-                discarded,
-                repeats,
                 absent={partition: each for partition, each in enumerate(absent) if each},
                 kinds=dict(enumerate(kinds)),
             )
             splits += [LivePartition(info, at, bounds[at], absent[at]) for at in partitions]
     return Recording(str(connection), queues, splits, connection, is_secured=await is_secured(client))
-
-
-async def _discarded(client: PartitionClient, name: str, jumps: Sequence[Jumps]) -> dict[int, tuple[int, int]]:
-    """By partition, where the oldest subscription starts and how many messages it has discarded.
-
-    A filtered subscription is left out, because its count says nothing about duplicates.
-    """
-
-    def start_of(partition: int, end: int, messages: int) -> int:
-        own = jumps[partition] if partition < len(jumps) else NO_JUMPS  # The queue may just have grown.
-        return own.advance(0, own.messages_between(0, end) - messages)
-
-    description = await client.describe_queue(name)
-    return {
-        each.partition: min(
-            (
-                start_of(each.partition, each.next_offset, one.depth + one.settled + one.dead + one.discarded),
-                one.discarded,
-            )
-            for subscription, one in each.subscriptions.items()
-            if subscription not in description.filters
-        )
-        for each in description.partitions
-        if each.subscriptions.keys() - description.filters.keys()
-    }

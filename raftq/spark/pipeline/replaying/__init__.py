@@ -2,7 +2,8 @@
 
 player.py         publishes on schedule and reads the target back, on an executor
 publish_listener.py  what the player tells the simulated consumers
-dedup_ids.py      makes the target discard the duplicates that the source discarded
+dedup_ids.py      keeps the target from taking a message for a duplicate
+fitting.py        keeps priorities and due times, or refuses the target
 time_order.py     sorts a partition into the source's delivery order
 wanted.py         which messages the filters of subscriptions want
 deliverable.py    checks that consumers can receive what was stored

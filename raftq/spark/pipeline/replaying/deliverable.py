@@ -2,8 +2,8 @@
 
 A queue can store a message and never deliver it: as a duplicate, or because its timestamp is too old, it has
 expired, or the queue is full. A subscription counts each of those as dead or discarded. If the counts grew only
-by the duplicates that the replay intended and by what filters do not want, nothing was lost. Otherwise the
-check looks for proof that the others were delivered first, or were not replayed messages.
+by what filters do not want, nothing was lost. Otherwise the check looks for proof that the others were delivered
+first, or were not replayed messages.
 """
 
 from collections import Counter
@@ -17,13 +17,12 @@ from raftq.spark.client import PipelineClient
 
 
 class SubscriptionOutcomes(NamedTuple):
-    """A target partition's subscriptions before and after a replay that sent `repeats` duplicates."""
+    """A target partition's subscriptions before and after a replay."""
 
     before: Mapping[str, SubscriptionCounts]
     after: Mapping[str, SubscriptionCounts]
-    repeats: int
     filtered: Mapping[str, int] = {}
-    """How many of the other messages each subscription does not want."""
+    """How many of the replayed messages each subscription does not want."""
 
 
 async def find_problem(
@@ -32,7 +31,7 @@ async def find_problem(
     """Why consumers may not get the messages at the offsets `replayed`, or None."""
     if not replayed:
         return None
-    config, (before, after, repeats, filtered) = queue.config, outcomes
+    config, (before, after, filtered) = queue.config, outcomes
     waiting_us = config.get("delay_us") or config.get("reorder_window_us", 0)
     if 0 < config.get("message_ttl_us", 0) <= waiting_us:
         return "its message_ttl ends before its messages become ready"
@@ -42,10 +41,8 @@ async def find_problem(
     # A subscription that began meanwhile also counts as discarded what the others had settled.
     for name in sorted(before.keys() & after.keys() or after):
         then, now = before.get(name, SubscriptionCounts()), after[name]
-        intended = repeats + filtered.get(name, 0)
+        intended = filtered.get(name, 0)
         unexplained = now.dead + now.discarded - then.dead - then.discarded - intended
-        if unexplained < 0 < repeats:
-            return f"subscription {name!r} got duplicates that the source had discarded"
         if unexplained <= 0:
             continue
         reasons = Counter[str]()

@@ -4,8 +4,8 @@ Each source partition has a named producer of its own. A recording is always rea
 a repeated task skips as many messages as that producer has stored. The producer id in each stored
 batch also lets verification tell replayed messages from the target's other traffic.
 
-What the source's consumers saw depends on when messages arrived, and a replay changes that. So the
-source's decisions are made again here, from the recorded log times: `dedup_ids` and `time_order`.
+What the source's consumers saw depends on when messages arrived, and a replay changes that. `dedup_ids` and
+`time_order` keep the target from deciding otherwise.
 """
 
 import asyncio
@@ -19,7 +19,6 @@ from typing import Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 from xxhash import xxh3_128
 
 from raftq.base.batch import read_header
@@ -41,8 +40,9 @@ from raftq.spark.pipeline.recordings.recording import (
     Recording,
     RecordingCursor,
 )
+from raftq.spark.pipeline.recordings.unfiltered import DuplicateGuesser, Unfiltered
 from raftq.spark.pipeline.replaying import deliverable, fitting
-from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT, DuplicateMarker, TargetIds
+from raftq.spark.pipeline.replaying.dedup_ids import TargetIds
 from raftq.spark.pipeline.replaying.publish_listener import NumberedMessage, PublishListener, ReplayFlow
 from raftq.spark.pipeline.replaying.time_order import TimeOrder
 from raftq.spark.pipeline.replaying.wanted import SubscriptionFilters
@@ -110,8 +110,7 @@ class _MessageHasher:
 class PublishResults:
     """What one task did. `expected` is by source queue and target partition, then by producer.
 
-    `repeats` has the same keys, and counts the duplicates that the target is to discard. `doubts`
-    lists source partitions whose duplicates could not be told from reused ids.
+    `doubts` lists the partitions of an earlier release's export whose duplicates could not be told from reused ids.
     """
 
     measurements: Measurements = field(default_factory=Measurements)
@@ -119,24 +118,17 @@ class PublishResults:
     bytes: int = 0
     skipped: int = 0
     cpu_seconds: float = 0.0
-    repeats: Counter[QueuePartition] = field(default_factory=Counter)
     doubts: list[QueuePartition] = field(default_factory=list)
     filtered: dict[QueuePartition, Counter[str]] = field(default_factory=dict)
-    """Like `repeats`, the messages that each subscription of the target is to filter out."""
+    """With the keys of `expected`, the messages that each subscription of the target is to filter out."""
 
 
 class _PartitionFeed:
-    """Turns the blocks of one source partition into the rows to publish, marked by `DuplicateMarker`."""
+    """Turns the blocks of one source partition into the rows to publish."""
 
     def __init__(self, source: RecordedQueue, partition: int, target: QueueInfo) -> None:
-        self.repeats = DuplicateMarker(
-            source.config.get("dedup_window_us", 0),
-            source.discarded.get(partition),
-            source.repeats.get(partition),
-            has_one_window=source.has_one_window,
-            jumps=source.absent.get(partition, NOTHING_ABSENT).jumps,
-        )
-        self._sends_repeats = bool(target.config.get("dedup_window_us"))
+        jumps = source.absent.get(partition, NOTHING_ABSENT).jumps
+        self.guesser = DuplicateGuesser(source.unfiltered or Unfiltered(), partition, jumps)
         self._order = None
         if source.config.get("ordering") == "timestamp" != target.config.get("ordering"):
             # The target does not sort by timestamp, so this does.
@@ -144,15 +136,13 @@ class _PartitionFeed:
 
     def rows(self, found: Iterable[pa.RecordBatch], log_time: int | None) -> Iterator[pa.RecordBatch]:
         """Yield the rows that are ready. `log_time` is how far the split has been read, or None at its end."""
-        for block in map(self.repeats.mark, found):
-            if not self._sends_repeats and block[IS_REPEAT].true_count:
-                block = block.filter(pc.invert(block[IS_REPEAT]))
-            if not len(block):
-                continue
+        # Each message that is left out ends a block, and each block would otherwise become a batch.
+        if parts := [part for part in map(self.guesser.originals, found) if len(part)]:
+            rows = parts[0] if len(parts) == 1 else pa.concat_batches(parts)
             if self._order is None:
-                yield block
+                yield rows
             else:
-                self._order.add(block)
+                self._order.add(rows)
         if self._order is not None:
             yield from self._order.let_through(log_time)
 
@@ -170,7 +160,6 @@ class _FlowPublisher:
     ) -> None:
         self.writer = writer
         self.hasher = _MessageHasher()
-        self.repeats = 0
         self._queue = queue
         self._ids = TargetIds(queue.config.get("dedup_window_us", 0))
         """Chooses the dedup ids to send."""
@@ -187,11 +176,10 @@ class _FlowPublisher:
 
     async def play(self, rows: pa.RecordBatch, schedule: ReplaySchedule | None) -> None:
         if stored := self.already_stored:
-            self._ids.resume(rows[:stored], time.monotonic())
+            self._ids.assign(rows[:stored], time.monotonic())
             if self._listener is not None:
                 self._listener.sending(self._number(rows[:stored]), rows[:stored], is_stored=True)
         self.hasher.update(rows)
-        self.repeats += rows[IS_REPEAT].true_count
         for piece in blocks.cut(rows[stored:], self._queue):
             if schedule is None:
                 await self.writer.ready()
@@ -270,7 +258,6 @@ class _ReplayPublisher:
             await flow.writer.flush()
             expected = self._played.expected.setdefault((name, partition), {})
             expected[flow.writer.producer] = flow.hasher.fingerprint()
-            self._played.repeats[name, partition] += flow.repeats
         self._played.skipped = self._cursor.skipped
         return self._played
 
@@ -287,7 +274,7 @@ class _ReplayPublisher:
                 log_time = max((int(blocks.micros(times)[-1]) for times in last), default=0)
                 await together(self._play(key, feed.rows(window.get(key, ()), log_time)) for key, feed in begun.items())
         await together(self._play(key, feed.rows((), None)) for key, feed in begun.items())
-        self._played.doubts += [key for key, feed in begun.items() if feed.repeats.is_doubtful]
+        self._played.doubts += [key for key, feed in begun.items() if feed.guesser.is_doubtful]
 
     async def _play(self, source: QueuePartition, found: Iterable[pa.RecordBatch]) -> None:
         for block in found:
@@ -352,8 +339,9 @@ async def first_time(column: str, recording: Recording) -> int | None:
         for split in recording.splits:
             async with aclosing(RecordingCursor(recording, client).read(split)) as windows:
                 async for window in windows:
-                    times += [int(blocks.micros(each[0][column])[0]) for each in window.values()]
-                    break
+                    times += [int(blocks.micros(each[0][column])[0]) for each in window.values() if each]
+                    if any(window.values()):
+                        break
     return min(times, default=None)
 
 

@@ -33,7 +33,7 @@ class PublishListener(Protocol):
     def sending(self, first: NumberedMessage, rows: pa.RecordBatch, *, is_stored: bool) -> list[int] | None:
         """The rows are about to be sent, unless an earlier attempt of the task has stored them.
 
-        Returns the delay of each in microseconds, or None if none has one.
+        Returns their delays or due times as the column `due` of a batch, or None if none has one.
         """
 
     def stored(self, first: NumberedMessage, offsets: range) -> None:

@@ -12,7 +12,6 @@ from raftq.base.batch import decode_headers
 from raftq.base.filters import Matcher
 from raftq.errors import ProtocolError
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.replaying.dedup_ids import IS_REPEAT
 
 
 class SubscriptionFilters:
@@ -31,14 +30,8 @@ class SubscriptionFilters:
         return [by_headers[encoded] for encoded in headers]
 
     def count_filtered(self, rows: pa.RecordBatch) -> Counter[str]:
-        """How many rows each subscription filters out. A duplicate is discarded before it is matched."""
-        counts = Counter[str]()
-        if self._names:
-            repeats = blocks.to_list(rows[IS_REPEAT])
-            for names, is_repeat in zip(self.uninterested(rows), repeats, strict=True):
-                if not is_repeat:
-                    counts.update(names)
-        return counts
+        """How many rows each subscription filters out."""
+        return Counter(name for names in self.uninterested(rows) for name in names)
 
     def _uninterested_in(self, encoded: bytes | None) -> frozenset[str]:
         try:

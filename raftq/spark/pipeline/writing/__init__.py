@@ -1,10 +1,11 @@
 """The Spark sink: `write` and `writeStream` to a queue, without duplicates when Spark repeats work.
 
 sink.py             the writers
+input_rows.py       converts the columns of a DataFrame to messages
 identity.py         finds the streaming query that a write belongs to
 fencing.py          stops the tasks of an earlier run
 write_history.py    finds what earlier attempts of a write have stored
 stored_rows.py      matches rows with those messages
-filter_check.py     warns of rows that a subscription's filter rejects only for a header's type
+filter_check.py     finds rows that a subscription's filter rejects only for a header's type
 legacy.py           finds what earlier releases stored under other names
 """
