@@ -43,8 +43,8 @@ def exported(root):
     return counted(pyarrow.dataset.dataset(root, partitioning="hive").to_table().to_pylist())
 
 
-def format_of(root):
-    return json.loads((root / export_files.MANIFEST).read_text())["format"]
+def is_unfinished(root):
+    return any(queue.is_unfinished for queue in export_files.read_manifest(root).queues.values())
 
 
 def assert_recordings_are_equal(saved, tmp_path):
@@ -78,13 +78,13 @@ def test_an_interrupted_export_is_completed_only_from_the_archive(saved, tmp_pat
         export(saved.archive, root)
     executors.limit = None
     assert exported(root)
-    assert format_of(root) == 2
+    assert is_unfinished(root)
     with pytest.raises(InvalidArgument, match="did not finish"):
         export(saved.directories, root)
     with pytest.raises(InvalidArgument, match="did not finish"):
         open_recording(root)
     export(saved.archive, root)
-    assert format_of(root) == 1
+    assert not is_unfinished(root)
     export(saved.directories, tmp_path / "reference")
     assert exported(root) == exported(tmp_path / "reference")
     assert played(root) == played(saved.directories)

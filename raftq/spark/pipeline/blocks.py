@@ -9,7 +9,6 @@ the client returns for a range of offsets: the stored batches, and which offsets
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import aclosing
-from functools import partial
 from itertools import pairwise
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
@@ -249,43 +248,6 @@ def _sparse_blocks(stretch: Stretch, run: range) -> Iterator[pa.RecordBatch]:
         retained = block.take(np.flatnonzero(passed % 2))
         if len(retained):
             yield retained
-
-
-class OldGaps:
-    """Tells the gaps in offsets that existed before a read from those where retention overtook the reader.
-
-    Compaction leaves a gap behind an old message, such as a dead letter. If all that was read since the
-    previous gap is still retained, a later read would return the same, so nothing was lost.
-    `last_read` has the last consecutive offsets of a failed attempt that this read continues.
-    """
-
-    def __init__(
-        self, client: PartitionClient, queue: QueueInfo, partition: int, end: int, last_read: range = range(0)
-    ) -> None:
-        self._read, self._end = partial(client.stretches, queue, partition), end
-        self._run = last_read
-        self._ahead: set[range] = set()
-
-    async def precedes(self, offsets: range) -> bool:
-        """Whether an old gap ends at these offsets. Pass each block, then an empty range at the end."""
-        run, gap = self._run, range(self._run.stop, offsets.start)
-        self._run = offsets if gap else range(run.start, offsets.stop)
-        return bool(run and gap) and (gap in self._ahead or await self._is_retained(run))
-
-    async def _is_retained(self, run: range) -> bool:
-        """Also records the later gaps in the last response, so that each needs no request."""
-        position, self._ahead = run.start, set()
-        async with aclosing(self._read(range(position, self._end))) as stretches:
-            async for stretch in stretches:
-                for present in _runs_in(stretch):
-                    if gap := range(position, present.start):
-                        if position < run.stop:
-                            return False
-                        self._ahead.add(gap)
-                    position = present.stop
-                if position >= run.stop:
-                    return True
-        return False
 
 
 def route(rows: pa.RecordBatch, partitions: int, keyless: int) -> Iterator[tuple[int, pa.RecordBatch]]:

@@ -1,6 +1,7 @@
 """An export of 0.9.0 continues and replays.
 
-`export-1adfc8adc.tar.xz` has a node's data and its export, as that release wrote them. The log `payments` holds:
+`tests/compat/export-1adfc8adc.tar.xz` has a node's data and its export, as that release wrote them.
+The log `payments` holds:
 
     0 to 2   a, a, b      one dedup id, each after its window
     3        c            delayed, and cancelled
@@ -10,7 +11,6 @@ That release replays the export as d, a, a, b, c.
 """
 
 import json
-import sys
 import tarfile
 from contextlib import nullcontext
 from pathlib import Path
@@ -20,6 +20,7 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import pyarrow.dataset
+from spark_live import InProcess, live_cluster
 
 import raftq
 from raftq.spark import tasks as spark_tasks
@@ -27,16 +28,13 @@ from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings.export_files import MANIFEST, read_manifest
 from raftq.spark.pipeline.replay import replay
 
-sys.path.append(str(Path(__file__).parents[1] / "spark"))
-from spark_live import InProcess, live_cluster
-
 REPLAYED = [b"d", b"a", b"a", b"b", b"c"]
 
 
 @pytest.fixture
 def cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(spark_tasks, "executors", lambda *_: nullcontext(InProcess()))
-    with tarfile.open(Path(__file__).with_name("export-1adfc8adc.tar.xz")) as packed:
+    with tarfile.open(Path(__file__).parents[1] / "compat" / "export-1adfc8adc.tar.xz") as packed:
         packed.extractall(tmp_path, filter="data")
     with live_cluster(tmp_path / "data") as running:
         yield running
@@ -64,13 +62,15 @@ def test_an_export_replays_as_it_did_and_continues_without_duplicates(cluster, t
         client.send("payments", body, dedup_id="z")
     client.send("payments", b"later", delay="30d")
     [report] = export(cluster.url, root, queues=["payments"]).queues
-    assert (report.messages, report.total_messages) == (2, 8)
+    # What the interrupted run had not entered yet is judged by this one, which knows that c is cancelled.
+    expected = [body for body in REPLAYED if not (was_interrupted and body == b"c")]
+    assert (report.messages, report.total_messages) == (2, 6 if was_interrupted else 8)
     assert read_manifest(root).queues["payments"].unfiltered.ends == {0: 6}
     rows = pyarrow.dataset.dataset(root, partitioning="hive").to_table()
     assert sorted(rows["offset"].to_pylist()) == [0, 1, 2, 3, 4, 5, 6, 8]
     export(root, tmp_path / "second")
     for source in (root, tmp_path / "second"):
-        assert replayed(cluster, source, f"{source.name}-") == [*REPLAYED, b"e"]
+        assert replayed(cluster, source, f"{source.name}-") == [*expected, b"e"]
         assert client.describe_queue(f"{source.name}-payments").delayed == 1
     with pytest.raises(raftq.InvalidArgument, match="does not tell what each of its rows is"):
         export(root, tmp_path / "physical", physical=True)
