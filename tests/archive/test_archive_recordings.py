@@ -1,7 +1,6 @@
 """Exports and replays of a log archive, against those of the data directories of the same run, without a JVM."""
 
 import asyncio
-import json
 from unittest.mock import Mock
 
 import pytest

@@ -299,7 +299,7 @@ def test_an_export_continues_across_removed_offsets_in_one_file(world, tmp_path)
     first.mkdir()
     second.mkdir()
     world.play(scenario, PipelineClient)
-    assert export_files.read_manifest(first).format == 3
+    assert export_files.read_manifest(first).format == 4
     min(export_files.parquet_files(first, "log")).unlink()
     with pytest.raises(OffsetOutOfRange, match="offsets 3 to 6"):
         opened(first)
@@ -333,7 +333,7 @@ def test_a_repeated_export_task_knows_what_its_first_attempt_left_out(world, tmp
     async def scenario(client):
         await client.create_queue("log", **LOG)
         await overwrite(world, client, [b"a", b"b", b"c"])
-        recording = await _open_cluster(client, Connection(world.url), ["log"], None)
+        recording = (await _open_cluster(client, Connection(world.url), ["log"], None)).filtered()
         await overwrite(world, client, [b"b"])
         export._prepare(tmp_path, recording, (), {})
         with patch.object(Recording, "client", lambda _: nullcontext(client)):

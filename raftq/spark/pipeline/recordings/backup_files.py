@@ -88,4 +88,4 @@ def open_backup(location: BackupLocation, wanted: Sequence[str]) -> Recording:
             absent=absent,
             kinds=kinds,
         )
-    return Recording(where, queues, splits, has_deliveries=False, is_secured=manifest.is_secured, has_settled=False)
+    return Recording(where, queues, splits, has_deliveries=False, is_secured=manifest.is_secured)

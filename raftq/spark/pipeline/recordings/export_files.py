@@ -262,7 +262,7 @@ class ExportedPartition(NamedTuple):
         self, _client: PartitionClient | None, resume: Mapping[QueuePartition, int]
     ) -> AsyncGenerator[Window]:
         for part in self.parts:
-            if part.stop <= resume[self.key]:
+            if part.stop <= resume.get(self.key, 0):
                 continue
             with _opened(part) as file:
                 for group in range(file.num_row_groups):

@@ -94,8 +94,6 @@ class Recording:
     """Whether its source also records what consumers did, as a log does and a copy of messages does not."""
     is_secured: bool = False
     """Whether it is known to be from a cluster with users, as a live cluster or a backup tells."""
-    has_settled: bool = True
-    """False for a backup, which leaves out settled messages. Its holes do not tell where it is complete."""
     is_filtered: bool = False
     """Whether a read leaves out what consumers were not given; see `filtered`."""
 
@@ -163,8 +161,9 @@ class RecordingCursor:
         starts_complete: bool = False,
     ) -> None:
         self._failures = failures
-        self._starts_complete = starts_complete and recording.has_settled
+        self._starts_complete = starts_complete
         self.positions = dict(resume or {})
+        self._resumed = frozenset(self.positions)
         self.skipped = 0
         """Offsets that the recording no longer has, before its start or in gaps."""
         self.overtaken: set[QueuePartition] = set()
@@ -188,7 +187,7 @@ class RecordingCursor:
         self._opened |= known
         for key, offsets in known.items():
             if key in self.positions or not self._is_live:
-                self._advance(key, offsets.start)
+                self._advance(key, max(offsets.start, self._first_wanted(key)))
         names = {name for name, _ in split.offsets}
         if all(map(self._has_failed, names)):
             return
@@ -200,7 +199,7 @@ class RecordingCursor:
             self._advance(key, offsets.stop)
 
     def _windows(self, split: InputSplit) -> AsyncGenerator[Window]:
-        resume = dict(self.positions)
+        resume = {key: at for key, at in self.positions.items() if key in self._resumed}
         if isinstance(split, LivePartition):
             return split.read(self._client, resume, self.removed_since.setdefault(split.key, []))
         return split.read(self._client, resume)
@@ -243,13 +242,16 @@ class RecordingCursor:
         # A cluster serves only committed messages, and a catch-up reads beyond the end that it had.
         return replace(kinds, end=None) if self._is_live else kinds
 
+    def _first_wanted(self, key: QueuePartition) -> int:
+        is_cut = self._starts_complete and key not in self._resumed
+        return self._recorded_kinds_in(key).start if is_cut else 0
+
     def _readable(self, key: QueuePartition, found: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Drop the messages that are uncommitted or of unknown kind, and those before the start."""
         kinds = self.kinds_in(key)
         for stored in found:
             for block in given.known_parts(stored, kinds, is_filtered=self._is_filtered):
-                is_cut = self._starts_complete and key not in self.positions
-                early = max(kinds.start - blocks.offsets_of(block).start, 0) if is_cut else 0
+                early = max(self._first_wanted(key) - blocks.offsets_of(block).start, 0)
                 if early:
                     self.passed_over[key[0]] += int(kinds.is_shown(block[:early]).sum())
                 if early < len(block):
