@@ -56,7 +56,7 @@ def stream(spark):
 
 
 def batch(spark):
-    rows = spark.read.load(format="raftq", queue="in", misspelled=1)
+    rows = spark.read.load(format="raftq", queue="in")
     rows.write.save(format="stalling", mode="append", queue="out")
     while not (DIRECTORY / "recovered").exists():
         time.sleep(0.1)

@@ -175,9 +175,16 @@ def write_cluster(root, author, *, nodes=3, **options):
         write_replica(root / f"n{number}", author.entries, **options)
 
 
+def stored_columns(table):
+    """All columns but the one that takes a replay."""
+    return [name for name in columns_of(table) if (table, name) != ("messages", "kind")]
+
+
 def read(path, table, columns=None, **options):
     """A table by the reader alone, as Spark would drive it; through pickle, as Spark does."""
-    schema = schema_of(table, columns_of(table) if columns is None else columns)
+    if table == "messages":  # These logs are written by hand, and no state machine could replay them.
+        options = {"view": "physical", **options}
+    schema = schema_of(table, stored_columns(table) if columns is None else columns)
     source = RaftqDataSource({"path": str(path), "table": table, **options})
     reader = source.reader(schema)
     partitions = reader.partitions()

@@ -209,7 +209,7 @@ def test_wrong_schema_unknown_option_and_unreachable_cluster(cluster):
     assert read(options, types.StructType().add("offset", "long")) == [{"offset": 0}]
     with pytest.raises(raftq.InvalidArgument, match=r"`body string`.*body binary"):
         read(options, types.StructType().add("body", "string"))
-    with pytest.warns(UserWarning, match="'startingOfsets'; did you mean 'startingOffsets'"):
+    with pytest.raises(raftq.InvalidArgument, match="'startingOfsets'; did you mean 'startingOffsets'"):
         read(options | {"startingOfsets": "earliest"})
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
@@ -432,14 +432,23 @@ def test_a_batch_read_takes_a_time_without_an_offset_in_the_sessions_zone(cluste
     assert (since(), ending()) == ([3], [1, 2])
 
 
-def test_a_zone_that_spark_does_not_tell_draws_a_warning(cluster):
+def test_a_time_in_a_zone_that_spark_does_not_tell_is_refused(cluster):
     name = cluster.queue(1)
-    with pytest.warns(UserWarning, match="endingTimestamp has no offset.* UTC is assumed"):
-        assert numbers(read(cluster.options(name, endingTimestamp="2999-01-01"))) == [0]
+    with pytest.raises(raftq.InvalidArgument, match="endingTimestamp has no UTC offset"):
+        read(cluster.options(name, endingTimestamp="2999-01-01"))
     options = cluster.options(name, startingTimestamp="2100-01-01")
-    with pytest.warns(UserWarning, match=r"Asia/Tokyo is assumed.*2100-01-01T00:00:00\+09:00"):
-        offset = live.LiveStreamReader(options, live.SCHEMA, "JST").initialOffset()
+    with pytest.raises(raftq.InvalidArgument, match=r"give an offset, as in 2100-01-01T00:00:00\+09:00"):
+        live.LiveStreamReader(options, live.SCHEMA, "JST").initialOffset()
+    options = cluster.options(name, startingTimestamp="2100-01-01T00:00:00+09:00")
+    offset = live.LiveStreamReader(options, live.SCHEMA).initialOffset()
     assert offset[name]["since"] == datetime(2099, 12, 31, 15, tzinfo=UTC).timestamp() * 1e6
+
+
+def test_a_checkpoint_continues_although_its_starting_time_has_no_offset(cluster, stream):
+    name = cluster.queue(2)
+    stored, _ = micro_batch(stream(name), stream(name).initialOffset())
+    cluster.fill(name, [2])
+    assert micro_batch(stream(name, startingTimestamp="2001-01-01"), stored)[1] == [2]
 
 
 def test_a_deleted_queue_is_data_loss(cluster, stream):
@@ -454,12 +463,23 @@ def test_a_deleted_queue_is_data_loss(cluster, stream):
         assert query() == micro_batch(stream(names, failOnDataLoss="false"), start)[1] == [0, 1]
 
 
-def test_a_read_can_leave_out_duplicates(cluster):
+def test_a_read_leaves_out_duplicates(cluster):
     name = cluster.queue(1, dedup_window=3600)
     cluster.client.send_many(name, [b"1", b"2", b"3"], dedup_id=["a", "b", "a"])
     cluster.client.send(name, b"4", dedup_id="b")
     cluster.client.send(name, b"5")
-    assert numbers(read(cluster.options(name))) == [0, 1, 2, 3, 4, 5]
+    assert numbers(read(cluster.options(name, view="physical"))) == [0, 1, 2, 3, 4, 5]
     for tasks in ("1", "6"):
-        options = cluster.options(name, skipDuplicates="true", minPartitions=tasks)
-        assert numbers(read(options)) == [0, 1, 2, 5]
+        assert numbers(read(cluster.options(name, minPartitions=tasks))) == [0, 1, 2, 5]
+
+
+def test_a_stream_neither_waits_for_a_cancellation_nor_retracts_a_row(cluster, stream):
+    name = cluster.queue(dedup_window=3600)
+    early, late = (cluster.client.send(name, body, delay=3600, dedup_id=body.decode()) for body in (b"1", b"2"))
+    cluster.client.cancel(name, early)
+    running = stream(name)
+    offset, found = micro_batch(running, running.initialOffset())
+    assert found == [2]
+    cluster.client.cancel(name, late)
+    cluster.client.send_many(name, [b"2", b"3"], dedup_id=["2", "3"])
+    assert micro_batch(running, offset)[1] == [3]

@@ -1,5 +1,8 @@
-"""What Spark has cached can be lost at any time. test_spark_pipeline.py kills a real executor."""
+"""What Spark has cached can be lost at any time. The last test, and one in test_spark_pipeline.py, kill an executor."""
 
+import json
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -7,6 +10,8 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
+from spark_live import live_cluster
+from spark_standalone import SITE_SETTINGS, process, standalone
 from support.archive_workload import write_store
 from support.archive_world import archive, intervals, work
 from support.server_world import ServerCluster
@@ -91,3 +96,34 @@ def test_a_shuffle_that_loses_its_blocks_gives_all_items_or_an_error(spark, tmp_
         lose_blocks(spark, own)
         with pytest.raises(Busy, match="an executor was lost"):
             shuffle.reduce(beginnings)
+
+
+@pytest.mark.soak
+@pytest.mark.spark
+@pytest.mark.timeout(1800)
+def test_a_read_that_loses_its_executor_gives_what_the_consumer_got(tmp_path):
+    needed = ("spark.driver.host", "spark.pyspark.python", "spark.executor.extraJavaOptions")
+    settings = {name: SITE_SETTINGS[name] for name in needed} | {"spark.deploy.maxExecutorRetries": "-1"}
+    with standalone(tmp_path, ["worker"], settings) as master, live_cluster(tmp_path / "data", nodes=3) as cluster:
+        client = cluster.client
+        client.create_queue("payments", partitions=2, retain="log", index_keys=True, dedup_window="1h")
+        for number in [*range(20)] * 3:
+            client.send("payments", b"%d" % number, key=b"%d" % number, dedup_id=str(number))
+        assert client.cancel("payments", client.send("payments", b"cancelled", delay="30d")) == 1
+        client.delete_key("payments", b"7")
+        consumed = []
+        while len(consumed) < 19:
+            messages = client.receive("payments", max_messages=100, wait=20)
+            consumed += [each.body.decode() for each in messages]
+            client.ack(messages)
+        assert not client.receive("payments", wait=0)
+        for command in (("archive", tmp_path / "archive"), ("backup", "create", tmp_path / "backup")):
+            subprocess.run([sys.executable, "-m", "raftq", *command, "--url", cluster.url], check=True)
+        job, log = Path(__file__).with_name("spark_view_job.py"), tmp_path / "driver.log"
+        with process(log, sys.executable, job, master, tmp_path, cluster.url) as driver:
+            assert driver.wait() == 0, log.read_text()[-9000:]
+    found = json.loads((tmp_path / "result.json").read_text())
+    assert found.keys() == {"cluster", "stream", "data", "archive", "backup"}
+    for name, bodies in found.items():
+        assert (tmp_path / f"killed-in-{name}").exists()
+        assert sorted(bodies) == sorted(consumed), name

@@ -111,7 +111,6 @@ def test_a_standalone_cluster_that_loses_a_task_and_a_leader(tmp_path):
     result = json.loads((tmp_path / "result.json").read_text())
     check_settings(result.pop("settings"), SITE_SETTINGS)
     assert result == {"audit": "passed", "exported": 4000, "verified": True, "tasks": 2, "resumed": 0}
-    assert "unknown option 'misspelled'" in log.read_text()
     for name in ("worker1", "worker2"):
         assert any("Finished task" in path.read_text() for path in (tmp_path / name).rglob("stderr"))
 

@@ -25,6 +25,7 @@ from spark_replicas import (
     reopened,
     rows,
     segments,
+    stored_columns,
     write_cluster,
     write_replica,
 )
@@ -36,7 +37,7 @@ from raftq.log.storage.patch import Patch
 from raftq.past.inventory import data_directories
 from raftq.spark.logs import plan
 from raftq.spark.source import RaftqDataSource, RaftqReader
-from raftq.spark.tables import TABLES, columns_of, schema_of, signed
+from raftq.spark.tables import TABLES, schema_of, signed
 
 BIG = (1 << 64) - 7
 
@@ -139,7 +140,7 @@ def test_portions_of_any_size_give_the_same_messages(cluster, rows_at_once):
 @pytest.mark.parametrize("table", [name for name in TABLES if name != "events"])
 def test_every_subset_of_columns_is_the_projection_of_all(cluster, table):
     """Singles and neighbours: what one needs may not depend on another's being asked for."""
-    names = columns_of(table)
+    names = stored_columns(table)
     whole = read(cluster, table)
     assert whole.schema.equals(to_arrow_schema(schema_of(table, names), timezone="UTC"))
     for columns in [*((name,) for name in names), *pairwise(names[::-1])]:
@@ -165,9 +166,16 @@ def test_paths_may_be_lists_and_file_urls(tmp_path, author):
     assert rows("", "replicas", ["node"], paths=json.dumps([str(one), str(two)])) == ["n1", "n2"]
 
 
-def test_an_unknown_option_draws_a_warning(cluster):
-    with pytest.warns(UserWarning, match="unknown option 'qeue'; did you mean 'queue'"):
+def test_an_unknown_option_is_refused(cluster):
+    with pytest.raises(InvalidArgument, match="no option 'qeue'; did you mean 'queue'"):
         read(cluster, "messages", qeue="orders")
+
+
+def test_a_log_that_cannot_be_replayed_does_not_pass_for_one_without_duplicates(cluster):
+    with pytest.raises(Corrupted, match="group 1 cannot be replayed"):
+        read(cluster, "messages", view="messages")
+    with pytest.warns(UserWarning, match="rows may be duplicates"):
+        assert len(read(cluster, "messages", view="messages", onError="row")) == 8
 
 
 def test_reading_once_follows_the_replica_that_would_win_an_election(tmp_path, author):

@@ -91,7 +91,10 @@ def test_a_query_reports_a_loss_beside_removed_offsets(world):
         with patch.object(GroupLog, "batches", without_offset_2):
             with pytest.raises(OffsetOutOfRange, match="2 to 2"):
                 await query(world, client, startingOffsets=at(0))
-            assert await query(world, client) == [[0], [4]]  # The gap is older than the query.
+            with pytest.raises(OffsetOutOfRange, match="2 to 2"):  # The log should have it.
+                await query(world, client)
+            with pytest.warns(UserWarning, match="2 to 2"):
+                assert await query(world, client, failOnDataLoss="false") == [[0], [4]]
 
     world.play(scenario, PipelineClient)
 
@@ -177,7 +180,7 @@ def test_a_query_skips_the_duplicates_that_it_has_spooled(world, monkeypatch):
     async def scenario(client):
         await client.create_queue("log", dedup_window=3_600, **LOG)
         await overwrite(world, client, KEYS[:3])
-        [task] = await tasks_of(world, client, skipDuplicates="true")
+        [task] = await tasks_of(world, client)
         offsets = []
         async for row in task():
             offsets.append(row["offset"])
@@ -193,31 +196,35 @@ def test_a_query_skips_the_duplicates_that_it_has_spooled(world, monkeypatch):
     world.play(scenario, PipelineClient)
 
 
-def test_a_query_skips_discards_without_a_reason_as_a_reader_does(world, monkeypatch):
-    unsettled = requests.QueueReads.unsettled
+def with_kinds(**changes):
+    kinds = requests.QueueReads.kinds
 
-    async def page_below_level_3(*arguments):
-        page = await unsettled(*arguments)
-        return page | {"repeated": [], "discarded": [(1, 3)], "recorded_from": 3}
+    async def changed_page(*arguments):
+        return await kinds(*arguments) | changes
 
+    return patch.object(requests.QueueReads, "kinds", changed_page)
+
+
+def test_a_discard_without_a_reason_is_a_duplicate_only_if_it_has_a_dedup_id(world):
     async def scenario(client):
         await client.create_queue("log", dedup_window=3_600, **LOG)
-        await client.send_many("log", [b"first", b"duplicate"], dedup_id=["a", "a"])
-        await client.send("log", b"cancelled", dedup_id="b", delay=60)
-        [task] = await tasks_of(world, client, skipDuplicates="true")
-        assert [row["offset"] async for row in task()] == [0, 2]
+        await client.send_many("log", [b"0", b"1", b"2"], dedup_id=["a", "a", None])
+        with with_kinds(duplicate=[], unexplained=[(1, 3)]):
+            assert await query(world, client) == [[0, 2]]
 
-    monkeypatch.setattr(requests.QueueReads, "unsettled", page_below_level_3)
     world.play(scenario, PipelineClient)
 
 
-def test_a_message_whose_record_of_duplicates_is_gone_is_a_loss(world):
+def test_a_message_whose_record_is_gone_is_a_loss(world):
     async def scenario(client):
         await client.create_queue("log", dedup_window=3_600, **LOG)
         await client.send_many("log", [b"0", b"1", b"2"], dedup_id=[None, "a", "b"])
-        records_from_2 = patch("raftq.client.reading.duplicates.ReaderDuplicates.learn", return_value=2)
-        with records_from_2, pytest.raises(OffsetOutOfRange, match="offsets 1 to 1"):
-            await query(world, client, skipDuplicates="true")
+        with with_kinds(unknown=[(1, 2)]):
+            with pytest.raises(OffsetOutOfRange, match="offsets 1 to 1"):
+                await query(world, client)
+            with pytest.warns(UserWarning, match="offsets 1 to 1"):
+                assert await query(world, client, failOnDataLoss="false") == [[0, 2]]
+            assert await query(world, client, view="physical") == [[0, 1, 2]]
 
     world.play(scenario, PipelineClient)
 
