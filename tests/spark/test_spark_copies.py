@@ -206,6 +206,22 @@ def test_a_replay_runs_into_its_own_source_only_if_asked(cluster, kind):
         assert cluster.numbers(name) == [0, 1, 2] * 2
 
 
+@pytest.mark.parametrize("kind", ["cluster", "archive", "export"])
+def test_a_replay_does_not_run_into_a_restored_copy_of_its_source(cluster, tmp_path, kind):
+    name, other = cluster.queue(3, retain="log"), cluster.queue(retain="log")
+    cluster.fill(other, [7, 8])
+    backup, source = recorded(cluster, "backup"), recorded(cluster, kind)
+    with live_cluster(tmp_path / "restored") as restored:
+        run("backup", "restore", backup, "--url", restored.url)
+        with pytest.raises(raftq.InvalidArgument, match="restored copy of the source"):
+            replay(source, restored.url, speed="max", queues=[name])
+        assert restored.numbers(name) == [0, 1, 2]
+        cluster.client.delete_queue(other, force=True)
+        cluster.client.create_queue(other)
+        cluster.fill(other, [9])
+        assert replay(cluster.url, restored.url, speed="max", queues=[other]).verified
+
+
 def test_a_prefix_does_not_lead_a_replay_into_another_queue_of_its_source(cluster):
     name = cluster.queue(3)
     cluster.client.create_queue(f"copy-{name}")

@@ -36,7 +36,7 @@ from raftq.spark.pipeline.recordings.recording import (
 )
 from raftq.spark.tasks import TaskRunner
 
-_COMPARED: Final = ["key", "body", "timestamp"]
+COMPARED: Final = ["key", "body", "timestamp"]
 """The log time is left out, because a copy in another cluster can have its own."""
 
 _LastFiles = Mapping[QueuePartition, ExportedFile]
@@ -165,11 +165,11 @@ def _compare_file(key: QueuePartition, file: ExportedFile, message: pa.RecordBat
     """Note in `comparison` if the file does not end with this message, or cannot tell."""
     name, _partition = key
     try:
-        last = export_files.last_message(file, _COMPARED)
+        last = export_files.last_message(file, COMPARED)
     except (Corrupted, AccessDenied, InvalidArgument, PermissionError) as error:
         comparison.unchecked[name] = str(error)
         return
-    if last.equals(pa.Table.from_batches([message.select(_COMPARED)])):
+    if last.equals(pa.Table.from_batches([message.select(COMPARED)])):
         comparison.confirmed.add(key)
     else:
         comparison.replaced.add(key)

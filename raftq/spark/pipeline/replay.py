@@ -43,6 +43,7 @@ from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.pipeline.replaying import fitting, player
 from raftq.spark.pipeline.replaying.deliverable import SubscriptionOutcomes
 from raftq.spark.pipeline.replaying.player import PublishResults, ReplaySchedule, ReplayTarget, TargetCheck
+from raftq.spark.pipeline.replaying.restored_source import refuse_restored_source
 from raftq.spark.replay_names import RUN, prefixed, refuse_placeholder
 from raftq.spark.time_span import Moment, TimeSpan
 
@@ -201,7 +202,7 @@ def _replay_messages(recording: Recording, settings: _ReplaySettings) -> ReplayR
     existing = _existing_queues(recording, settings, may_feed_source=recording.connection is None)
     settings.progress("starting Spark", 0, None)
     with spark_tasks.executors(settings.spark, settings.master, "raftq replay") as executors:
-        fitting.refuse_unfit(executors, recording, existing)
+        _refuse_by_messages(executors, recording, existing, settings)
         target, created = _create_missing(recording, existing, settings, _NOT_COPIED)
         executors.map(player.warm_up, [None] * executors.slots)
         parts = recording.split(settings.tasks or executors.slots)
@@ -242,7 +243,7 @@ def _replay_with_consumers(source: Source, recording: Recording, settings: _Repl
             consumed_target.refuse_unsuitable(
                 settings.connection, existing, subscriptions, prefix=settings.prefix, verify=settings.verify
             )
-            fitting.refuse_unfit(executors, recording, existing)
+            _refuse_by_messages(executors, recording, existing, settings)
             target, created = _create_missing(recording, existing, settings, _NOT_COPIED_FOR_CONSUMERS)
             with consumed_target.subscribed(target, subscriptions, verify=settings.verify):
                 report = _play_consumers(executors, attempts, recording, target, fleet, settings)
@@ -428,6 +429,15 @@ def _existing_queues(recording: Recording, settings: _ReplaySettings, *, may_fee
     if not recording.queues:
         raise QueueNotFound(f"{recording.name} has no queues to replay")
     return settings.connection.call(look)
+
+
+def _refuse_by_messages(
+    executors: spark_tasks.TaskRunner, recording: Recording, existing: dict[str, QueueInfo], settings: _ReplaySettings
+) -> None:
+    """Raise InvalidArgument for an existing queue that only the recorded messages show to be unsuitable."""
+    if not settings.into_source:
+        refuse_restored_source(executors, recording, settings.connection, existing)
+    fitting.refuse_unfit(executors, recording, existing)
 
 
 def _create_missing(
