@@ -3,6 +3,7 @@
 A queue that cannot keep one is refused. It would otherwise deliver the message early, or in another order.
 """
 
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -15,11 +16,11 @@ from raftq.errors import InvalidArgument
 from raftq.spark.pipeline import blocks
 
 
-def highest_priority(config: dict[str, Any]) -> int:
+def highest_priority(config: Mapping[str, Any]) -> int:
     return int(config.get("priorities", 1)) - 1
 
 
-def takes_due_times(config: dict[str, Any]) -> bool:
+def takes_due_times(config: Mapping[str, Any]) -> bool:
     return config.get("ordering") != "timestamp"
 
 
