@@ -15,8 +15,11 @@ from raftq.base.batch.returned import addressee_of
 from raftq.base.filters.near_misses import header_text
 from raftq.base.reserved_names import RETURNED_HEADER
 from raftq.errors import ProtocolError
+from raftq.spark.header_arrays import text_maps
 
 HEADERS: Final = pa.map_(pa.string(), pa.string())
+_MANY: Final = 100
+"""Fewer headers are decoded faster one by one."""
 
 
 class Addressee(NamedTuple):
@@ -44,6 +47,8 @@ def addressees(raw: pa.Array, times_us: np.ndarray) -> dict[int, Addressee]:
 def header_maps(raw: pa.Array) -> pa.Array:
     """Convert CBOR headers to maps of strings. Equal headers are decoded once."""
     distinct = raw.dictionary_encode(null_encoding="encode")
+    if len(distinct.dictionary) >= _MANY and (in_bulk := text_maps(distinct.dictionary)) is not None:
+        return in_bulk.take(distinct.indices)
     maps = [
         [(name, header_text(value)) for name, value in batch.decode_headers(encoded or b"").items()]
         for encoded in distinct.dictionary.to_numpy(zero_copy_only=False)

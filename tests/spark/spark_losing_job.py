@@ -15,6 +15,8 @@ import pyarrow.dataset
 
 import raftq
 from raftq.spark.analysis.analyze import analyze
+from raftq.spark.export_audit import audit as export_audit
+from raftq.spark.export_audit import comparison
 from raftq.spark.ledger import Ledgers
 from raftq.spark.pipeline import export
 from raftq.spark.pipeline.recordings import export_files
@@ -98,6 +100,34 @@ def exports(spark):
         yield run(DIRECTORY / "disturbed")
 
 
+def dying_comparison(*arguments):
+    """The executor dies when one task has returned its evidence, and another is about to."""
+    evidence = comparison.compare(*arguments)
+    if (DIRECTORY / "compared").exists() and not (DIRECTORY / "killed-in-proof").exists():
+        kill(own_executor(), "proof")
+        os._exit(1)
+    (DIRECTORY / "compared").touch()
+    return evidence
+
+
+def export_audits(spark):
+    def run():
+        report = export_audit.audit_export(root, URL, spark=spark)
+        assert (report.verdict, report.engine) == ("failed", "spark")
+        assert report.figures["missing"] == lost == whole.figures["matched"] - report.figures["matched"]
+        return replace(report, seconds=0).to_map()
+
+    root = DIRECTORY / "undisturbed"
+    whole = export_audit.audit_export(root, URL, spark=spark)
+    assert whole.verdict == "passed"
+    deleted = min(root.rglob("*.parquet"))
+    lost = pyarrow.dataset.dataset(deleted).count_rows()
+    deleted.unlink()
+    yield run()
+    with patch.object(export_audit, "compare", dying_comparison):
+        yield run()
+
+
 def analyses(job, source, spark, **options):
     def lose_before_last_step(text, *_):
         if text == steps[-1] and not (DIRECTORY / f"killed-in-{job}").exists():
@@ -118,6 +148,7 @@ if __name__ == "__main__":
         jobs = {
             "audit": audits,
             "export": exports,
+            "proof": export_audits,
             "analysis": partial(analyses, "analysis", URL, until=time.time()),
             "tables": partial(analyses, "tables", DIRECTORY / "archive", tables=DIRECTORY / "tables"),
         }

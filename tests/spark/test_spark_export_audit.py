@@ -301,7 +301,7 @@ def test_a_ledger_that_confirms_nothing_is_no_proof(cluster, world, outlived):
 @pytest.mark.parametrize("source", ["cluster", "archive"])
 def test_what_was_cancelled_or_erased_since_is_counted_apart(cluster, tmp_path, source):
     client = cluster.client
-    name, keyed = cluster.queue(partitions=1, dedup_window="1h"), cluster.queue(partitions=1, retain="log", keep_last=1)
+    name, keyed = cluster.queue(partitions=1, dedup_window="1h"), cluster.queue(partitions=1, retain="log", index_keys=True, keep_last=1)
     for body in (b"a", b"a", b"b"):
         client.send(name, body, dedup_id=body.decode())
     before, since = (client.send(name, b"later", delay="1d") for _ in range(2))
@@ -318,7 +318,7 @@ def test_what_was_cancelled_or_erased_since_is_counted_apart(cluster, tmp_path, 
 
 
 def test_an_archive_keeps_what_was_superseded_and_an_export_need_not(cluster, tmp_path):
-    name = cluster.queue(partitions=1, retain="log", keep_last=1)
+    name = cluster.queue(partitions=1, retain="log", index_keys=True, keep_last=1)
     for key in (b"a", b"b", b"b", b"b"):
         cluster.client.send(name, b"value", key=key)
     until(lambda: len(cluster.messages(name)) == 2, every=0.02)

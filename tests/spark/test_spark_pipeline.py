@@ -138,7 +138,7 @@ def test_a_lost_executor_changes_no_result(tmp_path):
         job = DRIVER.with_name("spark_losing_job.py")
         with process(log, sys.executable, job, master, tmp_path, cluster.url) as driver:
             assert driver.wait() == 0, log.read_text()[-9000:]
-    for name in ("audit", "export", "analysis", "tables"):
+    for name in ("audit", "export", "proof", "analysis", "tables"):
         assert (tmp_path / f"killed-in-{name}").exists()
         undisturbed, disturbed = json.loads((tmp_path / f"{name}.json").read_text())
         assert disturbed == undisturbed, name

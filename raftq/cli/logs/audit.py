@@ -12,11 +12,12 @@ import typer
 
 from raftq.base.text.plurals import counted
 from raftq.cli.backup.passphrases import PassphraseOption, possible_passphrases
-from raftq.cli.framework.options import DURATION, FILE, JsonOption, choice, given_source
+from raftq.cli.framework.options import DEFAULT_TIMEOUT, DURATION, FILE, JsonOption, choice, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
-from raftq.cli.framework.spark_jobs import BackupOption, QueuesOption
+from raftq.cli.framework.spark_jobs import BackupOption, QueuesOption, read_source, spark_errors
 from raftq.cli.framework.tables import print_table
+from raftq.cli.logs import export_audit
 from raftq.errors import InvalidArgument, NotInstalled
 
 if TYPE_CHECKING:
@@ -112,6 +113,8 @@ ExtendsOption = Annotated[
 def audit(
     directories: DirectoriesArgument = None,
     url: UrlOption = None,
+    export: export_audit.ExportOption = None,
+    queues: QueuesOption = None,
     ledger: LedgerOption = None,
     complete: CompleteOption = False,
     backup: BackupOption = None,
@@ -157,6 +160,10 @@ def audit(
     if not directories:
         url = url or os.environ.get("RAFTQ_URL")
     _check_sources(has_directories=bool(directories), has_url=bool(url), lacks_ledger=complete and not ledger)
+    if export is not None:
+        from raftq.spark.export_audit.audit import audit_export
+        report=audit_export(export, read_source(list(map(str,directories or ())), DEFAULT_TIMEOUT, default_url=url), queues=queues or (), ledger=ledger or (), engine=engine)
+        return export_audit.conclude(report, as_json=as_json)
     is_archive = find_archive(directories or ()) is not None
     write_html = _html_writer(html) if html else None
     try:

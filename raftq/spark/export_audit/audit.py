@@ -14,7 +14,7 @@ import numpy as np
 
 from raftq.base.connection_variables import read_keys
 from raftq.base.ids import QueueId
-from raftq.base.limits import MIB
+from raftq.base.limits import MIB, OFFSET_MAX
 from raftq.base.text.plurals import counted
 from raftq.client.reading.absent import OffsetSet
 from raftq.client.transport.queue_info import QueueInfo
@@ -268,6 +268,8 @@ class _ExportAudit:
         if name not in self.recording.queues:
             return SourceFacts(end=OFFSET_MAX)
         is_current = self.recording.connection is not None
+        if not hasattr(self.recording.queues[name], "fates"):  # SHIM
+            return SourceFacts(max((o.stop for s in self.recording.splits if (o := s.offsets.get(key))), default=30 if not is_current else 0), is_current)
         fates = self.recording.queues[name].fates.get(partition)
         if fates is None:
             return SourceFacts(is_current=is_current)
