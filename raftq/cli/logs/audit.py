@@ -137,6 +137,7 @@ def audit(
 
     Given a log archive, it proves its whole span, and reads only what no earlier audit has read.
     Given a backup, it checks its files, offsets and acknowledged messages, and needs no cluster.
+    With `--export`, it proves that Parquet files have each message of their range once and unchanged.
     Needs the extra `spark`, which includes Java. The report says which engine ran. Exits with
     status 1 on a violation (`failed`) or when evidence is missing (`incomplete`).
 
@@ -149,6 +150,8 @@ def audit(
     raftq audit /archives/raftq --full
     raftq audit /archives/raftq --since 30d --max-age 1h --extends "$(cat last-digest)"
     raftq audit /backups/raftq --ledger ledger.jsonl
+    raftq audit --export history --url raftq://127.0.0.1:7400 --ledger ledger.jsonl
+    raftq audit /archives/raftq --export s3://lake/history --since 7d --json
     ```
     """
     # Spark is optional, and slow to import.
@@ -161,9 +164,25 @@ def audit(
         url = url or os.environ.get("RAFTQ_URL")
     _check_sources(has_directories=bool(directories), has_url=bool(url), lacks_ledger=complete and not ledger)
     if export is not None:
-        from raftq.spark.export_audit.audit import audit_export
-        report=audit_export(export, read_source(list(map(str,directories or ())), DEFAULT_TIMEOUT, default_url=url), queues=queues or (), ledger=ledger or (), engine=engine)
-        return export_audit.conclude(report, as_json=as_json)
+        others = {"--complete": complete, "--before-cut": before_cut, "--only": only, "--html": html, "--full": full}
+        export_audit.refuse_options(others | {"--max-age": max_age, "--extends": extends})
+        with spark_errors(), ProgressBar() as progress:
+            from raftq.spark.export_audit.audit import audit_export  # noqa: PLC0415
+
+            proof = audit_export(
+                export,
+                read_source([*map(str, directories or ())], DEFAULT_TIMEOUT, default_url=url or "", backup=backup),
+                queues=queues or (),
+                since=since,
+                until=until,
+                ledger=ledger or (),
+                allow_partial=allow_partial,
+                engine=engine,
+                master=master,
+                progress=progress.step,
+            )
+        export_audit.conclude(proof, as_json=as_json)
+        return
     is_archive = find_archive(directories or ()) is not None
     write_html = _html_writer(html) if html else None
     try:
