@@ -165,7 +165,7 @@ def audit(
     _check_sources(has_directories=bool(directories), has_url=bool(url), lacks_ledger=complete and not ledger)
     if export is not None:
         others = {"--complete": complete, "--before-cut": before_cut, "--only": only, "--html": html, "--full": full}
-        export_audit.refuse_options(others | {"--max-age": max_age, "--extends": extends})
+        export_audit.refuse_options(others | {"--max-age": max_age is not None, "--extends": extends})
         with spark_errors(), ProgressBar() as progress:
             from raftq.spark.export_audit.audit import audit_export  # noqa: PLC0415
 

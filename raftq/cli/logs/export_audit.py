@@ -24,7 +24,7 @@ ExportOption = Annotated[
 def refuse_options(given: Mapping[str, object]) -> None:
     """Refuse the options of other audits, which are given by name."""
     for name, value in given.items():
-        if value is not None and value is not False:
+        if value:
             raise typer.BadParameter(f"{name} does not apply to --export")
 
 
