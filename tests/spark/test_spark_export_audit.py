@@ -301,7 +301,10 @@ def test_a_ledger_that_confirms_nothing_is_no_proof(cluster, world, outlived):
 @pytest.mark.parametrize("source", ["cluster", "archive"])
 def test_what_was_cancelled_or_erased_since_is_counted_apart(cluster, tmp_path, source):
     client = cluster.client
-    name, keyed = cluster.queue(partitions=1, dedup_window="1h"), cluster.queue(partitions=1, retain="log", index_keys=True, keep_last=1)
+    name, keyed = (
+        cluster.queue(partitions=1, dedup_window="1h"),
+        cluster.queue(partitions=1, retain="log", index_keys=True, keep_last=1),
+    )
     for body in (b"a", b"a", b"b"):
         client.send(name, body, dedup_id=body.decode())
     before, since = (client.send(name, b"later", delay="1d") for _ in range(2))
@@ -334,7 +337,9 @@ def write_as_read(cluster, name, path, **options):
     reader = live.LiveReader(cluster.options(name, **options), live.SCHEMA)
     batches = [batch for task in reader.partitions() for batch in reader.read(task)]
     path.parent.mkdir(exist_ok=True)
-    pq.write_table(pa.Table.from_batches(batches, arrow_schema(live.SCHEMA)), path, use_deprecated_int96_timestamps=True)
+    pq.write_table(
+        pa.Table.from_batches(batches, arrow_schema(live.SCHEMA)), path, use_deprecated_int96_timestamps=True
+    )
     return path.parent
 
 
@@ -342,7 +347,7 @@ def test_duplicates_are_counted_apart(cluster, tmp_path):
     name = cluster.queue(partitions=1, retain="log", dedup_window="1h")
     for _ in range(3):
         cluster.client.send(name, b"once", dedup_id="1", timestamp=datetime(2500, 1, 1, tzinfo=UTC))
-    report = audit_export(write_as_read(cluster, name, tmp_path / "out" / "part", view="log"), cluster.url)
+    report = audit_export(write_as_read(cluster, name, tmp_path / "out" / "part", view="physical"), cluster.url)
     assert (report.verdict, figures(report)) == ("passed", {"rows": 3, "matched": 1, "duplicate": 2})
 
 

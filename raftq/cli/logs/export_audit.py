@@ -28,7 +28,7 @@ def refuse_options(given: Mapping[str, object]) -> None:
             raise typer.BadParameter(f"{name} does not apply to --export")
 
 
-def conclude(report: "ExportAuditReport", *, as_json: bool) -> None:
+def conclude(report: ExportAuditReport, *, as_json: bool) -> None:
     """Print the report, and exit with status 1 unless it has passed."""
     if as_json:
         print_json(report.to_map())
@@ -43,7 +43,7 @@ def conclude(report: "ExportAuditReport", *, as_json: bool) -> None:
         raise typer.Exit(1)
 
 
-def _show(report: "ExportAuditReport") -> None:
+def _show(report: ExportAuditReport) -> None:
     always = ("rows", "matched", "missing", "extra", "changed")
     names = [name for name, total in report.figures.items() if total or name in always]
     print_table(

@@ -5,10 +5,10 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
@@ -16,14 +16,14 @@ from raftq.base.connection_variables import read_keys
 from raftq.base.ids import QueueId
 from raftq.base.limits import MIB, OFFSET_MAX
 from raftq.base.text.plurals import counted
-from raftq.client.reading.absent import OffsetSet
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.past.coverage import Coverage
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.engines import engine_for_master, engine_for_session
 from raftq.spark.export_audit import senders
-from raftq.spark.export_audit.comparison import ComparisonSettings, Evidence, SplitTask, compare
+from raftq.spark.export_audit.comparison import ComparisonSettings, PartitionTask, SplitTask, compare
+from raftq.spark.export_audit.evidence import Evidence
 from raftq.spark.export_audit.folder import ParquetFolder, open_folder
 from raftq.spark.export_audit.offset_runs import OffsetRuns
 from raftq.spark.export_audit.report import FIGURES, LEDGER_FIGURES, ExportAuditReport, PartitionResult, RowFinding
@@ -35,11 +35,10 @@ from raftq.spark.pipeline.recordings.live_partition import LivePartition
 from raftq.spark.pipeline.recordings.recording import Failures, InputSplit, QueuePartition, Recording
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.time_span import Moment, TimeSpan
+from raftq.spark.view.kinds import ALL_MESSAGES
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
-
-Item = TypeVar("Item")
 
 _SMALL_BYTES: Final = 16 * MIB
 _PIECE_MESSAGES: Final = 500_000
@@ -60,7 +59,7 @@ def audit_export(
     ledger: str | Path | Sequence[str | Path] = (),
     allow_partial: bool = False,
     engine: str = "auto",
-    spark: "SparkSession | None" = None,
+    spark: SparkSession | None = None,
     master: str = "local[2]",
     progress: spark_tasks.Progress = spark_tasks.no_progress,
 ) -> ExportAuditReport:
@@ -115,6 +114,9 @@ def audit_export(
     if ledgers and not totals["confirmed"]:
         unproved.append("no row could be confirmed by the ledger")
     doubts = [*unproved, *(text for each in judged for text in each.doubts)]
+    # A gap in a log archive matters only if it has kept something from being checked.
+    gaps = tuple(audit.recording.gaps)
+    coverage = Coverage(missing=(*doubts, *gaps)) if totals["unchecked"] else Coverage(tuple(doubts), notes=gaps)
     return ExportAuditReport(
         export=str(folder.root),
         source=audit.recording.name,
@@ -122,7 +124,7 @@ def audit_export(
         partitions=tuple(PartitionResult(*each.key, each.offsets, each.figures) for each in judged),
         findings=(*strays, *(finding for each in judged for finding in each.findings)),
         columns=tuple(name for name in audit.columns if all(name in own for own in surveyed.columns.values())),
-        coverage=Coverage(missing=tuple(doubts)).plus(audit.coverage(evidence)),
+        coverage=coverage.plus(audit.coverage(evidence)),
         is_proof=not unproved,
         allow_partial=allow_partial,
         engine=engine,
@@ -130,7 +132,9 @@ def audit_export(
     )
 
 
-def _shares(items: Sequence[Item], weight: Callable[[Item], int], tasks: spark_tasks.TaskRunner) -> list[list[Item]]:
+def _shares[Item](
+    items: Sequence[Item], weight: Callable[[Item], int], tasks: spark_tasks.TaskRunner
+) -> list[list[Item]]:
     """Divide items among tasks, with about the same weight for each."""
     shares: list[list[Item]] = [[] for _ in range(min(len(items), _TASKS_PER_SLOT * tasks.slots))]
     weights = [0] * len(shares)
@@ -212,80 +216,98 @@ class _ExportAudit:
                 if name in queues:
                     yield name, queues[name].id
 
-    def _groups(self, key: QueuePartition, offsets: range | None) -> list[RowGroup]:
-        listed = self.listed.get(key, ())
-        return [each.group for each in listed if offsets is None or each.offsets.overlaps(offsets)]
+    def _groups(self, key: QueuePartition, offsets: range) -> list[RowGroup]:
+        return [each.group for each in self.listed.get(key, ()) if each.offsets.overlaps(offsets)]
 
-    def compare(self, tasks: spark_tasks.TaskRunner) -> Evidence:
-        connection = self.recording.connection
-        keys = connection.encryption_keys if connection else read_keys(os.environ.get("RAFTQ_ENCRYPTION_KEYS", ""))
+    @cached_property
+    def _decrypted(self) -> dict[str, QueueInfo]:
         infos = (QueueInfo(name, QueueId(0), (), queue.config, 0) for name, queue in self.recording.queues.items())
         may_be_encrypted = {info.name: info for info in infos if info.is_encrypted or info.may_hold_marked}
-        decrypted = {} if self.folder.manifest else may_be_encrypted
-        settings = ComparisonSettings(connection, self.span, self.columns, decrypted, keys)
-        splits = [
-            SplitTask(piece, {key: self._groups(key, offsets) for key, offsets in piece.offsets.items()})
-            for split in self.recording.splits
-            if any(name in self.names for name, _ in split.offsets)
-            for piece in _pieces(split)
-        ]
-        work = [partial(compare, settings, share) for share in _shares(splits, lambda each: each.split.weight, tasks)]
-        evidence = Evidence()
+        return {} if self.folder.manifest else may_be_encrypted
+
+    @cached_property
+    def _sends(self) -> dict[QueuePartition, np.ndarray]:
         names = {int(queue_id.rpartition("/")[2]): name for name, queue_id in self._ids()}
-        for key, sends in senders.sends_in(self.ledgers.rows() if self.ledgers else (), names).items():
-            evidence.add(key, "acknowledged", senders.offsets_of(sends))
-            if key[0] in decrypted and decrypted[key[0]].is_encrypted:
-                continue  # The digests are of ciphertext.
-            for some in np.split(sends, range(_TASK_SENDS, len(sends), _TASK_SENDS)):
-                work.append(partial(senders.check_digests, key, some, self._groups(key, senders.offsets_of(some).hull)))
-        for found in tasks.stream(work):
+        return senders.sends_in(self.ledgers.rows() if self.ledgers else (), names)
+
+    @cached_property
+    def _cases(self) -> dict[QueuePartition, PartitionCase]:
+        keys = {key for key in self.listed if key[0] in self.names}
+        for queues in (self.recording.queues, self.folder.manifest.queues if self.folder.manifest else {}):
+            keys |= {(name, at) for name in self.names if name in queues for at in range(queues[name].partitions)}
+        return {
+            key: PartitionCase(key, self.listed.get(key, ()), self._claims(key), self._facts(key), self.span)
+            for key in sorted(keys)
+        }
+
+    def compare(self, tasks: spark_tasks.TaskRunner) -> Evidence:
+        """Compare the rows with the source, and then with the ledgers what the source lacks."""
+        connection = self.recording.connection
+        keys = connection.encryption_keys if connection else read_keys(os.environ.get("RAFTQ_ENCRYPTION_KEYS", ""))
+        settings = ComparisonSettings(connection, self.span, self.columns, self._decrypted, keys)
+        evidence = Evidence()
+        shares = _shares(list(self._split_tasks(evidence)), lambda each: each.split.weight, tasks)
+        for found in tasks.stream(partial(compare, settings, share) for share in shares):
+            evidence.include(found)
+        for found in tasks.stream(list(self._ledger_tasks(evidence))):
             evidence.include(found)
         return evidence
 
+    def _split_tasks(self, evidence: Evidence) -> Iterator[SplitTask]:
+        """Yield the splits that must be read. Of the others, which lie outside the range, `evidence` gets the offsets."""
+        for split in (piece for whole in self.recording.splits for piece in _pieces(whole)):
+            partitions = {}
+            for key, known in split.offsets.items():
+                if key not in self._cases:
+                    continue
+                if known is not None and not self._cases[key].may_include(known):
+                    evidence.add(key, {"stored": OffsetRuns.between(known.start, known.stop)})
+                    continue
+                offsets, kinds = known or range(OFFSET_MAX), self.recording.kinds_in(key)
+                partitions[key] = PartitionTask(
+                    self._groups(key, offsets),
+                    senders.beginning_in(self._sends.get(key, senders.NO_SENDS), offsets),
+                    replace(kinds, ranges={}) if kinds.columns else ALL_MESSAGES,
+                )
+            if partitions:
+                yield SplitTask(split, partitions)
+
+    def _ledger_tasks(self, evidence: Evidence) -> Iterator[Callable[[], Evidence]]:
+        for key, sends in self._sends.items():
+            found = evidence.of(key)
+            evidence.add(key, {"acknowledged": senders.offsets_of(sends)})
+            if key[0] in self._decrypted:
+                continue  # The digests may be of ciphertext.
+            rest = sends[~(found["confirmed"] | found["altered"]).has(sends["start"])]
+            for some in np.split(rest, range(_TASK_SENDS, len(rest), _TASK_SENDS)):
+                offsets = senders.offsets_of(some)
+                if groups := [each.group for each in self.listed.get(key, ()) if offsets.overlaps(each.group.offsets)]:
+                    yield partial(senders.check_rows, key, some, groups)
+
     def judge(self, evidence: Evidence) -> list[Judgement]:
-        manifest = self.folder.manifest
-        keys = {key for key in self.listed if key[0] in self.names}
-        for queues in (self.recording.queues, manifest.queues if manifest else {}):
-            keys |= {(name, at) for name in self.names if name in queues for at in range(queues[name].partitions)}
-        return [
-            PartitionCase(
-                key, self.listed.get(key, ()), self._claims(key), self._facts(key), evidence.of(key), self.span
-            ).judge()
-            for key in sorted(keys)
-        ]
+        return [case.judge(evidence.of(key)) for key, case in self._cases.items()]
 
     def _claims(self, key: QueuePartition) -> ExportClaims:
         name, partition = key
-        manifest = self.folder.manifest
-        if manifest is None or name not in manifest.queues:
-            return ExportClaims(lists_files=self.folder.has_stream_log)
-        queue = manifest.queues[name]
-        offsets = range(*queue.offsets[partition]) if partition in queue.offsets else None
-        return ExportClaims(offsets, _runs(queue.absent_in(partition).offsets()), lists_files=True)
+        # Files without `deliver_at` may be of 0.9.0, which left no duplicate out.
+        columns = self.surveyed.columns
+        old = (each.offsets for each in self.listed.get(key, ()) if "deliver_at" not in columns[each.group.file.name])
+        claims = ExportClaims(unfiltered=OffsetRuns.united(old), lists_files=self.folder.has_stream_log)
+        if self.folder.manifest is None or name not in self.folder.manifest.queues:
+            return claims
+        queue = self.folder.manifest.queues[name]
+        return claims._replace(
+            offsets=range(*queue.offsets[partition]) if partition in queue.offsets else None,
+            left_out=OffsetRuns.of_ranges(queue.absent_in(partition).offsets().ranges),
+            lists_files=True,
+        )
 
     def _facts(self, key: QueuePartition) -> SourceFacts:
-        name, partition = key
-        if name not in self.recording.queues:
+        if key[0] not in self.recording.queues:
             return SourceFacts(end=OFFSET_MAX)
-        is_current = self.recording.connection is not None
-        if not hasattr(self.recording.queues[name], "fates"):  # SHIM
-            return SourceFacts(max((o.stop for s in self.recording.splits if (o := s.offsets.get(key))), default=30 if not is_current else 0), is_current)
-        fates = self.recording.queues[name].fates.get(partition)
-        if fates is None:
-            return SourceFacts(is_current=is_current)
-        of = {fate: _runs(fates.offsets(fate)) for fate in Fate if fate not in {Fate.GIVEN, Fate.UNCOMMITTED}}
-        return SourceFacts(
-            end=fates.end,
-            is_current=is_current,
-            apart={
-                "duplicate": of[Fate.DUPLICATE],
-                "cancelled": of[Fate.CANCELLED],
-                "erased": of[Fate.ERASED] | of[Fate.REMOVED],
-            },
-            superseded=of[Fate.SUPERSEDED],
-            skipped=of[Fate.SKIPPED],
-            unknown=of[Fate.UNKNOWN],
-        )
+        kinds, is_current = self.recording.kinds_in(key), self.recording.connection is not None
+        listed = {kind: OffsetRuns.of_ranges(offsets.ranges) for kind, offsets in kinds.ranges.items()}
+        return SourceFacts(listed, (kinds.end or 0) if is_current else kinds.end, is_current)
 
     def strays(self) -> Iterator[RowFinding]:
         """The rows that belong to no queue of the export."""
@@ -306,7 +328,7 @@ class _ExportAudit:
         for file, own in sorted(self.surveyed.columns.items()):
             if needed - own:
                 conflicts.append(f"{file} lacks these columns: {', '.join(sorted(needed - own))}")
-        notes = [*self.folder.notes, *self.recording.gaps]
+        notes = [*self.folder.notes]
         if self.surveyed.columns and (lacking := _OF_SOURCE.difference(self.columns)):
             notes.append(f"no file has these columns: {', '.join(sorted(lacking))}")
         ids = set(self._ids())
@@ -317,10 +339,6 @@ class _ExportAudit:
         coverage = Coverage(tuple(missing), tuple(conflicts), tuple(notes))
         clusters = tuple(sorted({int(queue_id.partition("/")[0], 16) for _, queue_id in ids}))
         return coverage.plus(self.ledgers.coverage(clusters, "the source")) if self.ledgers else coverage
-
-
-def _runs(offsets: OffsetSet) -> OffsetRuns:
-    return OffsetRuns.of_ranges(offsets.ranges)
 
 
 def _pieces(split: InputSplit) -> Iterable[InputSplit]:

@@ -3,10 +3,8 @@
 It returns sets of offsets and judges nothing; `verdict` does.
 """
 
-from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
 from contextlib import aclosing, nullcontext
-from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -18,45 +16,18 @@ from raftq.base.limits import MIB, OFFSET_MAX
 from raftq.client.encryption import Keyring, Keys
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.spark.connection import Connection, iterate
-from raftq.spark.export_audit.offset_runs import NO_RUNS, OffsetRuns
+from raftq.spark.export_audit import senders
+from raftq.spark.export_audit.evidence import Evidence
 from raftq.spark.export_audit.rows import PartitionRows, RowGroup
 from raftq.spark.headers import header_maps
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.recording import InputSplit, QueuePartition
 from raftq.spark.time_span import TimeSpan
+from raftq.spark.view.kinds import Kind, PartitionKinds
 
 _JOINED_BYTES: Final = 4 * MIB
 _JOINED_BLOCKS: Final = 1_000
-
-
-@dataclass
-class Evidence:
-    """What tasks have found, as sets of offsets by partition and name.
-
-    | name | offsets |
-    |---|---|
-    | `stored` | The source has their messages. `early` and `late` are those outside the span |
-    | `compared` | Their rows were compared with the source. `changed COLUMN` are those that differ |
-    | `acknowledged` | A ledger has them. Their bodies are `confirmed` or `altered`, or could not be checked |
-    """
-
-    sets: dict[QueuePartition, dict[str, list[OffsetRuns]]] = field(default_factory=dict)
-    damage: dict[str, str] = field(default_factory=dict)
-    """By file, why it cannot be read."""
-
-    def add(self, key: QueuePartition, name: str, offsets: OffsetRuns) -> None:
-        if offsets:
-            self.sets.setdefault(key, {}).setdefault(name, []).append(offsets)
-
-    def include(self, other: "Evidence") -> None:
-        self.damage |= other.damage
-        for key in other.sets:
-            for name, offsets in other.of(key).items():
-                self.add(key, name, offsets)
-
-    def of(self, key: QueuePartition) -> defaultdict[str, OffsetRuns]:
-        united = {name: OffsetRuns.united(parts) for name, parts in self.sets.get(key, {}).items()}
-        return defaultdict(lambda: NO_RUNS, united)
+_DISOWNED: Final = pa.array([Kind.DUPLICATE, Kind.CANCELLED, Kind.ERASED, Kind.REMOVED], pa.string())
 
 
 class ComparisonSettings(NamedTuple):
@@ -71,38 +42,59 @@ class ComparisonSettings(NamedTuple):
     keys: Keys
 
 
+class PartitionTask(NamedTuple):
+    """What a split's messages of one partition are compared with."""
+
+    groups: Sequence[RowGroup]
+    sends: np.ndarray
+    kinds: PartitionKinds
+    """Only what cannot be told from offsets."""
+
+
 class SplitTask(NamedTuple):
-    """A split of the source, and the row groups that may have its offsets."""
+    """A split of the source, and those of its partitions that are audited."""
 
     split: InputSplit
-    groups: Mapping[QueuePartition, Sequence[RowGroup]]
+    partitions: Mapping[QueuePartition, PartitionTask]
 
 
 def compare(settings: ComparisonSettings, tasks: Sequence[SplitTask]) -> Evidence:
     """Raises: what reading the source raises; AccessDenied without a key that is needed."""
     evidence = Evidence()
     keyring = Keyring(settings.keys, RealEntropy()) if settings.decrypted else None
-    for split, groups in tasks:
+    for split, partitions in tasks:
         rows = {
-            key: PartitionRows(own, settings.columns, split.offsets[key] or range(OFFSET_MAX))
-            for key, own in groups.items()
+            key: PartitionRows(own.groups, settings.columns, split.offsets[key] or range(OFFSET_MAX))
+            for key, own in partitions.items()
         }
         for key, messages in iterate(_messages(settings.connection, split)):
+            if key not in partitions:
+                continue
             offsets = messages["offset"].to_numpy()
-            log_times = blocks.micros(messages["log_time"])
-            evidence.add(key, "stored", OffsetRuns.of(offsets))
-            if settings.span.since is not None:
-                evidence.add(key, "early", OffsetRuns.of(offsets[log_times < settings.span.since]))
-            if settings.span.until is not None:
-                evidence.add(key, "late", OffsetRuns.of(offsets[log_times >= settings.span.until]))
+            spanned = range(offsets[0], offsets[-1] + 1)
+            evidence.add(key, _describe(messages, settings.span, partitions[key].kinds))
+            if len(sends := senders.beginning_in(partitions[key].sends, spanned)):
+                evidence.add(key, senders.check_bodies(sends, offsets, messages["body"]))
             queue = settings.decrypted.get(key[0])
             decrypt = keyring.unscoped_opener(queue) if keyring and queue else None
-            for table in rows[key].within(range(offsets[0], offsets[-1] + 1)) if key in rows else ():
-                for name, found in _compare_rows(table, messages, decrypt).items():
-                    evidence.add(key, name, OffsetRuns.of(found))
+            for table in rows[key].within(spanned):
+                evidence.add(key, _compare_rows(table, messages, decrypt))
         for each in rows.values():
             evidence.damage |= each.damage
     return evidence
+
+
+def _describe(messages: pa.RecordBatch, span: TimeSpan, kinds: PartitionKinds) -> dict[str, np.ndarray]:
+    offsets, log_times = messages["offset"].to_numpy(), blocks.micros(messages["log_time"])
+    found = {"stored": offsets}
+    if span.since is not None:
+        found["early"] = offsets[log_times < span.since]
+    if span.until is not None:
+        found["late"] = offsets[log_times >= span.until]
+    if kinds.columns:
+        names = kinds.kinds(messages)
+        found |= {kind.value: offsets[np.asarray(pc.equal(names, kind))] for kind in (Kind.ERASED, Kind.DUPLICATE)}
+    return found
 
 
 async def _messages(
@@ -146,6 +138,9 @@ def _compare_rows(
         rows, offsets, positions = rows.filter(has_message), offsets[has_message], positions[has_message]
     originals = messages.take(positions)
     found = {"compared": offsets}
+    if "kind" in rows.column_names:  # A message's kind can change, so `verdict` judges it.
+        found["disowned"] = offsets[np.asarray(pc.is_in(rows["kind"], _DISOWNED))]
+        rows = rows.drop_columns("kind")
     for name in rows.column_names:
         actual, expected = rows[name].combine_chunks(), _expected(originals, name)
         if name == "body" and decrypt and not actual.equals(expected):

@@ -18,7 +18,7 @@ class OffsetRuns:
     """The start and the stop of each run of consecutive offsets, strictly ascending."""
 
     @staticmethod
-    def of(offsets: np.ndarray) -> "OffsetRuns":
+    def of(offsets: np.ndarray) -> OffsetRuns:
         """The set of ascending offsets, which may repeat."""
         if not len(offsets):
             return NO_RUNS
@@ -27,11 +27,11 @@ class OffsetRuns:
         return OffsetRuns(np.column_stack([starts, np.append(offsets[last], offsets[-1]) + 1]).ravel())
 
     @staticmethod
-    def between(start: int, stop: int) -> "OffsetRuns":
+    def between(start: int, stop: int) -> OffsetRuns:
         return OffsetRuns(np.array([start, stop], np.int64)) if start < stop else NO_RUNS
 
     @staticmethod
-    def of_ranges(pairs: Sequence[tuple[int, int]] | np.ndarray, *, times: int = 1) -> "OffsetRuns":
+    def of_ranges(pairs: Sequence[tuple[int, int]] | np.ndarray, *, times: int = 1) -> OffsetRuns:
         """The offsets that are in at least `times` of the (start, stop) pairs, which may be in any order."""
         starts, stops = np.sort(np.array(pairs, np.int64).reshape(-1, 2), axis=0).T
         points = _merged(starts, stops)
@@ -39,7 +39,7 @@ class OffsetRuns:
         return _switching(points, depths >= times)
 
     @staticmethod
-    def united(sets: Iterable["OffsetRuns"], *, times: int = 1) -> "OffsetRuns":
+    def united(sets: Iterable[OffsetRuns], *, times: int = 1) -> OffsetRuns:
         """The offsets that are in at least `times` of the sets."""
         return OffsetRuns.of_ranges(np.concatenate([NO_RUNS.edges, *(each.edges for each in sets)]), times=times)
 
@@ -65,14 +65,14 @@ class OffsetRuns:
     def __iter__(self) -> Iterator[range]:
         return map(range, self.edges[::2], self.edges[1::2])
 
-    def __and__(self, other: "OffsetRuns") -> "OffsetRuns":
+    def __and__(self, other: OffsetRuns) -> OffsetRuns:
         points = _merged(self.edges, other.edges)
         return _switching(points, self.has(points) & other.has(points))
 
-    def __or__(self, other: "OffsetRuns") -> "OffsetRuns":
+    def __or__(self, other: OffsetRuns) -> OffsetRuns:
         return OffsetRuns.united([self, other])
 
-    def __sub__(self, other: "OffsetRuns") -> "OffsetRuns":
+    def __sub__(self, other: OffsetRuns) -> OffsetRuns:
         points = _merged(self.edges, other.edges)
         return _switching(points, self.has(points) & ~other.has(points))
 

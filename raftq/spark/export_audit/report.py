@@ -15,13 +15,13 @@ APART: Final = ("duplicate", "cancelled", "erased")
 FIGURES: Final = ("rows", "matched", *VIOLATIONS, *APART, "unchecked", "outside")
 LEDGER_FIGURES: Final = ("acknowledged", "confirmed")
 
-Kind = Literal["missing", "extra", "changed", "unchecked"]
+FindingKind = Literal["missing", "extra", "changed", "unchecked"]
 
 
 class RowFinding(NamedTuple):
     """Consecutive offsets about which the same was found. Rows without a place have only a `detail`."""
 
-    kind: Kind
+    kind: FindingKind
     queue_name: str | None
     partition: int | None
     offset: int | None

@@ -25,7 +25,8 @@ from raftq.spark.pipeline.recordings.recording import QueuePartition
 from raftq.spark.pipeline.recordings.s3_files import S3Path
 
 _PLACE: Final = {"queue_name": pa.string(), "partition": pa.int64(), "offset": pa.int64()}
-COLUMN_TYPES: Final = {each.name: each.type for each in BLOCK} | {"headers": HEADERS, "date": pa.date32()} | _PLACE
+_DERIVED: Final = {"headers": HEADERS, "date": pa.date32(), "kind": pa.string()}
+COLUMN_TYPES: Final = {each.name: each.type for each in BLOCK} | _DERIVED | _PLACE
 
 
 class RowGroup(NamedTuple):

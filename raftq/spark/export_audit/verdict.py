@@ -7,15 +7,17 @@ times. It never excuses a message that the source has.
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.text.plurals import abridged, counted
 from raftq.spark.export_audit.offset_runs import NO_RUNS, OffsetRuns
-from raftq.spark.export_audit.report import APART, Kind, RowFinding
+from raftq.spark.export_audit.report import FindingKind, RowFinding
 from raftq.spark.export_audit.rows import ListedRows
 from raftq.spark.pipeline.recordings.recording import QueuePartition
 from raftq.spark.time_span import TimeSpan
+from raftq.spark.view.kinds import Kind
 
 _FILES_LISTED: Final = 3
 _CHANGED: Final = "changed "
@@ -24,17 +26,14 @@ _CHANGED: Final = "changed "
 class SourceFacts(NamedTuple):
     """What the source records of a partition, apart from its messages."""
 
-    end: int = 0
+    kinds: Mapping[Kind, OffsetRuns] = {}
+    end: int | None = None
+    """The end of the committed offsets; None if that is the end of its messages."""
     is_current: bool = False
     """Whether it is a running cluster, so that no message can lie beyond `end`."""
-    apart: Mapping[str, OffsetRuns] = {}
-    """The offsets that a read leaves out, for each reason in `APART`."""
-    superseded: OffsetRuns = NO_RUNS
-    """An export of a log archive has these, and one of a cluster has not."""
-    skipped: OffsetRuns = NO_RUNS
-    """These are no part of the queue since a restore, a promotion or a recovery."""
-    unknown: OffsetRuns = NO_RUNS
-    """The source no longer records whether these were given to consumers."""
+
+    def of(self, *kinds: Kind) -> OffsetRuns:
+        return OffsetRuns.united(self.kinds.get(kind, NO_RUNS) for kind in kinds)
 
 
 class ExportClaims(NamedTuple):
@@ -46,6 +45,8 @@ class ExportClaims(NamedTuple):
     """The offsets that the manifest says have no row. None without a manifest."""
     lists_files: bool = False
     """Whether a manifest or a stream's log would show that a first or a last file is gone."""
+    unfiltered: OffsetRuns = NO_RUNS
+    """The rows that a release may have written which did not leave duplicates out."""
 
 
 @dataclass
@@ -59,7 +60,7 @@ class Judgement:
     doubts: list[str] = field(default_factory=list)
     """What makes the verdict `incomplete`."""
 
-    def add(self, kind: Kind, offsets: OffsetRuns, detail: Callable[[range], str]) -> None:
+    def add(self, kind: FindingKind, offsets: OffsetRuns, detail: Callable[[range], str]) -> None:
         self.findings += [RowFinding(kind, *self.key, run.start, len(run), detail(run)) for run in offsets]
 
     def doubt(self, offsets: OffsetRuns, text: str) -> None:
@@ -71,108 +72,120 @@ class Judgement:
 
 @dataclass(frozen=True)
 class PartitionCase:
-    """All that is known of a partition. `found` has the sets of `comparison.Evidence`."""
+    """What is known of a partition before the tasks have run. Their `found` has the sets of `Evidence`."""
 
     key: QueuePartition
     listed: Sequence[ListedRows]
     claims: ExportClaims
     source: SourceFacts
-    found: Mapping[str, OffsetRuns]
     span: TimeSpan
 
-    def judge(self) -> Judgement:
-        found, source = self.found, self.source
-        all_rows = OffsetRuns.united(each.offsets for each in self.listed)
-        beyond = OffsetRuns.between(source.end, OFFSET_MAX)
-        impossible = all_rows & beyond if source.is_current else NO_RUNS
-        result = Judgement(self.key, self._range(all_rows - impossible))
-        inside = OffsetRuns.between(result.offsets.start, result.offsets.stop)
-        rows = all_rows & inside
-        impossible = NO_RUNS if found["late"] else impossible
-        excused = OffsetRuns.united([*source.apart.values(), source.superseded, source.skipped])
-        given = found["stored"] - excused - source.unknown
-        compared = found["compared"] & inside
+    @cached_property
+    def _rows(self) -> OffsetRuns:
+        return OffsetRuns.united(each.offsets for each in self.listed)
 
-        self._extra(result, rows, impossible)
-        changed = self._changed(result, inside)
+    def _own_range(self, rows: OffsetRuns) -> range | None:
+        """The export's own range. It can have rows beyond its manifest, if it was interrupted."""
+        known = [each for each in (self.claims.offsets, rows.hull or None) if each is not None]
+        return range(min(each.start for each in known), max(each.stop for each in known)) if known else None
+
+    def may_include(self, offsets: range) -> bool:
+        """Whether some of these offsets can turn out to be in the range."""
+        own = self._own_range(self._rows)
+        return self.span.is_bounded or (own is not None and own.start < offsets.stop and offsets.start < own.stop)
+
+    def judge(self, found: Mapping[str, OffsetRuns]) -> Judgement:
+        source = self.source
+        beyond = OffsetRuns.between(found["stored"].hull.stop if source.end is None else source.end, OFFSET_MAX)
+        impossible = self._rows & beyond if source.is_current else NO_RUNS
+        result = Judgement(self.key, self._range(self._rows - impossible, found))
+        inside = OffsetRuns.between(result.offsets.start, result.offsets.stop)
+        rows = (self._rows - impossible) & inside
+        compared = (found["compared"] & inside) - beyond - source.of(Kind.SKIPPED)
+        # A cluster no longer has what `keep_last` has superseded, and an archive's export has it.
+        erased = source.of(Kind.ERASED, Kind.REMOVED) | found["erased"]
+        cancelled = source.of(Kind.CANCELLED) - erased
+        duplicates = (source.of(Kind.DUPLICATE) | found["duplicate"]) - erased - cancelled
+        hidden = erased | cancelled | duplicates
+        excused = hidden | source.of(Kind.SUPERSEDED, Kind.SKIPPED)
+        given = found["stored"] - excused - source.of(Kind.UNKNOWN) - beyond
+
+        repeated = (rows & duplicates) - found["disowned"] - self.claims.unfiltered
+        self._extra(result, rows, repeated, NO_RUNS if found["late"] else impossible)
+        changed = self._changed(result, rows, {**found, f"{_CHANGED}kind": found["disowned"] & given}) - repeated
         missing = (given & inside) - compared
         result.add("missing", missing, lambda _: "the source has these messages, and no file has a readable row")
-        uncovered = inside - given - excused - compared
-        missing |= self._unconfirmed(result, inside, uncovered - rows)
-        unchecked = (uncovered | (rows & source.skipped)) - missing - changed
+        acknowledged = found["acknowledged"] & inside
+        missing |= self._unconfirmed(result, acknowledged - given - excused - rows)
+        unchecked = (inside - (excused - rows) - hidden - compared) - missing - changed
         self._unchecked(result, unchecked, rows)
-        # A row that is gone from the source cannot be compared, and an archive does not set superseded rows apart.
-        apart = {name: (rows & source.apart.get(name, NO_RUNS)) - changed for name in APART}
-        apart["erased"] |= (rows & source.superseded) - compared
-        result.doubt(unchecked & beyond & rows, "the source ends before these rows; use a newer one, or --until")
+        result.doubt(unchecked & beyond, "the source ends before these; use a newer one, or --until")
         outside = given - inside
         if not self.claims.lists_files:
             unbounded = outside - found["early"] - found["late"]
             result.doubt(unbounded, "nothing records whether these belong in the folder; give --since and --until")
+        sound = rows - changed - repeated
         result.figures.update(
-            {name: len(offsets) for name, offsets in apart.items()},
             compared=len(compared),
-            matched=len(compared - changed - OffsetRuns.united(apart.values())),
+            matched=len((sound & compared) - hidden),
             missing=len(missing),
             changed=len(changed),
+            duplicate=len(sound & duplicates),
+            cancelled=len(sound & cancelled),
+            erased=len(sound & erased),
             unchecked=len(unchecked),
             outside=len(outside),
+            acknowledged=len(acknowledged - (excused - rows)),
+            confirmed=len((found["confirmed"] & sound) - missing),
         )
         return result
 
-    def _range(self, rows: OffsetRuns) -> range:
-        """The offsets that the export must cover. It can have rows beyond its manifest, if it was interrupted."""
-        claimed = self.claims.offsets
-        stored = self.found["stored"]
-        own = rows | OffsetRuns.between(claimed.start, claimed.stop) if claimed else rows
-        start, stop = (own.hull.start, own.hull.stop) if own else (None, 0 if claimed is None else claimed.stop)
+    def _range(self, rows: OffsetRuns, found: Mapping[str, OffsetRuns]) -> range:
+        """The offsets that the export must cover."""
+        own, stored = self._own_range(rows), found["stored"].hull
+        if own is None:
+            own = stored if self.span.is_bounded else range(0)
+        start, stop = own.start, own.stop
         if self.span.since is not None:
-            start = self.found["early"].hull.stop or (rows | stored).hull.start
+            start = found["early"].hull.stop or (rows | found["stored"]).hull.start
         if self.span.until is not None:
-            stop = self.found["late"].hull.start if self.found["late"] else max(stop, stored.hull.stop)
-            if start is None:
-                start = stored.hull.start if claimed is None else claimed.start
-        return range(stop if start is None else min(start, stop), stop)
+            stop = found["late"].hull.start if found["late"] else max(stop, stored.stop)
+        return range(min(start, stop), stop)
 
     def _files(self, run: range) -> str:
         names = {each.group.file.name for each in self.listed if each.offsets.overlaps(run)}
         return abridged(sorted(names), _FILES_LISTED)
 
-    def _extra(self, result: Judgement, rows: OffsetRuns, impossible: OffsetRuns) -> None:
+    def _extra(self, result: Judgement, rows: OffsetRuns, repeated: OffsetRuns, impossible: OffsetRuns) -> None:
         judged = rows | impossible
         total = sum(len(each.offsets & judged) + int(judged.has(each.surplus).sum()) for each in self.listed)
-        result.figures.update(rows=total, extra=total - len(rows))
+        result.figures.update(rows=total, extra=total - len(rows - repeated))
         in_several = OffsetRuns.united((each.offsets for each in self.listed), times=2)
         doubled = OffsetRuns.united([in_several, *(OffsetRuns.of(each.surplus) for each in self.listed)]) & rows
         result.add("extra", doubled, lambda run: f"more than one row, in {self._files(run)}")
+        result.add("extra", repeated, lambda run: f"duplicates that no consumer was given, in {self._files(run)}")
         result.add("extra", impossible, lambda run: f"the source has no such message, in {self._files(run)}")
 
-    def _changed(self, result: Judgement, inside: OffsetRuns) -> OffsetRuns:
-        found = self.found
+    def _changed(self, result: Judgement, rows: OffsetRuns, found: Mapping[str, OffsetRuns]) -> OffsetRuns:
         columns = {name.removeprefix(_CHANGED): found[name] for name in sorted(found) if name.startswith(_CHANGED)}
-        changed = OffsetRuns.united(columns.values()) & inside
+        changed = OffsetRuns.united(columns.values()) & rows
 
         def differences(run: range) -> str:
             names = ", ".join(name for name, offsets in columns.items() if offsets.overlaps(run))
             return f"another {names} than in the source, in {self._files(run)}"
 
         result.add("changed", changed, differences)
-        # A digest condemns its whole batch. Where the source has shown which body it is, the others are sound.
-        bodies = columns.get("body", NO_RUNS)
-        batches = [(run.start, run.stop) for run in found["altered"] if not bodies.overlaps(run)]
-        altered = (OffsetRuns.of_ranges(batches) & inside) - changed
+        altered = (found.get("altered", NO_RUNS) & rows) - changed
         result.add("changed", altered, lambda run: f"not the bodies that the ledger records, in {self._files(run)}")
         return changed | altered
 
-    def _unconfirmed(self, result: Judgement, inside: OffsetRuns, holes: OffsetRuns) -> OffsetRuns:
-        """Count what the ledgers confirm, and return the holes which only they show to be missing messages."""
-        acknowledged = self.found["acknowledged"] & inside
-        result.figures.update(acknowledged=len(acknowledged), confirmed=len(self.found["confirmed"] & inside))
+    def _unconfirmed(self, result: Judgement, holes: OffsetRuns) -> OffsetRuns:
+        """Judge the offsets of which only the ledgers know, and return those that are missing messages."""
         if self.claims.left_out is None:
             text = "acknowledged messages have no row, and the source no longer tells whether that is right"
-            result.doubt(acknowledged & holes, text)
+            result.doubt(holes, text)
             return NO_RUNS
-        missing = (acknowledged & holes) - self.claims.left_out
+        missing = holes - self.claims.left_out
         result.add("missing", missing, lambda _: "the ledger has these messages, and no file has a row")
         return missing
 
