@@ -12,6 +12,7 @@ or on the user's Spark cluster.
     usage.py     adds up the cluster's usage metering records
     analysis/    the table `attempts`, and what is computed from it
     audits/      audits data directories and, in audits/archives/, a log archive
+    export_audit/  audits an export against its source
     files/       the data source's reads of files; its options select the logs of an analysis too
     view/        says what each stored message is, and so which ones a read, an export or a replay gives
     pipeline/    the live source, the sink, export and replay

@@ -420,12 +420,15 @@ def test_an_export_continues(spark, notes, tmp_path, phase):
     """Releases 0.3.0 to 0.5.0 wrote exports in the same format."""
     import pyarrow.parquet as pq
 
+    from raftq.spark.export_audit.audit import audit_export
     from raftq.spark.pipeline.export import export
 
     source, exported = f"spark-in-{phase}", tmp_path / f"export-{phase}"
     with with_five_more_messages(notes, tmp_path, source) as east:
         [report] = export(east.url, exported, queues=[source], spark=spark).queues
+        proof = audit_export(exported, east.url)
     assert (report.messages, report.total_messages) == (5, 25)
+    assert (proof.verdict, proof.figures["matched"]) == ("passed", 25)
     bodies = pq.read_table(exported, columns=["body"])["body"].to_pylist()
     assert sorted(map(int, bodies)) == list(range(25))
 

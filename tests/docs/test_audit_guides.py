@@ -23,8 +23,9 @@ GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guide"
 pytestmark = pytest.mark.cluster
 
 
-def opening(page):
+def opening(page, section=""):
     text = (GUIDE / f"{page}.md").read_text("utf-8")
+    text = text[text.index(f"# {section}") :]
     return re.search(r"```\w+\n(.*?)```", text, re.DOTALL)[1]
 
 
@@ -46,9 +47,9 @@ class Shop:
             "2030-12-24": until.isoformat(),
         }
 
-    def follow(self, page, line=0, *, staging="", flags=""):
-        """The output of one command of the page's opening."""
-        command = re.findall(r"^(?:\$ )?raftq ([^#\n]+)", opening(page), re.MULTILINE)[line]
+    def follow(self, page, line=0, *, section="", staging="", flags=""):
+        """The output of one command of the page's opening, or of a section's."""
+        command = re.findall(r"^(?:\$ )?raftq ([^#\n]+)", opening(page, section), re.MULTILINE)[line]
         for pattern, replacement in self._replacements.items():
             command = re.sub(pattern, replacement, command)
         command = command.replace("raftq://staging:7400", staging)
@@ -117,6 +118,13 @@ def test_query_logs(tmp_path, capsys):
     program.write_text(code)
     runpy.run_path(str(program))
     assert "|orders|bang|1|" in capsys.readouterr().out.replace(" ", "")
+
+
+@pytest.mark.usefixtures("shared_spark")
+def test_audit_of_an_export(shop):
+    _, of_cluster, of_archive = (shop.follow("audit", line, section="Audit an export") for line in range(3))
+    assert "passed: 2 of 2 rows matched, 2 of 2 confirmed by the ledger" in of_cluster
+    assert "passed: 2 of 2 rows matched" in of_archive
 
 
 @pytest.mark.usefixtures("shared_spark")

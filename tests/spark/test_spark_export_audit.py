@@ -27,6 +27,7 @@ from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound
 from raftq.spark import tasks as spark_tasks
 from raftq.spark.connection import Connection
 from raftq.spark.export_audit import audit as audit_module
+from raftq.spark.export_audit import comparison
 from raftq.spark.export_audit.audit import audit_export
 from raftq.spark.export_audit.offset_runs import OffsetRuns
 from raftq.spark.pipeline import live
@@ -35,6 +36,7 @@ from raftq.spark.source import register
 from raftq.spark.tables import arrow_schema
 
 MANIFEST = "_raftq_export.json"
+PROVED = ("rows", "matched", "acknowledged", "confirmed")
 
 
 @pytest.fixture(scope="module")
@@ -108,7 +110,7 @@ def figures(report):
 def test_a_sound_export_passes(world, source):
     report = audit_export(world.export, getattr(world, source), ledger=world.ledger)
     assert (report.verdict, report.is_whole, report.finding_lines()) == ("passed", True, [])
-    assert figures(report) == {"rows": 60, "matched": 60, "acknowledged": 60, "confirmed": 60}
+    assert figures(report) == dict.fromkeys(PROVED, 60)
 
 
 def move_to_another_day(path):
@@ -162,6 +164,7 @@ CHANGES = [
     ("timestamp", LONG_AGO),
     ("log_time", LONG_AGO),
     ("priority", 3),
+    ("deliver_at", LONG_AGO),
     ("dedup_hash", b""),
 ]
 
@@ -343,12 +346,55 @@ def write_as_read(cluster, name, path, **options):
     return path.parent
 
 
-def test_duplicates_are_counted_apart(cluster, tmp_path):
+def test_a_duplicate_is_extra_unless_its_row_says_so_or_is_old(cluster, tmp_path):
     name = cluster.queue(partitions=1, retain="log", dedup_window="1h")
     for _ in range(3):
         cluster.client.send(name, b"once", dedup_id="1", timestamp=datetime(2500, 1, 1, tzinfo=UTC))
-    report = audit_export(write_as_read(cluster, name, tmp_path / "out" / "part", view="physical"), cluster.url)
-    assert (report.verdict, figures(report)) == ("passed", {"rows": 3, "matched": 1, "duplicate": 2})
+    root = write_as_read(cluster, name, tmp_path / "out" / "part", view="physical")
+    physical = pq.read_table(root / "part")
+    for table in (physical, physical.drop_columns(["kind", "deliver_at"])):
+        pq.write_table(table, root / "part")
+        report = audit_export(root, cluster.url)
+        assert (report.verdict, figures(report)) == ("passed", {"rows": 3, "matched": 1, "duplicate": 2})
+    unmarked = physical.drop_columns("kind")
+    pq.write_table(unmarked, root / "part")
+    report = audit_export(root, cluster.url)
+    assert (found(report), figures(report)) == ([("extra", 1, 2)], {"rows": 3, "matched": 1, "extra": 2})
+    pq.write_table(unmarked.append_column("kind", [["duplicate", "duplicate", "message"]]), root / "part")
+    assert found(audit_export(root, cluster.url)) == [("extra", 2, 1), ("changed", 0, 1)]
+
+
+def test_the_ledger_confirms_a_batch_whose_duplicate_was_left_out(cluster, tmp_path):
+    name, ledger = cluster.queue(partitions=1, retain="log", dedup_window="1h"), tmp_path / "ledger"
+    with raftq.Client(cluster.url, ledger=ledger) as client:
+        client.send_many(name, [b"a", b"a", b"b"], dedup_id=["a", "a", "b"])
+    root = export_to(tmp_path / "export", cluster.url, name)
+    report = audit_export(root, cluster.url, ledger=ledger)
+    assert (report.verdict, figures(report)) == ("passed", dict.fromkeys(PROVED, 2))
+
+
+def test_the_ledger_finds_bodies_that_source_and_export_both_have_wrong(world, tmp_path):
+    header, first, *rest = world.ledger.read_text().splitlines()
+    forged = json.loads(first) | {"digest": 1}
+    (ledger := tmp_path / "ledger").write_text("\n".join([header, json.dumps(forged), *rest, ""]))
+    report = audit_export(world.export, world.cluster, ledger=ledger)
+    assert (report.verdict, found(report), report.figures["confirmed"]) == ("failed", [("changed", 0, 10)], 50)
+
+
+def test_the_source_is_read_only_in_the_range(world, copy, monkeypatch):
+    def compare(settings, tasks):
+        read.extend(each.split.held for each in tasks)
+        return comparison.compare(settings, tasks)
+
+    first, _, last = files(copy, world.name)
+    first.unlink()
+    last.unlink()
+    edit_manifest(copy, world.name, offsets={"0": [10, 20]})
+    read = []
+    monkeypatch.setattr(audit_module, "_PIECE_MESSAGES", 10)
+    monkeypatch.setattr(audit_module, "compare", compare)
+    report = audit_export(copy, world.cluster, queues=[world.name])
+    assert (report.verdict, report.figures["outside"], read) == ("passed", 20, [range(10, 20)])
 
 
 def test_an_export_needs_no_key_and_decrypted_rows_do(cluster, tmp_path):

@@ -4,7 +4,9 @@ import random
 
 import pytest
 
-pa = pytest.importorskip("pyarrow", reason="pyarrow is not installed")
+pytest.importorskip("pyarrow", reason="pyarrow is not installed")
+
+import pyarrow as pa
 
 from raftq.base.batch import decode_headers, encode_headers
 from raftq.base.filters.near_misses import header_text

@@ -254,7 +254,7 @@ class _ExportAudit:
         return evidence
 
     def _split_tasks(self, evidence: Evidence) -> Iterator[SplitTask]:
-        """Yield the splits that must be read. Of the others, which lie outside the range, `evidence` gets the offsets."""
+        """Yield the splits that must be read. `evidence` gets the offsets of those outside the range."""
         for split in (piece for whole in self.recording.splits for piece in _pieces(whole)):
             partitions = {}
             for key, known in split.offsets.items():

@@ -99,7 +99,7 @@ def _describe(messages: pa.RecordBatch, span: TimeSpan, kinds: PartitionKinds) -
 
 async def _messages(
     connection: Connection | None, split: InputSplit
-) -> AsyncGenerator[tuple[QueuePartition, pa.RecordBatch], None]:
+) -> AsyncGenerator[tuple[QueuePartition, pa.RecordBatch]]:
     """Read a split in few blocks. A log with removed messages can have a block for each message."""
     waiting: dict[QueuePartition, list[pa.RecordBatch]] = {}
     sizes: dict[QueuePartition, int] = {}
