@@ -96,7 +96,8 @@ SinceOption = Annotated[
     ),
 ]
 UntilOption = Annotated[
-    str | None, typer.Option(metavar="TIME", help="Audit a log archive up to this time, which it must reach.")
+    str | None,
+    typer.Option(metavar="TIME", help="Audit a log archive or an export up to this time, which it must reach."),
 ]
 MaxAgeOption = Annotated[
     float | None, typer.Option(**DURATION, help="Fail if the log archive ends longer ago than this, such as 1h.")
@@ -113,12 +114,11 @@ ExtendsOption = Annotated[
 def audit(
     directories: DirectoriesArgument = None,
     url: UrlOption = None,
-    export: export_audit.ExportOption = None,
-    queues: QueuesOption = None,
     ledger: LedgerOption = None,
     complete: CompleteOption = False,
     backup: BackupOption = None,
     before_cut: BeforeCutOption = False,
+    export: export_audit.ExportOption = None,
     queues: QueuesOption = None,
     only: OnlyOption = None,
     allow_partial: AllowPartialOption = False,
