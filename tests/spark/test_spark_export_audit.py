@@ -257,6 +257,13 @@ def test_an_older_archive_does_not_prove_newer_rows(cluster, tmp_path):
     assert (report.verdict, found(report)) == ("incomplete", [("unchecked", 5, 3)])
 
 
+def test_an_archive_must_reach_the_given_time(world):
+    report = audit_export(world.export, world.archive, until=time.time())
+    assert (report.verdict, report.figures["matched"]) == ("incomplete", 60)
+    report = audit_export(world.export, world.archive, until=world.times[2])
+    assert (report.verdict, report.figures["matched"]) == ("passed", 40)
+
+
 @pytest.fixture
 def outlived(cluster, tmp_path):
     """An export of three files, whose messages retention has removed."""
@@ -337,12 +344,11 @@ def test_an_archive_keeps_what_was_superseded_and_an_export_need_not(cluster, tm
 
 def write_as_read(cluster, name, path, **options):
     """Write what the source gives to a file, without Spark."""
-    reader = live.LiveReader(cluster.options(name, **options), live.SCHEMA)
+    schema = live.default_schema(options)
+    reader = live.LiveReader(cluster.options(name, **options), schema)
     batches = [batch for task in reader.partitions() for batch in reader.read(task)]
     path.parent.mkdir(exist_ok=True)
-    pq.write_table(
-        pa.Table.from_batches(batches, arrow_schema(live.SCHEMA)), path, use_deprecated_int96_timestamps=True
-    )
+    pq.write_table(pa.Table.from_batches(batches, arrow_schema(schema)), path, use_deprecated_int96_timestamps=True)
     return path.parent
 
 
@@ -410,6 +416,17 @@ def test_an_export_needs_no_key_and_decrypted_rows_do(cluster, tmp_path):
     assert audit_export(root, with_key).verdict == "passed"
     rewrite(root / "part", lambda rows: rows[1].update(body=b"forged"))
     assert found(audit_export(root, with_key)) == [("changed", 1, 1)]
+
+
+def test_a_stream_that_has_left_out_a_partition_does_not_pass(cluster, tmp_path):
+    name = cluster.queue(40, partitions=2, retain="log")
+    part = write_as_read(cluster, name, tmp_path / "out" / "part") / "part"
+    pq.write_table(pq.read_table(part, filters=[("partition", "=", 0)]), part)
+    (log := part.with_name("_spark_metadata")).mkdir()
+    (log / "0").write_text("v1\n" + json.dumps({"path": part.as_uri(), "size": part.stat().st_size}))
+    assert audit_export(part.parent, cluster.url).verdict == "incomplete"
+    report = audit_export(part.parent, cluster.url, until=time.time())
+    assert [(each.kind, each.partition, each.offset) for each in report.findings] == [("missing", 1, 0)]
 
 
 @pytest.mark.spark

@@ -114,9 +114,7 @@ def audit_export(
     if ledgers and not totals["confirmed"]:
         unproved.append("no row could be confirmed by the ledger")
     doubts = [*unproved, *(text for each in judged for text in each.doubts)]
-    # A gap in a log archive matters only if it has kept something from being checked.
-    gaps = tuple(audit.recording.gaps)
-    coverage = Coverage(missing=(*doubts, *gaps)) if totals["unchecked"] else Coverage(tuple(doubts), notes=gaps)
+    gaps = _gaps(source, audit.recording, span, has_unchecked=totals["unchecked"] > 0)
     return ExportAuditReport(
         export=str(folder.root),
         source=audit.recording.name,
@@ -124,7 +122,7 @@ def audit_export(
         partitions=tuple(PartitionResult(*each.key, each.offsets, each.figures) for each in judged),
         findings=(*strays, *(finding for each in judged for finding in each.findings)),
         columns=tuple(name for name in audit.columns if all(name in own for own in surveyed.columns.values())),
-        coverage=coverage.plus(audit.coverage(evidence)),
+        coverage=Coverage(tuple(doubts)).plus(gaps).plus(audit.coverage(evidence)),
         is_proof=not unproved,
         allow_partial=allow_partial,
         engine=engine,
@@ -189,6 +187,15 @@ def _open_source(source: Source, names: Sequence[str]) -> Recording:
     if any(isinstance(split, ExportedPartition) for split in recording.splits):
         raise InvalidArgument(f"{recording.name} is an export, which proves nothing; give a cluster or its log archive")
     return recording
+
+
+def _gaps(source: Source, recording: Recording, span: TimeSpan, *, has_unchecked: bool) -> Coverage:
+    """A log archive must be whole between the given times. Other gaps matter only if something is unchecked."""
+    is_archive = not recording.is_ordered
+    if is_archive and span.is_bounded and recording.queues:
+        within = open_recording(source, [*recording.queues], allow_gaps=True, span=span, by_interval=True)
+        return Coverage(missing=tuple(within.gaps))
+    return Coverage(missing=tuple(recording.gaps)) if has_unchecked else Coverage(notes=tuple(recording.gaps))
 
 
 @dataclass(frozen=True)

@@ -121,7 +121,7 @@ class PartitionCase:
         self._unchecked(result, unchecked, rows)
         result.doubt(unchecked & beyond, "the source ends before these; use a newer one, or --until")
         outside = given - inside
-        if not self.claims.lists_files:
+        if not self.claims.lists_files or (self.claims.left_out is None and not self._rows):
             unbounded = outside - found["early"] - found["late"]
             result.doubt(unbounded, "nothing records whether these belong in the folder; give --since and --until")
         sound = rows - changed - repeated
@@ -143,9 +143,7 @@ class PartitionCase:
     def _range(self, rows: OffsetRuns, found: Mapping[str, OffsetRuns]) -> range:
         """The offsets that the export must cover."""
         own, stored = self._own_range(rows), found["stored"].hull
-        if own is None:
-            own = stored if self.span.is_bounded else range(0)
-        start, stop = own.start, own.stop
+        start, stop = (stored.start, stored.start) if own is None else (own.start, own.stop)
         if self.span.since is not None:
             start = found["early"].hull.stop or (rows | found["stored"]).hull.start
         if self.span.until is not None:
