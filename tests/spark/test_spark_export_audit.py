@@ -126,6 +126,10 @@ def flip_a_byte_of_a_body(path):
     path.write_bytes(data)
 
 
+def drop_column(path, name):
+    pq.write_table(pq.ParquetFile(path).read().drop_columns(name), path)
+
+
 FILE_DAMAGE = {
     "first file deleted": (lambda own, _: own[0].unlink(), [("missing", 0, 10)]),
     "middle file deleted": (lambda own, _: own[1].unlink(), [("missing", 10, 10)]),
@@ -138,7 +142,8 @@ FILE_DAMAGE = {
     "in another day": (lambda own, _: move_to_another_day(own[1]), [("changed", 10, 10)]),
     "cut short": (lambda own, _: own[1].write_bytes(own[1].read_bytes()[:-9]), [("missing", 10, 10)]),
     "bit flipped": (lambda own, _: flip_a_byte_of_a_body(own[1]), [("missing", 10, 10)]),
-    "column dropped": (lambda own, _: pq.write_table(pq.ParquetFile(own[1]).read().drop_columns("key"), own[1]), []),
+    "due times dropped": (lambda own, _: drop_column(own[1], "deliver_at"), []),
+    "column dropped": (lambda own, _: drop_column(own[1], "key"), []),
 }
 
 
@@ -357,7 +362,8 @@ def test_a_duplicate_is_extra_unless_its_row_says_so_or_is_old(cluster, tmp_path
     for _ in range(3):
         cluster.client.send(name, b"once", dedup_id="1", timestamp=datetime(2500, 1, 1, tzinfo=UTC))
     root = write_as_read(cluster, name, tmp_path / "out" / "part", view="physical")
-    physical = pq.read_table(root / "part")
+    assert audit_export(root, cluster.url).verdict == "passed"
+    physical = pq.read_table(root / "part", coerce_int96_timestamp_unit="us")
     for table in (physical, physical.drop_columns(["kind", "deliver_at"])):
         pq.write_table(table, root / "part")
         report = audit_export(root, cluster.url)

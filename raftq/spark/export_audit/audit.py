@@ -296,17 +296,19 @@ class _ExportAudit:
 
     def _claims(self, key: QueuePartition) -> ExportClaims:
         name, partition = key
-        # Files without `deliver_at` may be of 0.9.0, which left no duplicate out.
-        columns = self.surveyed.columns
-        old = (each.offsets for each in self.listed.get(key, ()) if "deliver_at" not in columns[each.group.file.name])
-        claims = ExportClaims(unfiltered=OffsetRuns.united(old), lists_files=self.folder.has_stream_log)
         if self.folder.manifest is None or name not in self.folder.manifest.queues:
-            return claims
+            # Files without `deliver_at` may be of 0.9.0, which left no duplicate out.
+            listed, columns = self.listed.get(key, ()), self.surveyed.columns
+            old = OffsetRuns.united(
+                each.offsets for each in listed if "deliver_at" not in columns[each.group.file.name]
+            )
+            return ExportClaims(lists_files=self.folder.has_stream_log, unfiltered=old)
         queue = self.folder.manifest.queues[name]
-        return claims._replace(
+        return ExportClaims(
             offsets=range(*queue.offsets[partition]) if partition in queue.offsets else None,
             left_out=OffsetRuns.of_ranges(queue.absent_in(partition).offsets().ranges),
             lists_files=True,
+            unfiltered=OffsetRuns.between(0, queue.unfiltered.ends.get(partition, 0) if queue.unfiltered else 0),
         )
 
     def _facts(self, key: QueuePartition) -> SourceFacts:
@@ -330,11 +332,13 @@ class _ExportAudit:
         """What was found about whole files, queues and ledgers."""
         damage = sorted((self.surveyed.damage | evidence.damage).items())
         conflicts = [*self.folder.damage, *(f"{file} cannot be read: {reason}" for file, reason in damage)]
-        # A reader gets nulls for a column that only some files have. Later releases have added columns, though.
+        # A reader gets nulls for a column that only some files have.
         needed = _OF_EVERY_EXPORT if self.folder.manifest else _OF_SOURCE.intersection(self.columns)
+        cases = self._cases.values()
+        new = {each.group.file.name for case in cases for each in case.listed if each.offsets - case.claims.unfiltered}
         for file, own in sorted(self.surveyed.columns.items()):
-            if needed - own:
-                conflicts.append(f"{file} lacks these columns: {', '.join(sorted(needed - own))}")
+            if lacking := (needed | {"deliver_at"} if file in new else needed) - own:
+                conflicts.append(f"{file} lacks these columns: {', '.join(sorted(lacking))}")
         notes = [*self.folder.notes]
         if self.surveyed.columns and (lacking := _OF_SOURCE.difference(self.columns)):
             notes.append(f"no file has these columns: {', '.join(sorted(lacking))}")
