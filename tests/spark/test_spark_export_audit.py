@@ -49,9 +49,9 @@ def run(*arguments):
     return CliRunner().invoke(app, list(map(str, arguments)), catch_exceptions=False)
 
 
-def export_to(root, source, *queues):
+def export_to(root, source, *queues, **options):
     with patch.object(spark_tasks, "executors", lambda *_: nullcontext(InProcess())):
-        export(source, root, queues=queues)
+        export(source, root, queues=queues, **options)
     return root
 
 
@@ -383,6 +383,8 @@ def test_the_ledger_confirms_a_batch_whose_duplicate_was_left_out(cluster, tmp_p
     root = export_to(tmp_path / "export", cluster.url, name)
     report = audit_export(root, cluster.url, ledger=ledger)
     assert (report.verdict, figures(report)) == ("passed", dict.fromkeys(PROVED, 2))
+    report = audit_export(export_to(tmp_path / "physical", cluster.url, name, physical=True), cluster.url)
+    assert (report.verdict, figures(report)) == ("passed", {"rows": 3, "matched": 2, "duplicate": 1})
 
 
 def test_the_ledger_finds_bodies_that_source_and_export_both_have_wrong(world, tmp_path):

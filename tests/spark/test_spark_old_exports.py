@@ -24,6 +24,7 @@ from spark_live import InProcess, live_cluster
 
 import raftq
 from raftq.spark import tasks as spark_tasks
+from raftq.spark.export_audit.audit import audit_export
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings.export_files import MANIFEST, read_manifest
 from raftq.spark.pipeline.replay import replay
@@ -68,6 +69,9 @@ def test_an_export_replays_as_it_did_and_continues_without_duplicates(cluster, t
     assert read_manifest(root).queues["payments"].unfiltered.ends == {0: 6}
     rows = pyarrow.dataset.dataset(root, partitioning="hive").to_table()
     assert sorted(rows["offset"].to_pylist()) == [0, 1, 2, 3, 4, 5, 6, 8]
+    proof = audit_export(root, cluster.url)
+    counts = [proof.figures[name] for name in ("matched", "duplicate", "cancelled")]
+    assert (proof.verdict, proof.is_whole, counts) == ("passed", True, [6, 1, 1])
     export(root, tmp_path / "second")
     for source in (root, tmp_path / "second"):
         assert replayed(cluster, source, f"{source.name}-") == [*expected, b"e"]
