@@ -15,7 +15,7 @@ from raftq.cli.backup.passphrases import PassphraseOption, possible_passphrases
 from raftq.cli.framework.options import DEFAULT_TIMEOUT, DURATION, FILE, JsonOption, choice, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
-from raftq.cli.framework.spark_jobs import BackupOption, QueuesOption, read_source, spark_errors
+from raftq.cli.framework.spark_jobs import BackupOption, QueuesOption, read_source, spark_errors, steps
 from raftq.cli.framework.tables import print_table
 from raftq.cli.logs import export_audit
 from raftq.errors import InvalidArgument, NotInstalled
@@ -179,7 +179,7 @@ def audit(
                 allow_partial=allow_partial,
                 engine=engine,
                 master=master,
-                progress=progress.step,
+                progress=steps(progress),
             )
         export_audit.conclude(proof, as_json=as_json)
         return

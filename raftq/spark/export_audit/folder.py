@@ -118,7 +118,7 @@ def _committed(root: Location, log: list[str], damage: list[str]) -> Iterator[_C
 def _only_committed(
     folder: ParquetFolder, found: Mapping[str, DataFile], committed: list[_CommittedFile]
 ) -> ParquetFolder:
-    files, damage, notes = [], list(folder.damage), []
+    files, damage, notes = [], list(folder.damage), list(folder.notes)
     by_last_name: dict[str, list[DataFile]] = {}
     for file in found.values():
         by_last_name.setdefault(file.name.rpartition("/")[2], []).append(file)
