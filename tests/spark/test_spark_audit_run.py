@@ -118,7 +118,7 @@ def test_machine_says_when_a_log_cannot_be_replayed(tmp_path):
 
 def test_spark_reads_what_the_reader_gives(spark, cluster):
     register(spark)
-    frame = read_table(spark, [cluster], "messages", ["node", "queue", "offset", "size"])
+    frame = read_table(spark, [cluster], "messages", ["node", "queue", "offset", "size"], replicas="all")
     assert frame.where(F.col("node") == "n2").agg(F.sum("size"), F.max("offset")).first() == (300, 299)
     assert frame.where(F.col("queue") == 99).count() == 0
     # A filter must not affect other queries on the same load().

@@ -94,7 +94,7 @@ def test_a_batch_without_its_body_says_what_its_stamp_says(cluster):
 
 
 def test_messages_are_those_that_have_a_body(cluster, leader):
-    found = rows(cluster, "messages", ["node", "partition", "offset", "body"])
+    found = rows(cluster, "messages", ["node", "partition", "offset", "body"], replicas="all")
     batches = rows(cluster, "batches", ["node", "partition", "base_offset", "body_released"])
     assert found == [
         (node, partition, base + number, body)

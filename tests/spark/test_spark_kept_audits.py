@@ -220,7 +220,7 @@ def test_tables_and_exports_have_each_message_once(aged, root, when):
     assert [each[:2] for each in found] == list(enumerate(events))
     assert found[0][3] is None
     assert exported(root, "events") == [each[:3] for each in found]
-    jobs = rows(root, "messages", ["offset", "body"], queue="jobs", replicas="one")
+    jobs = rows(root, "messages", ["offset", "body"], queue="jobs", onError="row")
     assert jobs[:2] == [(0, b"dead letter"), (1, b"reminder")]
     assert all(kind for (kind,) in rows(root, "entries", ["kind"]))
     assert verify([root]).verdict(allow_partial=False) == "passed"

@@ -9,6 +9,7 @@ from support.server_offline import rows, save
 from support.server_world import ServerCluster
 from support.stopped_cluster import find_body, force
 
+from raftq.errors import OffsetOutOfRange
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
 from raftq.past.verify import verify
@@ -40,7 +41,9 @@ def test_only_the_lost_and_the_dropped_messages_are_reported(tmp_path):
         world.run(1)
         save(world, data)
     assert verify([data]).verdict(allow_partial=False) == "passed"
-    assert rows(data, "messages", ["offset"]) == [(each,) for each in range(58) if each != 5]
+    with pytest.raises(OffsetOutOfRange, match=r"offsets 5 to 5 .* were lost"):
+        rows(data, "messages", ["offset"])
+    assert rows(data, "messages", ["offset"], onError="row") == [(each,) for each in range(58) if each != 5]
     assert violations(audit_with(None, data)) == []
     found = violations(audit_with(None, data, ledger=ledger))
     expected = [("acknowledged", offset) for offset in (5, 58, 59)] + [("offsets", 58)]

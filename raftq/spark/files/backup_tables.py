@@ -61,6 +61,8 @@ class BackupScan:
         for place, pieces in portion:
             kinds = self._kinds(repository, place)
             shown = ShownMessages(self.options, {(place.queue, place.partition): kinds})
+            if self.options.table == MESSAGES:
+                shown.check_no_loss()
             needs_contents = not _CONTENTS.isdisjoint((*schema.names, *kinds.columns))
             of_piece = partial(self._rows, repository, place, needs_contents=needs_contents)
             rows = self._chosen(chain.from_iterable(map(of_piece, pieces)), kinds.offsets(Kind.SKIPPED))

@@ -15,6 +15,8 @@ from pyspark.sql.types import StructType
 
 from raftq.archive.repository import ArchiveRepository
 from raftq.errors import Corrupted, InvalidArgument, RaftqError
+from raftq.spark.archived_logs.parts import with_indexed_offsets
+from raftq.spark.archived_logs.source import ArchiveSource
 from raftq.spark.backups.location import BackupLocation
 from raftq.spark.files.backup_tables import plan_tasks
 from raftq.spark.files.columns import replica_columns
@@ -29,7 +31,7 @@ from raftq.spark.logs.source import BatchPortion, LogSource, TableTask
 from raftq.spark.opening import open_source
 from raftq.spark.options import DataSourceOptions
 from raftq.spark.tables import BATCHES, ENTRIES, EVENTS, MESSAGES, REPLICAS, arrow_schema, columns_of, schema_of
-from raftq.spark.view.archive import kinds_in_archive
+from raftq.spark.view.archive import kinds_in_archive, kinds_within
 from raftq.spark.view.directories import diverged_replicas, kinds_in_directories
 from raftq.spark.view.kinds import OnDamage
 
@@ -68,13 +70,10 @@ class RaftqReader(DataSourceReader):
             yield from partition.value()
 
 
-def log_tasks(
-    source: LogSource, options: FileOptions, schema: pa.Schema, shown: ShownMessages | None = None
-) -> list[TableTask]:
-    """The tasks of the table `events`, `batches` or `messages`. Without `shown`, that has every stored message."""
-    if shown is None and options.table == MESSAGES:
-        shown = ShownMessages(options._replace(is_physical=True), {})
+def log_tasks(source: LogSource, options: FileOptions, schema: pa.Schema) -> list[TableTask]:
+    """The tasks of the table `events` or `batches`, or of every stored message. Every source of logs has them."""
     if options.table != EVENTS:
+        shown = ShownMessages(options._replace(is_physical=True), {}) if options.table == MESSAGES else None
         table = TableScan(options, schema, source.queues, source.names(), shown)
         return [partial(table.read, portion) for portion in source.portions()]
     scan = EventScan(
@@ -100,10 +99,8 @@ def _archive_tasks(repository: ArchiveRepository, options: FileOptions, schema: 
             f"the log archive {source.logs.name} is incomplete: {gaps[0].text}{others} (the options "
             "since and until choose another span, and onError=row reads what is there)"
         )
-    shown = None
-    if needs_kinds(options, schema):
-        shown = ShownMessages(options, kinds_in_archive(source, _on_damage(options)))
-    tasks = log_tasks(source, options, schema, shown)
+    read = _archived_messages if needs_kinds(options, schema) else log_tasks
+    tasks = list(read(source, options, schema))
     if gaps:
         rows = [{"group": gap.group, "error": gap.text} for gap in gaps]
         tasks.append(partial(iter, [pa.RecordBatch.from_pylist(rows, schema)]))
@@ -127,8 +124,19 @@ def _node_tasks(options: FileOptions, schema: pa.Schema) -> list[TableTask]:
         return [partial(table.read, BatchPortion(chunks, choice, absent)) for chunks in packed]
     if not needs_kinds(options, schema):
         return log_tasks(source, options, schema)
-    kinds = kinds_in_directories(source, _on_damage(options))
-    return log_tasks(source, options, schema, ShownMessages(options, kinds, diverged_replicas(source)))
+    shown = ShownMessages(options, kinds_in_directories(source, _on_damage(options)), diverged_replicas(source))
+    shown.check_no_loss()
+    table = TableScan(options, schema, source.queues, source.names(), shown)
+    return [partial(table.read, portion) for portion in source.portions()]
+
+
+def _archived_messages(source: ArchiveSource, options: FileOptions, schema: pa.Schema) -> Iterator[TableTask]:
+    """A task for each interval, which carries only the kinds of its own messages."""
+    kinds, names = kinds_in_archive(source, _on_damage(options)), source.names()
+    parts = [part for of_group in source.parts_with_batches.values() for part in of_group]
+    for portion, (_, stored) in zip(source.portions(), with_indexed_offsets(parts), strict=True):
+        own = kinds if stored is None else kinds_within(kinds, stored)
+        yield partial(TableScan(options, schema, source.queues, names, ShownMessages(options, own)).read, portion)
 
 
 def _on_damage(options: FileOptions) -> OnDamage:

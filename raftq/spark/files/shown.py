@@ -30,6 +30,19 @@ class ShownMessages:
     def columns(self) -> set[str]:
         return {"offset", *(name for kinds in self.kinds.values() for name in kinds.columns)}
 
+    def check_no_loss(self) -> None:
+        """Raise OffsetOutOfRange if a selected partition has a gap after the offset from which it is complete."""
+        options = self.options
+        if options.is_physical or not options.fails:
+            return
+        for (queue, partition), kinds in self.kinds.items():
+            is_selected = options.partitions is None or partition in options.partitions
+            for start, stop in kinds.lost.covered(kinds.start, kinds.end or 0) if is_selected else ():
+                raise OffsetOutOfRange(
+                    f"offsets {start} to {stop - 1} of queue {queue}, partition {partition} were lost in a forced "
+                    "recovery; set onError=row to read what is left"
+                )
+
     def names(self, rows: Sequence[BatchRow], messages: pa.RecordBatch) -> pa.Array:
         """The column `kind`."""
         names = np.empty(len(messages), object)

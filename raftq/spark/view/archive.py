@@ -17,6 +17,7 @@ from contextlib import suppress
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
+from raftq.archive.format import OffsetRange
 from raftq.base import batch
 from raftq.base.endings import CANCELLED, KEY_DELETED, REPEATED
 from raftq.broker.queue.administration.kinds import recorded_kinds
@@ -70,6 +71,15 @@ def kinds_in_archive(source: ArchiveSource, on_damage: OnDamage = fail) -> Queue
             ranges[Kind.SKIPPED] = more | OffsetSet(list(listed[Kind.SKIPPED]))
         found[key] = PartitionKinds(ranges, erased_keys=erased_keys.get(key, {}))
     return found
+
+
+def kinds_within(kinds: QueueKinds, stored: Sequence[OffsetRange]) -> QueueKinds:
+    """What concerns the offsets that an interval's index lists."""
+    spans: dict[_Key, range] = {}
+    for each in stored:
+        known = spans.get((each.queue, each.partition), each)
+        spans[each.queue, each.partition] = range(min(known.start, each.start), max(known.stop, each.stop))
+    return {key: kinds[key].within(offsets) for key, offsets in spans.items() if key in kinds}
 
 
 class _Progress(NamedTuple):

@@ -1,7 +1,7 @@
 """Says what each stored message of a partition is, and which of them a read shows."""
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property, reduce
 from operator import or_
@@ -63,6 +63,12 @@ class PartitionKinds:
     """All messages of each key are erased below its offset, even those that the cluster had dropped by then."""
     unexplained: OffsetSet = NO_OFFSETS
     """Discarded below feature level 3, for a reason that is lost. Those with a dedup id count as duplicates."""
+    lost: OffsetSet = NO_OFFSETS
+    """The messages that a forced recovery gave up. Only a state tells them; a cluster's reader meets the gap."""
+
+    def within(self, offsets: range) -> "PartitionKinds":
+        """As much as a task needs that reads only these offsets."""
+        return replace(self, ranges={kind: listed.overlapping(offsets) for kind, listed in self.ranges.items()})
 
     def offsets(self, kind: Kind) -> OffsetSet:
         """The offsets that are listed as this kind. `erased_keys`, `unexplained` and `end` add to them."""

@@ -39,10 +39,13 @@ def kinds_in_state(
         removal_kind(has_keep_last=bool(config.keep_last)): offset_set(removed),
         Kind.SKIPPED: offset_set([*skipped(partition), *partition.jumps]) | also_skipped,
     }
+    given_up = ranges[Kind.SKIPPED] | offset_set(bounds.removed)
+    lost = offset_set((part.start, part.stop) for each in bounds.lost for part in given_up.around(range(*each)))
     lacking = (part for each in (*unstored, *hidden) for part in also_skipped.around(range(*each)))
     return PartitionKinds(
         ranges={kind: offsets for kind, offsets in ranges.items() if offsets},
         start=complete_from(partition, bounds.readable_from, ((each.start, each.stop) for each in lacking)),
         end=partition.next_offset,
         unexplained=NO_OFFSETS if config.message_ttl_us else offset_set(recorded.unexplained),
+        lost=lost,
     )

@@ -71,7 +71,7 @@ def complete_from(partition: Partition, first: int, unstored: Iterable[tuple[int
     """The offset from which a reader meets neither a settled message that is gone, nor one of unknown kind.
 
     `first` is the first offset that readers get, and `unstored` are the ranges that the storage lacks or withholds.
-    A missing message that is still needed does not count, because a reader must report that as a loss.
+    A missing message that is still needed, or that a recovery gave up, does not count: a reader must report a loss.
     """
     holes = RangeSet()
     for start, stop in unstored:
@@ -79,7 +79,7 @@ def complete_from(partition: Partition, first: int, unstored: Iterable[tuple[int
             holes.include(*part)
     for part in _unknown(partition, first, partition.next_offset):
         holes.include(*part)
-    for absent in (partition.bounds.removed, partition.jumps, skipped(partition)):
+    for absent in (partition.bounds.removed, partition.bounds.lost, partition.jumps, skipped(partition)):
         for start, stop in absent if holes else ():
             holes.take(start, stop)
     return max(first, holes.end)
