@@ -187,6 +187,21 @@ def test_an_archive_keeps_superseded_values_but_none_of_an_erased_key(tmp_path):
     assert len(from_files(tmp_path / "archive", payload="none")) == 4
 
 
+def test_an_archive_hides_a_deleted_key_that_had_left_the_cluster(tmp_path):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, retain="log", index_keys=True)
+        await client.send_many("q", [b"old", b"new", b"other"], keys=[b"erased", b"erased", b"kept"])
+        await client.trim("q", before=3, force=True)
+        assert await client.delete_key("q", b"erased") == 0
+        for _ in range(60):
+            await client.send("q", b"later")
+
+    with ServerCluster("n1", groups=1) as world, following(world, store := MemoryStore()) as job:
+        world.carry_out(scenario)
+        catch_up(world, job)
+    assert column(from_files(write_store(store, tmp_path))) == [b"other"] + [b"later"] * 60
+
+
 def test_an_archive_remembers_what_the_cluster_has_forgotten(tmp_path):
     """A message is cancelled many intervals after it was sent, and later than the time that the read asks for."""
 

@@ -6,8 +6,8 @@ records of its last hours, so all snapshots from the selected time on are consul
 Rules:
 
 1. An interval is replayed only if the next snapshot has forgotten messages that were not settled at its start.
-2. A state does not say why a message was removed, so the commands are read for a queue that has removed any.
-3. `delete_key` names only the messages that the cluster still has, and the archive has older ones too. So the keys
+2. A state does not say why a message was removed, so the commands are read for a queue that may have removed any.
+3. `delete_key` names the messages that the cluster still has, or else the key's last one. So the keys
    of the erased messages are looked up, and everything before them with the same key counts as erased.
 """
 
@@ -88,10 +88,10 @@ class _Progress(NamedTuple):
     recorded_from: int
     settled_below: int
     end: int
-    has_removed: bool
+    may_have_removed: bool
 
 
-_NEW: Final = _Progress(0, 0, 0, has_removed=False)
+_NEW: Final = _Progress(0, 0, 0, may_have_removed=False)
 
 
 class _Collector:
@@ -116,7 +116,7 @@ class _Collector:
             try:
                 if before is None or after is None or not is_adjacent or self._forgets(part, before, after):
                     self._replay(part)
-                elif any(each.has_removed for each in after.values()):
+                elif any(each.may_have_removed for each in after.values()):
                     for entry in part.entries():
                         self._add_removals(entry)
             except Corrupted as error:
@@ -161,7 +161,8 @@ class _Collector:
                 recorded_from=max(bounds.released, partition.origins.folded_below),
                 settled_below=bounds.needed_from,
                 end=partition.next_offset,
-                has_removed=partition.is_opted_in and partition.config.index_keys,
+                # Deleting a key whose messages are all gone leaves no trace in the state.
+                may_have_removed=partition.config.index_keys and (partition.is_opted_in or bounds.readable_from > 0),
             )
         return progress
 

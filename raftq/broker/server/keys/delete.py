@@ -15,6 +15,8 @@ Rules:
 7. A leftover that was redriven is cancelled, because a removal ignores what is removed already. It is
    removed first, or it would be delivered again after a nack. So is one in flight, which a rejection would
    otherwise make a dead letter.
+8. If the key's last message has expired or was compacted, a removal names it all the same. A log archive still has
+   the key's messages, and its readers learn of the deletion only from such a command.
 """
 
 from collections.abc import Callable
@@ -91,6 +93,8 @@ class DeleteKeyOperation:
         if leftovers.offsets:
             await removal.cancel(leftovers.offsets)
             self.note_deletion(call.group, partition)
+        if leftovers.stop >= searched.stop:
+            await removal.delete(_dropped_version(partition, fields["key_hash"], searched.stop))  # Rule 8.
         left = [offset for offset in leftovers.offsets if not partition.is_gone(offset, offset + 1)]
         dead = sum(has_dead_letter(partition, offset, offset + 1) for offset in left)
         return {
@@ -100,6 +104,14 @@ class DeleteKeyOperation:
             "dead": dead,
             "unsettled": len(left) - dead,
         }
+
+
+def _dropped_version(partition: Partition, key_hash: int, before: int) -> list[int]:
+    """The offset of the key's last message, if nobody needs it and no removal is on record for it."""
+    version = partition.versions.get(key_hash) if partition.versions else None
+    if version is None or version >= before or partition.bounds.removed.overlaps(version, version + 1):
+        return []
+    return [version] if partition.is_gone(version, version + 1) else []
 
 
 @dataclass(frozen=True)
