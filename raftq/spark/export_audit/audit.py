@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
@@ -39,8 +39,6 @@ from raftq.spark.view.kinds import ALL_MESSAGES
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
-
-    from raftq.base.wire.operations.queues import StoredConfig
 
 _SMALL_BYTES: Final = 16 * MIB
 _PIECE_MESSAGES: Final = 500_000
@@ -230,7 +228,7 @@ class _ExportAudit:
 
     @cached_property
     def _decrypted(self) -> dict[str, QueueInfo]:
-        configs = {name: cast("StoredConfig", queue.config) for name, queue in self.recording.queues.items()}
+        configs: dict[str, Any] = {name: queue.config for name, queue in self.recording.queues.items()}
         infos = (QueueInfo(name, QueueId(0), (), config, 0) for name, config in configs.items())
         may_be_encrypted = {info.name: info for info in infos if info.is_encrypted or info.may_hold_marked}
         return {} if self.folder.manifest else may_be_encrypted
