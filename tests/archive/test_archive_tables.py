@@ -342,6 +342,6 @@ def test_the_plan_reads_only_the_intervals_around_a_move(tmp_path, opened):
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=2))
         saved = save_both(world, store, tmp_path)
         opened.clear()
-        _, partitions = tasks(saved.archive, "messages")
+        _, partitions = tasks(saved.archive, "messages", ["offset"], view="physical")
         assert len(opened) < len(partitions) / 2
         assert len(assert_equal(saved, "messages")) == 60

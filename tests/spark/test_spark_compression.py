@@ -6,10 +6,9 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from spark_replicas import Author, read, rows, write_cluster
+from spark_replicas import Author, read, rows, stored_columns, write_cluster
 
 from raftq.errors import Corrupted, NotInstalled
-from raftq.spark.tables import columns_of
 
 BODIES = [b'{"order": %d, "state": "paid"}' % number for number in range(30)]
 OTHERS = {"keys": [b"a", None, b"c"] * 10, "headers": [{"kind": "new"}] * 30, "times": 5}
@@ -31,7 +30,7 @@ def clusters(tmp_path_factory):
 
 @pytest.mark.parametrize("table", ["entries", "batches", "messages"])
 def test_tables_say_the_same_of_compressed_batches(clusters, table):
-    columns = [name for name in columns_of(table) if name not in STORED or table == "messages"]
+    columns = [name for name in stored_columns(table) if name not in STORED or table == "messages"]
     assert read(clusters / "packed", table, columns).equals(read(clusters / "plain", table, columns))
     for name in columns:
         alone = read(clusters / "packed", table, [name])

@@ -90,7 +90,7 @@ def singles_of(batch, offsets, altered):
 
 
 def listed(root):
-    return rows(root, "messages", ["offset", "body"], queue="batched", replicas="one")
+    return rows(root, "messages", ["offset", "body"], queue="batched", view="physical")
 
 
 def audit_of_batches(root):

@@ -125,8 +125,9 @@ def figures(report):
 
 
 def test_messages_have_the_columns_that_logs_give_them(backups):
-    rows = read(backups.path).to_pylist()
+    rows = read(backups.path, view="physical").to_pylist()
     assert len(rows) == SAVED
+    assert bodies(backups.path) == [row["body"] for row in rows if row["kind"] == "message"]
     assert [(r["offset"], r["body"]) for r in rows if r["queue_name"] == "orders"] == [*enumerate(ORDERS)]
     events = sorted((r for r in rows if r["queue_name"] == "events"), key=lambda r: r["log_time"])
     assert [(r["body"], r["key"], r["headers"]) for r in events] == [
