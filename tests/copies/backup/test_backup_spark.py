@@ -134,7 +134,7 @@ def test_messages_have_the_columns_that_logs_give_them(backups):
         (body, b"k%d" % number, [("n", str(number))]) for number, body in enumerate(EVENTS)
     ]
     assert {(r["node"], r["index"], r["marked"], r["error"]) for r in rows} == {(None, None, True, None)}
-    assert len(read(backups.path, ["node"])) == SAVED
+    assert len(read(backups.path, ["node"])) == SAVED - 1  # One is a duplicate.
 
 
 def test_an_intact_backup_passes_and_says_what_it_cannot_prove(backups):
