@@ -452,7 +452,7 @@ def entries_in(file: OfflineFile, live: LiveRange, first: int = 0) -> Iterator[F
             proved = previous is not None and verify(entry, previous)
             previous = entry.chain
             if entry.index >= live.first_index:
-                yield FoundEntry(entry, live.segment, position, proved)
+                yield tuple.__new__(FoundEntry, (entry, live.segment, position, proved))  # Saves a call for each.
 
 
 def _entries_of_patch(file: OfflineFile, live: LiveRange) -> Iterator[FoundEntry]:

@@ -38,7 +38,6 @@ from raftq.log.storage.unit import (
     MAGIC,
     UNIT_HEADER_BYTES,
     UnitHeader,
-    body_checksum,
     read_unit_header,
     seed_of,
 )
@@ -208,10 +207,10 @@ class UnitScanner:
                     return
                 continue
             body = self._take(self._position + UNIT_HEADER_BYTES, header.body_bytes)
-            valid = len(body) == header.body_bytes and (body_checksum((body,), self._seed) == header.body_checksum)
+            valid = len(body) == header.body_bytes and xxh3_64_intdigest(body, self._seed) == header.body_checksum
             self.garbage = self.garbage or not valid
-            yield FoundUnit(header, body if valid else None)
-            self._position = header.end
+            yield tuple.__new__(FoundUnit, (header, body if valid else None))  # Saves a call for each unit.
+            self._position += UNIT_HEADER_BYTES + header.body_bytes
         self._note_garbage(self._take(self._position, self._stop - self._position))
 
     def _header_here(self) -> UnitHeader | None:

@@ -122,7 +122,7 @@ def read_unit_header(data: Buffer, offset: int, position: int, seed: int) -> Uni
     """Parse the header at `data[offset]`, read from `position` of its file; None if invalid."""
     if len(data) - offset < UNIT_HEADER_BYTES:
         return None
-    header = UnitHeader._make(HEADER.unpack_from(data, offset))
+    header = tuple.__new__(UnitHeader, HEADER.unpack_from(data, offset))  # Saves a call for each unit.
     if header.magic != MAGIC or header.position != position or header.version != _VERSION:
         return None
     checked = memoryview(data)[offset : offset + CHECKED_BYTES]
@@ -175,5 +175,5 @@ def records(body: memoryview) -> Iterator[UnitRecord]:
             raise Corrupted(f"a record has the unknown version {version}")
         if not _RECORD.size <= length <= len(body) - offset:
             raise Corrupted(f"a record claims {length} bytes, {len(body) - offset} are left")
-        yield UnitRecord(kind, offset, body[offset : offset + length])
+        yield tuple.__new__(UnitRecord, (kind, offset, body[offset : offset + length]))  # Saves a call for each.
         offset += length
