@@ -210,13 +210,17 @@ def audit(
     except (SparkUnavailableError, SparkQueryError) as error:
         print_error(type(error).__name__, str(error))
         raise typer.Exit(FAILED) from error
+    _publish(report, write_html, as_json=as_json)
+    _exit_unless_passed(report)
+
+
+def _publish(report: "AuditReport", write_html: Callable[["AuditReport"], object] | None, *, as_json: bool) -> None:
     if as_json:
         print_json(report.to_map())
     else:
         _show(report)
     if write_html:
         write_html(report)
-    _exit_unless_passed(report)
 
 
 def _exit_unless_passed(report: "AuditReport") -> None:
