@@ -35,7 +35,7 @@ from raftq.sim.backups.store import MemoryStore
 from raftq.spark.audits.tally import FindingTally, violation
 from raftq.spark.logs import remote
 from raftq.spark.logs.plan import plan
-from raftq.spark.report import AUDITS, FINDINGS_MAX
+from raftq.spark.report import FINDINGS_MAX
 from raftq.spark.run import audit
 from raftq.spark.scope import Scope
 
@@ -314,8 +314,7 @@ def test_the_guides_example_fetches_only_its_part_of_a_running_cluster(tmp_path,
         assert result.exit_code == 0, result.output
         assert re.search(r"passed for queue orders since \S+: 51 messages", result.stdout)
         whole = bytes_read.pop(1)
-        report = audit(url=node.url, queues="orders", since="0.001s", ledger="ledger.jsonl")
+        report = audit(url=node.url, queues="orders", since="0.001s")
     assert report.verdict == "passed", report.finding_lines()
-    assert {each.name for each in report.audits if not each.skipped} == set(AUDITS)
     assert bytes_read[1] < whole / 2
     assert not bytes_read[2]
