@@ -57,7 +57,7 @@ class ShownMessages:
         return bool(self.diverged) and not row.row.marked and (row.row.chunk.node, row.row.chunk.group) in self.diverged
 
     def are_shown(self, rows: Sequence[BatchRow], messages: pa.RecordBatch) -> np.ndarray:
-        """Raises OffsetOutOfRange if `since` asks for messages from before the source is complete."""
+        """Tell which messages a default read gives. Raises: OffsetOutOfRange if `since` asks for incomplete history."""
         are_shown = np.ones(len(messages), bool)
         offsets = messages["offset"].to_numpy()
         for (queue, partition), kinds, positions in self._by_partition(rows):

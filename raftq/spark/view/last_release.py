@@ -9,7 +9,6 @@ from raftq.base.batch import read_header
 from raftq.base.endings import CANCELLED
 from raftq.base.ids import Offset, Partition
 from raftq.base.wire import operations as ops
-from raftq.base.wire.operations.queues import STATUSES_MAX
 from raftq.client.reading.absent import OffsetSet
 from raftq.client.reading.requests import QueueReads
 from raftq.spark.view.kinds import offset_set
@@ -49,7 +48,7 @@ async def _cancelled_among(
 ) -> list[tuple[int, int]]:
     found = []
     for subscription in subscriptions:
-        for some in batched(offsets, STATUSES_MAX, strict=False):
+        for some in batched(offsets, ops.STATUSES_MAX, strict=False):
             reasons = await reads.reasons(subscription, partition, list(some))
             found += [(offset, offset + 1) for offset, reason in zip(some, reasons, strict=True) if reason == CANCELLED]
     return found
