@@ -12,10 +12,10 @@ import typer
 
 from raftq.base.text.plurals import counted
 from raftq.cli.backup.passphrases import PassphraseOption, possible_passphrases
-from raftq.cli.framework.options import DEFAULT_TIMEOUT, DURATION, FILE, JsonOption, choice, given_source
+from raftq.cli.framework.options import DURATION, FILE, JsonOption, choice, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.progress import ProgressBar
-from raftq.cli.framework.spark_jobs import BackupOption, QueuesOption, read_source, spark_errors, steps
+from raftq.cli.framework.spark_jobs import BackupOption, QueuesOption
 from raftq.cli.framework.tables import print_table
 from raftq.cli.logs import export_audit
 from raftq.errors import InvalidArgument, NotInstalled
@@ -166,22 +166,11 @@ def audit(
     if export is not None:
         others = {"--complete": complete, "--before-cut": before_cut, "--only": only, "--html": html, "--full": full}
         export_audit.refuse_options(others | {"--max-age": max_age is not None, "--extends": extends})
-        with spark_errors(), ProgressBar() as progress:
-            from raftq.spark.export_audit.audit import audit_export  # noqa: PLC0415
-
-            proof = audit_export(
-                export,
-                read_source([*map(str, directories or ())], DEFAULT_TIMEOUT, default_url=url or "", backup=backup),
-                queues=queues or (),
-                since=since,
-                until=until,
-                ledger=ledger or (),
-                allow_partial=allow_partial,
-                engine=engine,
-                master=master,
-                progress=steps(progress),
-            )
-        export_audit.conclude(proof, as_json=as_json)
+        export_audit.run(
+            export_audit.Inputs(export, directories or (), url, backup, ledger or ()),
+            export_audit.Settings(queues or (), since, until, allow_partial, engine, master),
+            as_json=as_json,
+        )
         return
     is_archive = find_archive(directories or ()) is not None
     write_html = _html_writer(html) if html else None

@@ -1,12 +1,15 @@
 """`raftq audit --export`: its option, and how its report is printed. `raftq.spark.export_audit` does the work."""
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from raftq.base.text.plurals import counted
+from raftq.cli.framework.options import DEFAULT_TIMEOUT
 from raftq.cli.framework.output import print_error, print_json, print_text
+from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.spark_jobs import read_source, spark_errors, steps
 from raftq.cli.framework.tables import print_table
 
 if TYPE_CHECKING:
@@ -21,6 +24,27 @@ ExportOption = Annotated[
 ]
 
 
+class Inputs(NamedTuple):
+    """The export, and what it is compared with."""
+
+    export: str
+    directories: Sequence[str]
+    url: str | None
+    backup: str | None
+    ledgers: Sequence[str]
+
+
+class Settings(NamedTuple):
+    """The options that `audit_export` takes as they are."""
+
+    queues: Sequence[str]
+    since: str | None
+    until: str | None
+    allow_partial: bool
+    engine: str
+    master: str
+
+
 def refuse_options(given: Mapping[str, object]) -> None:
     """Refuse the options of other audits, which are given by name."""
     for name, value in given.items():
@@ -28,8 +52,16 @@ def refuse_options(given: Mapping[str, object]) -> None:
             raise typer.BadParameter(f"{name} does not apply to --export")
 
 
-def conclude(report: ExportAuditReport, *, as_json: bool) -> None:
-    """Print the report, and exit with status 1 unless it has passed."""
+def run(inputs: Inputs, settings: Settings, *, as_json: bool) -> None:
+    """Audit an export, print the report, and exit with status 1 unless it has passed."""
+    with spark_errors(), ProgressBar() as progress:
+        from raftq.spark.export_audit.audit import audit_export  # noqa: PLC0415 - optional dependency.
+
+        paths = [*map(str, inputs.directories)]
+        source = read_source(paths, DEFAULT_TIMEOUT, default_url=inputs.url or "", backup=inputs.backup)
+        report = audit_export(
+            inputs.export, source, ledger=inputs.ledgers, progress=steps(progress), **settings._asdict()
+        )
     if as_json:
         print_json(report.to_map())
     else:

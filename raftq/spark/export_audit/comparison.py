@@ -59,7 +59,7 @@ class SplitTask(NamedTuple):
 
 
 def compare(settings: ComparisonSettings, tasks: Sequence[SplitTask]) -> Evidence:
-    """Raises: what reading the source raises; AccessDenied without a key that is needed."""
+    """Read splits and compare them. Raises: what the source raises; AccessDenied without a key that is needed."""
     evidence = Evidence()
     keyring = Keyring(settings.keys, RealEntropy()) if settings.decrypted else None
     for split, partitions in tasks:

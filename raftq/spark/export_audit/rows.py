@@ -63,7 +63,7 @@ class Survey:
 
 @contextmanager
 def _opened(file: DataFile) -> Iterator[pq.ParquetFile]:
-    """Raises: Corrupted, also for what is done with the file's rows."""
+    """Open a file. Raises: Corrupted, also for what is done with the file's rows."""
     try:
         with (
             file.path.open() if isinstance(file.path, S3Path) else nullcontext(file.path) as source,
