@@ -4,7 +4,8 @@
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -154,11 +155,7 @@ def audit(
     raftq audit /archives/raftq --export s3://lake/history --since 7d --json
     ```
     """
-    # Spark is optional, and slow to import.
-    from raftq.archive.repository import find_archive  # noqa: PLC0415
-    from raftq.spark.java import SparkUnavailableError  # noqa: PLC0415
-    from raftq.spark.run import audit as run  # noqa: PLC0415
-    from raftq.spark.session import SparkQueryError  # noqa: PLC0415
+    from raftq.spark.run import audit as run  # noqa: PLC0415 - Spark is optional, and slow to import.
 
     if not directories:
         url = url or os.environ.get("RAFTQ_URL")
@@ -166,41 +163,53 @@ def audit(
     if export is not None:
         others = {"--complete": complete, "--before-cut": before_cut, "--only": only, "--html": html, "--full": full}
         export_audit.refuse_options(others | {"--max-age": max_age is not None, "--extends": extends})
-        export_audit.run(
-            export_audit.Inputs(export, directories or (), url, backup, ledger or ()),
-            export_audit.Settings(queues or (), since, until, allow_partial, engine, master),
-            as_json=as_json,
-        )
+        inputs = export_audit.Inputs(export, directories or (), url, backup, ledger or ())
+        settings = export_audit.Settings(queues or (), since, until, allow_partial, engine, master)
+        export_audit.run(inputs, settings, as_json=as_json)
         return
-    is_archive = find_archive(directories or ()) is not None
     write_html = _html_writer(html) if html else None
+    with _spark_failures(), ProgressBar() as progress:
+        report = run(
+            directories or (),
+            url=url,
+            ledger=ledger[0] if ledger and len(ledger) == 1 else ledger or None,
+            ledger_is_complete=complete,
+            backup=backup,
+            ledger_is_before_cut=before_cut,
+            full=full,
+            passphrase=possible_passphrases(passphrase_file) if _is_archive(directories or ()) else None,
+            engine=engine,
+            master=master,
+            only=only or None,
+            allow_partial=allow_partial,
+            progress=progress.step,
+            since=since,
+            until=until,
+            max_age=max_age,
+            extends=extends,
+            queues=queues,
+        )
+    _publish(report, write_html, as_json=as_json)
+    _exit_unless_passed(report)
+
+
+def _is_archive(directories: Sequence[str]) -> bool:
+    from raftq.archive.repository import find_archive  # noqa: PLC0415 - slow to import.
+
+    return find_archive(directories) is not None
+
+
+@contextmanager
+def _spark_failures() -> Iterator[None]:
+    """Print a failure of Spark, and exit."""
+    from raftq.spark.java import SparkUnavailableError  # noqa: PLC0415
+    from raftq.spark.session import SparkQueryError  # noqa: PLC0415
+
     try:
-        with ProgressBar() as progress:
-            report = run(
-                directories or (),
-                url=url,
-                ledger=ledger[0] if ledger and len(ledger) == 1 else ledger or None,
-                ledger_is_complete=complete,
-                backup=backup,
-                ledger_is_before_cut=before_cut,
-                full=full,
-                passphrase=possible_passphrases(passphrase_file) if is_archive else None,
-                engine=engine,
-                master=master,
-                only=only or None,
-                allow_partial=allow_partial,
-                progress=progress.step,
-                since=since,
-                until=until,
-                max_age=max_age,
-                extends=extends,
-                queues=queues,
-            )
+        yield
     except (SparkUnavailableError, SparkQueryError) as error:
         print_error(type(error).__name__, str(error))
         raise typer.Exit(FAILED) from error
-    _publish(report, write_html, as_json=as_json)
-    _exit_unless_passed(report)
 
 
 def _publish(report: "AuditReport", write_html: Callable[["AuditReport"], object] | None, *, as_json: bool) -> None:
