@@ -137,6 +137,11 @@ def replay(
             master=master,
             progress=spark_jobs.steps(progress),
         )
+    _conclude(report, since, plot, as_json=as_json)
+
+
+def _conclude(report: "ReplayReport", since: str | None, plot: Path | None, *, as_json: bool) -> None:
+    """Show the report, and exit with 1 if the target differs."""
     if as_json:
         print_json(report.to_map())
     else:

@@ -112,14 +112,7 @@ def export(
     begun = time.monotonic()
     destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else local_path(to)
     failures: Failures = {}
-    span = TimeSpan.parse(since, until)
-
-    def reopen(origin: Source, names: Sequence[str]) -> Recording:
-        found = open_recording(origin, names, allow_gaps=allow_gaps, failures=failures, span=span, by_interval=True)
-        if physical and any(queue.unfiltered for queue in found.queues.values()):
-            raise InvalidArgument(f"{found.name} does not tell what each of its rows is; leave out --physical")
-        return found if physical else found.filtered()
-
+    reopen = partial(_open, TimeSpan.parse(since, until), failures, allow_gaps=allow_gaps, physical=physical)
     recording = reopen(source, queues)
     if queues and not recording.queues:
         _raise_first(failures, 0)
@@ -137,11 +130,7 @@ def export(
             warnings += check_continuity(executors, earlier, recording, failures)
             recording = _without_failed(recording, failures)
             progress("exporting", 0, None)
-            if recording.is_ordered:
-                skipped = _export_in_order(executors, root, manifest, recording, failures, warnings.append)
-            else:  # A log archive, whose intervals are read in parallel.
-                warnings += older_messages(executors, manifest, recording)
-                skipped = export_intervals(executors, root, manifest, recording, failures)
+            skipped = _write(executors, root, manifest, recording, failures, warnings)
         after = _partitions(root, recording)
         exported = len(recording.queues.keys() - failures.keys())
         warnings += _forget_deleted(root, manifest, queues, failures)
@@ -157,6 +146,31 @@ def export(
         queues=rows,
         warnings=warnings,
     )
+
+
+def _open(
+    span: TimeSpan, failures: Failures, source: Source, queues: Sequence[str], *, allow_gaps: bool, physical: bool
+) -> Recording:
+    found = open_recording(source, queues, allow_gaps=allow_gaps, failures=failures, span=span, by_interval=True)
+    if physical and any(queue.unfiltered for queue in found.queues.values()):
+        raise InvalidArgument(f"{found.name} does not tell what each of its rows is; leave out --physical")
+    return found if physical else found.filtered()
+
+
+def _write(
+    executors: spark_tasks.TaskRunner,
+    root: Location,
+    manifest: export_files.ExportManifest,
+    recording: Recording,
+    failures: Failures,
+    warnings: list[str],
+) -> int:
+    """Write the files, and add to `warnings`. Returns how many offsets were missing."""
+    if recording.is_ordered:
+        return _export_in_order(executors, root, manifest, recording, failures, warnings.append)
+    # A log archive, whose intervals are read in parallel.
+    warnings += older_messages(executors, manifest, recording)
+    return export_intervals(executors, root, manifest, recording, failures)
 
 
 def _without_failed(recording: Recording, failures: Failures) -> Recording:

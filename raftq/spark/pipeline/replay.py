@@ -119,8 +119,6 @@ def replay(
 ) -> ReplayReport:
     """Publish the messages of `source` to a cluster, creating the queues that it lacks.
 
-    Duplicates are left out, and so is what has been cancelled or erased by now.
-
     Args:
         source: A cluster's URL or `Connection`, data directories, a backup, a log archive, or an export.
         to: The target cluster's URL or `Connection`.
@@ -135,18 +133,14 @@ def replay(
         keys_in_turn: With `consumers`, whether the slots take the messages of a key one at a time, as a
             worker does. By default they do if the recorded consumers did.
         queues: The queues to replay. If it is empty, those that `consumers` names, or else all.
-        since: For a log archive, the earliest log time of a message: a datetime, ISO 8601, seconds since
-            1970, or a duration before now such as "24h".
+        since: For a log archive, the earliest log time: a datetime, ISO 8601, seconds since 1970, or an age like "24h".
         until: For a log archive, the log time before which the messages end.
-        prefix: Put before each queue's name in the target. "{run}" in it stands for a new random id. A name
-            that would be too long is shortened.
+        prefix: Put before each queue's name in the target, cut if too long. "{run}" stands for a new random id.
         timing: Pace by "log_time" (when the source appended a message) or "timestamp".
-        verify: Read the target back, compare, and check that its consumers can get the messages.
-            The result is in the report's `verified`.
+        verify: Read the target back, compare, and check that consumers can get the messages; see `verified`.
         allow_gaps: Continue if offsets are missing inside the source, or a log archive has a gap.
         allow_open: Also replay a secured cluster or its backup into an open one. The default is RAFTQ_ALLOW_OPEN.
-        into_source: Also publish to the queues that the source was recorded from, whose consumers then get the
-            messages again. It does not apply to a running cluster as the source, or with `consumers`.
+        into_source: Also publish to the queues that the source was recorded from, which repeats their messages.
         tasks: The most Spark tasks to use; by default one for each executor core.
         spark: The session to run on. Without one, a session is started and stopped.
         master: The Spark master of that session.
