@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from raftq.base.env.ambient import wall_seconds
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import STORED
 from raftq.base.text.parsing import exact_duration, exact_size
@@ -21,8 +20,11 @@ from raftq.client.results import QueueSummary
 from raftq.errors import AccessDenied
 
 
-async def update_losses(client: AsyncClient, queue: QueueSummary, changes: Mapping[str, Any]) -> list[str]:
-    """Return a sentence for each consequence that cannot be undone. Raises: InvalidArgument for invalid changes."""
+async def update_losses(client: AsyncClient, queue: QueueSummary, changes: Mapping[str, Any], now: float) -> list[str]:
+    """Return a sentence for each consequence that cannot be undone. `now` is in seconds since 1970.
+
+    Raises: InvalidArgument for invalid changes.
+    """
     old = QueueConfig.from_map({name: value for name, value in queue.config.items() if name in STORED})
     new = old.updated({name: value for name, value in changes.items() if name != "labels"})
     if new == old:
@@ -30,7 +32,7 @@ async def update_losses(client: AsyncClient, queue: QueueSummary, changes: Mappi
     [stats] = await client.queue_stats(queue.name)
     found = [*_final(old, new), *_of_backlog(old, new, stats), *_of_log(old, new, stats)]
     if _is_lower(old.retain_seconds_us, new.retain_seconds_us) and _may_hold(stats, stats.retained_messages):
-        older = await _older_than(client, stats, new.retain_seconds_us)
+        older = await _older_than(client, stats, max(int(now * SECOND) - new.retain_seconds_us, 0))
         found.append(
             f"The log will keep messages for only {_duration(new.retain_seconds_us)}. Of its "
             f"{_messages(stats, stats.retained_messages)}, {older} are older and can be deleted at once, "
@@ -115,12 +117,11 @@ def _of_log(old: QueueConfig, new: QueueConfig, stats: QueueStats) -> Iterator[s
         yield "Keys without messages will be forgotten, with their versions."
 
 
-async def _older_than(client: AsyncClient, stats: QueueStats, micros: int) -> str:
-    """Count the retained messages of this age, if the user may read them and all partitions respond."""
+async def _older_than(client: AsyncClient, stats: QueueStats, since: int) -> str:
+    """Count the retained messages before this log time, if the user may read them and all partitions respond."""
     retained = stats.retained_messages or 0
     if not stats.unavailable_partitions:
         with suppress(AccessDenied):
-            since = max(int(wall_seconds() * SECOND) - micros, 0)
             found = await ControlRequests(client).call(ops.OFFSETS_AT(name=stats.name, time=since))
             first = {row.partition: row.first_offset for row in (await client.describe_queue(stats.name)).partitions}
             older = sum(max(offset - first[partition], 0) for partition, offset, _ in found["offsets"])

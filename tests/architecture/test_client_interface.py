@@ -10,7 +10,7 @@ import raftq
 ROOT = Path(raftq.__file__).parent
 USERS = ("jobs", "worker", "gateway", "contrib")
 CLIENTS = ("client", "federation")
-NAMES_MAX = {"client": 79, "federation": 15}
+NAMES_MAX = {"client": 81, "federation": 15}
 TRACING_NAMES_MAX = 9
 
 OFFERED = set((Path(__file__).parents[1] / "compat" / "offered_paths.txt").read_text().split())

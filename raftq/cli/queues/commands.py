@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
+from raftq.base.env.ambient import wall_seconds
 from raftq.base.filters.text import filter_as_json, filter_as_text
 from raftq.base.limits import MAX_INDEXED_KEYS
 from raftq.base.queue_options import DEFAULTS, FILTERS_KEY
@@ -130,7 +131,7 @@ def update(
 
     async def plan(client: AsyncClient) -> tuple[int, list[str]]:
         queue = await client.get_queue(name)
-        return queue.id, await update_losses(client, queue, changes)
+        return queue.id, await update_losses(client, queue, changes, wall_seconds())
 
     queue_id, losses = (0, []) if yes else with_client(servers, plan)
     if losses:

@@ -17,6 +17,8 @@ from raftq.client.producing.producer import Producer
 from raftq.client.producing.receipts import Receipt, receipt_at
 from raftq.errors import Busy, ProducerFenced, QueueNotFound
 
+__all__ = ["SingleSend"]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SingleSend:

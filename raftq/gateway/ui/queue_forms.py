@@ -10,6 +10,7 @@ from typing import Final
 
 from raftq import QueueSummary
 from raftq.base import levels
+from raftq.base.env.ambient import wall_seconds
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.retry_defaults import with_defaults
@@ -159,7 +160,7 @@ async def losses_of_edit(visit: Visit, params: Params) -> list[str]:
     summary = await visit.client.get_queue(params["name"])
     attributes, options = _changes(visit, params, summary)
     options |= await sqs_queues.checked_options(visit.call, SqsQueue(summary), attributes)
-    return await update_losses(visit.client, summary, options)
+    return await update_losses(visit.client, summary, options, wall_seconds())
 
 
 async def edit(visit: Visit, params: Params) -> str:

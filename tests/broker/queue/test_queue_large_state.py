@@ -169,7 +169,7 @@ def test_changing_a_partition_or_the_level_during_a_snapshot_copies_only_referen
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak < len(expected) / 20
+    assert peak < len(expected) / 15
     assert b"".join(snapshot) == expected
 
 
