@@ -438,12 +438,13 @@ def test_a_stream_that_has_left_out_a_partition_does_not_pass(cluster, tmp_path)
 
 
 @pytest.mark.spark
-def test_what_a_stream_has_committed_is_audited_on_spark(cluster, spark, tmp_path):
+def test_what_a_stream_has_committed_is_audited_on_spark(cluster, spark, tmp_path, request):
     name, root = cluster.queue(12, partitions=1, retain="log"), tmp_path / "out put"
-    own = spark.newSession()
-    register(own)
-    own.conf.set("spark.sql.streaming.fileSink.log.compactInterval", "2")
-    rows = own.readStream.format("raftq").options(**cluster.options(name, maxOffsetsPerTrigger="4")).load()
+    register(spark)
+    setting = "spark.sql.streaming.fileSink.log.compactInterval"
+    spark.conf.set(setting, "2")
+    request.addfinalizer(lambda: spark.conf.unset(setting))
+    rows = spark.readStream.format("raftq").options(**cluster.options(name, maxOffsetsPerTrigger="4")).load()
     writer = rows.writeStream.partitionBy("queue_name").trigger(availableNow=True)
     writer.start(str(root), "parquet", checkpointLocation=str(tmp_path / "checkpoint")).awaitTermination()
     first, _, last = sorted(files(root, name), key=lambda path: pq.ParquetFile(path).read()["offset"][0].as_py())

@@ -81,9 +81,10 @@ def test_times_without_an_offset_mean_what_they_mean_to_spark(spark):
 
 def test_an_executors_error_keeps_its_class(spark, tmp_path):
     with live_cluster(tmp_path) as cluster:
-        cluster.client.create_queue(f"small-{cluster.queue(20)}", max_message_bytes=1)
+        name = cluster.queue(20)
+        cluster.client.create_queue(f"small-{name}", max_message_bytes=1)
         with pytest.raises(raftq.MessageTooLarge, match=r"^a body has 2 bytes"):
-            replay(cluster.url, cluster.url, speed="max", prefix="small-", spark=spark)
+            replay(cluster.url, cluster.url, queues=[name], speed="max", prefix="small-", spark=spark)
 
 
 @pytest.mark.soak
