@@ -77,12 +77,12 @@ class LimitedProtocol(HttpToolsProtocol):
         self.resume_writing()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         for start in range(0, len(data), MAX_HEADER_BYTES):
             if self._refused:
                 return
             self._start_timer()
-            chunk = data[start : start + MAX_HEADER_BYTES]
+            chunk = bytes(data[start : start + MAX_HEADER_BYTES])
             self._framing_bytes += len(chunk)
             self._parse(chunk)
             if self._framing_bytes > MAX_URL_BYTES + MAX_HEADER_BYTES:

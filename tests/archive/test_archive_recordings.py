@@ -1,6 +1,7 @@
 """Exports and replays of a log archive, against those of the data directories of the same run, without a JVM."""
 
 import asyncio
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
@@ -124,7 +125,9 @@ def test_a_missing_file_stops_only_its_queues_unless_gaps_are_allowed(two_groups
     source = write_store(two_groups, tmp_path / "archive")
     name = intervals(two_groups, 1)[victim].chunks[0].name
     (source / name).unlink()
-    left = len(read(source, "messages", queue="jobs", onError="row")) - 1
+    # Without the last interval, the final kinds of the messages are unknown.
+    with pytest.warns(UserWarning, match="rows may be duplicates") if victim == -1 else nullcontext():
+        left = len(read(source, "messages", queue="jobs", onError="row")) - 1
     with pytest.raises(OffsetOutOfRange, match=r"may lack messages of queue 'jobs'.*--allow-gaps"):
         open_recording(source)
     with pytest.raises(OffsetOutOfRange, match="The other queues were exported"):

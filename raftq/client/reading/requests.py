@@ -255,7 +255,7 @@ class QueueReads:
 
     async def reasons(self, subscription: str, partition: Partition, offsets: list[int]) -> list[str]:
         """Return why each message has ended in the subscription, or "" if it has no such reason."""
-        places = [(partition, offset) for offset in offsets]
+        places: list[list[int]] = [[partition, offset] for offset in offsets]
         request = ops.MESSAGE_STATUS(
             name=self.info.name, id=self.info.id, subscription=subscription, partition=partition, offsets=places
         )

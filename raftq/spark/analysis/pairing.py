@@ -242,7 +242,7 @@ class _PeriodColumns:
         self._is_waiting = ~self._is_attempt & (starts.next == _NO_EVENT)
 
     def _next_is(self, *kinds: str) -> np.ndarray:
-        return self._ranges.is_a(*kinds).take(self._starts.next)
+        return np.asarray(self._ranges.is_a(*kinds).take(self._starts.next))
 
     @cached_property
     def times(self) -> dict[str, np.ndarray]:

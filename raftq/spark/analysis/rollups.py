@@ -56,8 +56,8 @@ def _hashes(column: pa.ChunkedArray) -> np.ndarray:
     if pa.types.is_integer(column.type):
         return columns.integers(column)
     distinct = column.unique().cast(pa.binary()).to_pylist()
-    hashes: np.ndarray = np.fromiter(map(zlib.crc32, distinct), np.int64)
-    return hashes[columns.codes(column)]
+    hashes = np.fromiter(map(zlib.crc32, distinct), np.int64)
+    return np.asarray(hashes.take(columns.codes(column)))
 
 
 def added(shares: Iterable[Rollups]) -> Rollups:

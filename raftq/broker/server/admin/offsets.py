@@ -181,7 +181,7 @@ def _filter_denied(user: str | None, queue: str, subscription: str) -> AccessDen
     command = raftq_command("queue subscribe", queue, subscription)
     return AccessDenied(
         f"the subscription {subscription!r} of queue {queue!r} had a filter, and user {user!r} lacks the manage "
-        f"permission to create it again; an administrator can run `{command}` with its `--filter`"
+        f"permission to create it again; an administrator can run `{command}` with that filter"
     )
 
 
