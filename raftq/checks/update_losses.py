@@ -5,7 +5,8 @@
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from hashlib import sha256
+from typing import Any, NamedTuple
 
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import STORED
@@ -17,20 +18,44 @@ from raftq.client.administration.stats import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.client.internal.requests import ControlRequests
 from raftq.client.results import QueueSummary
-from raftq.errors import AccessDenied
+from raftq.errors import AccessDenied, InvalidArgument
 
 
-async def update_losses(client: AsyncClient, queue: QueueSummary, changes: Mapping[str, Any], now: float) -> list[str]:
-    """Return a sentence for each consequence that cannot be undone. `now` is in seconds since 1970.
+class Losses(NamedTuple):
+    """A sentence for each consequence of a change that cannot be undone, and what the answer is about."""
+
+    sentences: tuple[str, ...] = ()
+    messages: int = 0
+    """The most that could go."""
+    basis: str = ""
+    """It changes with the queue's options, and when a consequence is added."""
+
+    def require_accepted(self, *, messages: int, basis: str) -> None:
+        """Refuse the answer to a question with these fields if it said less than is true now."""
+        if self.sentences and basis != self.basis:
+            raise InvalidArgument("nothing was changed, because the queue is no longer as you were told; try again")
+        require_as_counted(self.messages, asked=messages)
+
+
+def require_as_counted(count: int, *, asked: int) -> None:
+    """Refuse an answer if the count has more than doubled since its question. That of a busy queue is never exact."""
+    if count > 2 * asked:
+        raise InvalidArgument(
+            f"nothing was changed, because the count has risen from {asked:,} to {count:,}; try again"
+        )
+
+
+async def update_losses(client: AsyncClient, queue: QueueSummary, changes: Mapping[str, Any], now: float) -> Losses:
+    """Find out what these changes would cost. `now` is in seconds since 1970.
 
     Raises: InvalidArgument for invalid changes.
     """
     old = QueueConfig.from_map({name: value for name, value in queue.config.items() if name in STORED})
     new = old.updated({name: value for name, value in changes.items() if name != "labels"})
     if new == old:
-        return []
+        return Losses()
     [stats] = await client.queue_stats(queue.name)
-    found = [*_final(old, new), *_of_backlog(old, new, stats), *_of_log(old, new, stats)]
+    found = [*_of_backlog(old, new, stats), *_of_log(old, new, stats)]
     if _is_lower(old.retain_seconds_us, new.retain_seconds_us) and _may_hold(stats, stats.retained_messages):
         older = await _older_than(client, stats, max(int(now * SECOND) - new.retain_seconds_us, 0))
         found.append(
@@ -38,7 +63,9 @@ async def update_losses(client: AsyncClient, queue: QueueSummary, changes: Mappi
             f"{_messages(stats, stats.retained_messages)}, {older} are older and can be deleted at once, "
             "and the others once they are that old."
         )
-    return found
+    messages = max(stats.depth, stats.retained_messages or 0) if found else 0
+    sentences = (*_final(old, new), *found)
+    return Losses(sentences, messages, sha256(repr((old, len(sentences))).encode()).hexdigest()[:16])
 
 
 def _is_lower(old: int, new: int) -> bool:

@@ -90,3 +90,16 @@ def test_an_answer_is_not_for_a_recreated_queue(node, monkeypatch):
     name = queue_of(node)
     assert "created again" in update(node, name, "--partitions 2").stderr
     assert node.admin.get_queue(name).partitions == 1
+
+
+@pytest.mark.parametrize(
+    ("count", "arriving", "is_saved"),
+    [(0, 1, False), (2, 3, False), (2, 2, True)],
+    ids=["a loss is added", "over twice as many", "twice as many"],
+)
+def test_an_answer_covers_about_what_was_asked(node, monkeypatch, count, arriving, is_saved):
+    monkeypatch.setattr(deletion, "can_ask", lambda: True)
+    monkeypatch.setattr(typer, "confirm", lambda *_, **__: node.admin.send_many(name, [b"x"] * arriving))
+    name = queue_of(node, count)
+    refusal = update(node, name, "--partitions 2 --message-ttl 1m").stderr
+    assert ("nothing was changed" not in refusal, node.admin.get_queue(name).partitions == 2) == (is_saved, is_saved)

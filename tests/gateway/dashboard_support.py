@@ -47,7 +47,8 @@ class Visitor:
         return self.request("GET", path)
 
     def submit(self, path, headers=None, **fields):
-        return self.request("POST", path, urlencode({"csrf": self.csrf, **fields}), headers)
+        """Post these fields. Without a `queue_id`, they are for whichever queue has the name."""
+        return self.request("POST", path, urlencode({"csrf": self.csrf, "queue_id": "", **fields}), headers)
 
     def post(self, path, headers=None, **fields):
         """Submit a form, and answer its question, if it has one, with yes."""

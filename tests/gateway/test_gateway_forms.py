@@ -1,5 +1,6 @@
 """Every form of the dashboard in Chromium, with a proxy that sends each request to the other of two gateways."""
 
+import asyncio
 import re
 import shutil
 import socket
@@ -16,6 +17,7 @@ from starlette.routing import Route
 from support.browser import chromium_page
 
 import raftq
+from raftq.client.internal.requests import ControlRequests
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.settings import Settings
 from raftq.gateway.ui import sessions
@@ -235,6 +237,71 @@ def test_a_stale_form_does_not_reach_a_recreated_queue(plain_tab, route):
     if tab.form(route).is_visible():
         tab.submit(route)
     assert subject.state() == before
+
+
+@pytest.mark.parametrize("action", ["purge", "delete", "pause", "send"])
+def test_a_form_from_before_the_upgrade_is_shown_again(plain_tab, action):
+    """The last release's forms do not say for which queue of that name they were made."""
+    tab, route = plain_tab, f"{QUEUE}/{action}"
+    tab.subject.topic()
+    before = tab.subject.state()
+    tab.prepare(route)
+    typed = tab.typed(route)
+    tab.form(route).locator("[name=queue_id]").evaluate("field => field.remove()")
+    tab.submit(route)
+    assert "before an upgrade" in tab.page.inner_text("#error")
+    assert (tab.typed(route), tab.subject.state()) == (typed, before)
+
+
+@pytest.mark.parametrize(
+    "route", [*(f"{QUEUE}/{each}" for each in ("purge", "delete", "edit", "subscription/seek")), "/ui/jobs/cancel"]
+)
+def test_an_answer_does_not_cover_far_more_than_was_counted(plain_tab, route):
+    tab, subject = plain_tab, plain_tab.subject
+    FORMS[route].build(subject)
+    tab.prepare(route)
+    for _ in range(4):
+        subject.jobs()
+    before = subject.state()
+    tab.submit(route)
+    assert re.search(r"has risen from [2-4] to 1[0-2]\b", tab.page.inner_text("#error"))
+    assert subject.state() == before
+
+
+def test_an_answer_does_not_cover_a_loss_that_was_not_named(plain_tab):
+    tab, subject, route = plain_tab, plain_tab.subject, f"{QUEUE}/edit"
+    subject.admin.create_queue(subject.name, partitions=1)
+    subject.admin.send(subject.name, b"x")
+    tab.open(route)
+    tab.fill(route, {"message_ttl": "1h"})
+    tab.submit(route)
+    assert "will be dead-lettered" in tab.words()
+    subject.admin.update_queue(subject.name, on_expiry="discard")
+    tab.submit(route)
+    assert ("no longer as you were told" in tab.words(), subject.state().get("message_ttl")) == (True, None)
+    tab.submit(route)
+    assert "will be discarded" in tab.words()
+    tab.submit(route)
+    assert subject.state()["message_ttl"] == 3600
+
+
+@pytest.mark.parametrize("limit", [None, 3])
+def test_a_refused_deletion_keeps_the_dead_letter_queue(plain_tab, monkeypatch, limit):
+    async def protect_first(requests, request, *rest, **options):
+        if request["do"] == "delete_queue":
+            await asyncio.to_thread(admin.update_queue, name, protected=True)
+        return await call(requests, request, *rest, **options)
+
+    admin, name, call = plain_tab.subject.admin, plain_tab.subject.name, ControlRequests.call
+    admin.create_queue(f"{name}-dead")
+    options = {"delivery_limit": limit} if limit else {}
+    before = admin.create_queue(name, dead_letter_queue=f"{name}-dead", **options).config
+    plain_tab.open(f"{QUEUE}/delete")
+    plain_tab.fill(f"{QUEUE}/delete", {"confirm": name})
+    monkeypatch.setattr(ControlRequests, "call", protect_first)
+    plain_tab.submit(f"{QUEUE}/delete")
+    assert "is protected" in plain_tab.page.inner_text("#error")
+    assert admin.get_queue(name).config == before | {"protected": True}
 
 
 def test_a_refused_edit_of_an_sqs_queue_saves_nothing(tab):

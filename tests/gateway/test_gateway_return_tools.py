@@ -63,7 +63,7 @@ def command(node, line, **environment):
 
 def press(http, path, **fields):
     token = re.search(r'name="csrf" value="(\w+)"', http("/ui/queues/dead/send"))[1]
-    return http(path, urlencode({"csrf": token, "confirmed": "yes", **fields}))
+    return http(path, urlencode({"csrf": token, "confirmed": "yes", "queue_id": "", **fields}))
 
 
 def move(http, **fields):

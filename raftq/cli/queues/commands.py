@@ -16,7 +16,7 @@ from raftq.base.text.durations import rounded_duration
 from raftq.base.text.parsing import exact_duration, exact_size
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
-from raftq.checks.update_losses import update_losses
+from raftq.checks.update_losses import Losses, update_losses
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import App, takes
 from raftq.cli.framework.options import (
@@ -129,23 +129,26 @@ def update(
     if not changes:
         raise typer.BadParameter("no option to change was given; see raftq queue update --help")
 
-    async def plan(client: AsyncClient) -> tuple[int, list[str]]:
+    async def plan(client: AsyncClient) -> tuple[int, Losses]:
         queue = await client.get_queue(name)
         return queue.id, await update_losses(client, queue, changes, wall_seconds())
 
-    queue_id, losses = (0, []) if yes else with_client(servers, plan)
-    if losses:
-        _confirm_update(name, losses, as_json=as_json)
+    queue_id, asked = (0, Losses()) if yes else with_client(servers, plan)
+    if asked.sentences:
+        _confirm_update(name, asked.sentences, as_json=as_json)
 
     async def work(client: AsyncClient) -> QueueSummary:
-        if losses and (await client.get_queue(name)).id != queue_id:
-            raise InvalidArgument(f"queue {name!r} was deleted and created again meanwhile; nothing was changed")
+        if asked.sentences:
+            present_id, losses = await plan(client)
+            if present_id != queue_id:
+                raise InvalidArgument(f"queue {name!r} was deleted and created again meanwhile; nothing was changed")
+            losses.require_accepted(messages=asked.messages, basis=asked.basis)
         return await client.update_queue(name, **changes)
 
     _show_summary(with_client(servers, work), "updated", as_json=as_json)
 
 
-def _confirm_update(name: str, losses: list[str], *, as_json: bool) -> None:
+def _confirm_update(name: str, losses: tuple[str, ...], *, as_json: bool) -> None:
     if as_json or not deletion.can_ask():
         raise InvalidArgument(f"queue {name!r} was not changed. {' '.join(losses)} Confirm with --yes")
     for each in losses:

@@ -12,6 +12,7 @@ from starlette.requests import Request
 from raftq.base.limits import KIB
 from raftq.base.text.display import in_quotes, shortened
 from raftq.base.text.parsing import exact_size
+from raftq.checks.update_losses import require_as_counted
 from raftq.errors import InvalidArgument
 from raftq.gateway.memory import MemoryClaim, overloaded
 from raftq.gateway.ui.refusals import WrongField
@@ -86,6 +87,12 @@ def require_confirmation(params: Mapping[str, str], name: str) -> None:
     """Check that the visitor has typed the name of what they are destroying. Raises: WrongField."""
     if params.get("confirm", "").strip() != name:
         raise WrongField("confirm", InvalidArgument(f"type {name} to confirm; nothing was changed"))
+
+
+def require_count(params: Mapping[str, str], count: int, field: str = "counted") -> None:
+    """Check a present count against the one that the form has shown. Raises: InvalidArgument."""
+    if (asked := integer(params, field)) is not None:
+        require_as_counted(count, asked=asked)
 
 
 def return_path(params: Mapping[str, str]) -> str:

@@ -5,7 +5,7 @@ Each returns the URL of the page to show next, with the outcome in its parameter
 
 from raftq.base.text.plurals import counted
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.forms import integer, require_count
 from raftq.gateway.ui.job_lookup import find_requested_job, selection_of
 from raftq.gateway.ui.job_run import run_outcome
 from raftq.gateway.ui.rendering import jobs_url
@@ -33,7 +33,7 @@ async def abort_one(visit: Visit, params: Params) -> str:
     return jobs_url("job", id=details.id, action="abort")
 
 
-def selected(action: Action, visit: Visit, params: Params) -> JobSelection:
+def _selected(action: Action, visit: Visit, params: Params) -> JobSelection:
     """The jobs of the task that a form names. Raises: AccessDenied, InvalidArgument."""
     selection = selection_of(params, ACTS_ON[action])
     if selection.task is None:
@@ -42,9 +42,18 @@ def selected(action: Action, visit: Visit, params: Params) -> JobSelection:
     return selection
 
 
+async def count_all(action: Action, visit: Visit, params: Params) -> int:
+    """The number of jobs that `change_all` would change."""
+    planned = RetryOrCancel(visit.client, action, dry_run=True)
+    await planned.change_all(_selected(action, visit, params))
+    return planned.changed
+
+
 async def change_all(action: Action, visit: Visit, params: Params) -> str:
     """Retry or cancel all selected jobs of a task. There is no time limit, which would leave some jobs out."""
-    selection = selected(action, visit, params)
+    selection = _selected(action, visit, params)
+    if action == "cancel":
+        require_count(params, await count_all(action, visit, params))
     operation = RetryOrCancel(visit.client, action)
     try:
         await operation.change_all(selection)

@@ -19,7 +19,7 @@ from raftq.gateway.ui.refusals import blaming
 from raftq.gateway.ui.subscription import chosen
 from raftq.gateway.ui.subscription.section import subscription_of
 from raftq.gateway.ui.visit import Params, Visit
-from raftq.jobs.calls.job_actions import Action, RetryOrCancel
+from raftq.jobs.calls.job_actions import Action
 from raftq.jobs.calls.run_now import RunNow
 
 
@@ -42,7 +42,10 @@ def _position(params: Params) -> str:
 
 async def edit(visit: Visit, params: Params) -> Question | None:
     losses = await losses_of_edit(visit, params)
-    return Question(f"Change the settings of {params['name']}?", "Save anyway", losses) if losses else None
+    if not losses.sentences:
+        return None
+    fields = {"counted": losses.messages, "basis": losses.basis}
+    return Question(f"Change the settings of {params['name']}?", "Save anyway", losses.sentences, fields)
 
 
 async def promote(visit: Visit, params: Params) -> Question:
@@ -94,26 +97,25 @@ async def move_one(visit: Visit, params: Params) -> Question:
     return Question(f"Redrive the message {_position(params)} of {params['name']}?", "Redrive", [detail])
 
 
-async def _about_jobs(visit: Visit, params: Params, verb: str, jobs: str, detail: str) -> Question:
+async def _about_jobs(visit: Visit, params: Params, verb: str, count: int, state: str, detail: str) -> Question:
     queue = await visit.client.get_queue(params["queue"])
-    title = f"{verb} {jobs} of {params['task']} in {queue.name}?"
-    return Question(title, f"{verb} them", [detail], {"queue_id": queue.id})
+    title = f"{verb} {_count(count, f'{state} job')} of {params['task']} in {queue.name}?"
+    return Question(title, f"{verb} them", [detail], {"queue_id": queue.id, "counted": count})
 
 
 async def change_jobs(action: Action, visit: Visit, params: Params) -> Question:
-    planned = RetryOrCancel(visit.client, action, dry_run=True)
-    await planned.change_all(job_actions.selected(action, visit, params))
+    count = await job_actions.count_all(action, visit, params)
     if action == "retry":
-        return await _about_jobs(visit, params, "Retry", _count(planned.changed, "dead job"), "They will run again.")
-    jobs = _count(planned.changed, f"{params.get('state') or 'waiting'} job")
-    return await _about_jobs(visit, params, "Cancel", jobs, "This cannot be undone.")
+        return await _about_jobs(visit, params, "Retry", count, "dead", "They will run again.")
+    state = params.get("state") or "waiting"
+    return await _about_jobs(visit, params, "Cancel", count, state, "This cannot be undone.")
 
 
 async def run_jobs(visit: Visit, params: Params) -> Question:
     planned = RunNow(visit.client, dry_run=True)
     await planned.run_retrying(*job_run.selected(visit, params))
-    jobs = _count(planned.changed, "retrying job")
-    return await _about_jobs(visit, params, "Run", jobs, "They run before they are due, and each uses an attempt.")
+    detail = "They run before they are due, and each uses an attempt."
+    return await _about_jobs(visit, params, "Run", planned.changed, "retrying", detail)
 
 
 async def change_job(verb: str, detail: str, visit: Visit, params: Params) -> Question:

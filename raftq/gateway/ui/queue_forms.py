@@ -4,8 +4,8 @@ SQS queues follow the rules of the gateway's SQS operations. All settings of a f
 """
 
 import json
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from typing import Final
 
 from raftq import QueueSummary
@@ -15,14 +15,14 @@ from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.retry_defaults import with_defaults
 from raftq.base.wire import operations as ops
-from raftq.checks.update_losses import update_losses
+from raftq.checks.update_losses import Losses, update_losses
 from raftq.client.internal.requests import ControlRequests
-from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotFound
+from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotFound, RaftqError
 from raftq.gateway.settings import ANY_QUEUE
 from raftq.gateway.sqs import queues as sqs_queues
 from raftq.gateway.sqs import redrive
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.gateway.ui.forms import require_confirmation
+from raftq.gateway.ui.forms import integer, require_confirmation, require_count
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.queue_settings import (
     KEY_LIMITS,
@@ -154,7 +154,7 @@ def _changes(visit: Visit, params: Params, summary: QueueSummary) -> tuple[Optio
     return _split(visit, type_of(queue), _edited(_editable(visit, queue), params, before), before)
 
 
-async def losses_of_edit(visit: Visit, params: Params) -> list[str]:
+async def losses_of_edit(visit: Visit, params: Params) -> Losses:
     """Validate the whole form, and say what it would destroy or make final."""
     visit.require("manage", params["name"])
     summary = await visit.client.get_queue(params["name"])
@@ -164,6 +164,9 @@ async def losses_of_edit(visit: Visit, params: Params) -> list[str]:
 
 
 async def edit(visit: Visit, params: Params) -> str:
+    if "confirmed" in params:
+        losses = await losses_of_edit(visit, params)
+        losses.require_accepted(messages=integer(params, "counted") or 0, basis=params.get("basis", ""))
     summary = await visit.client.get_queue(params["name"])
     attributes, options = _changes(visit, params, summary)
     if attributes:
@@ -201,12 +204,14 @@ async def delete_form(visit: Visit, params: Params) -> Context:
     visit.require("manage", params["name"])
     summary = await visit.client.get_queue(params["name"])
     context, is_log = await queue_context(visit, params), summary.config.get("retain") == "log"
-    retained = context["queue"].retained_messages
+    retained = context["queue"].retained_messages or 0
+    dead = sum(each.dead for each in context["queue"].subscriptions.values())
     return context | {
         "is_protected": summary.config.get("protected"),
         "is_log": is_log,
-        "retained": retained or 0,
-        "dead": sum(each.dead for each in context["queue"].subscriptions.values()),
+        "retained": retained,
+        "dead": dead,
+        "count": max(context["queue"].depth, retained) + dead,
     }
 
 
@@ -214,6 +219,10 @@ async def purge(visit: Visit, params: Params) -> str:
     name, client = params["name"], visit.client
     require_confirmation(params, name)
     subscription = params.get("subscription", DEFAULT_SUBSCRIPTION)
+    if "counted" in params:
+        totals = (await purge_form(visit, params))["totals"]
+        require_count(params, totals["depth"])
+        require_count(params, totals["own_dead"] if params.get("dead") else 0, "counted_dead")
     if subscription == DEFAULT_SUBSCRIPTION:
         await visit.sqs("PurgeQueue", QueueUrl=name)
         count = visit.call.messages
@@ -231,9 +240,31 @@ async def delete(visit: Visit, params: Params) -> str:
     visit.require("manage", name)
     require_confirmation(params, name)
     with suppress(QueueNotFound):
+        require_count(params, (await delete_form(visit, params))["count"])
         queue_id, queue = await visit.queue_id(params), await visit.client.get_queue(name)
-        if queue.id == queue_id and queue.config.get("dead_letter_queue") and not queue.config.get("protected"):
-            # Otherwise the cluster would move the remaining messages there.
-            await visit.client.update_queue(name, **redrive.options_for("", None))
-        await ControlRequests(visit.client).call(ops.DELETE_QUEUE(name=name, force=True, id=queue_id))
+        async with _without_dead_letter_queue(visit, queue) if queue.id == queue_id else nullcontext():
+            await ControlRequests(visit.client).call(ops.DELETE_QUEUE(name=name, force=True, id=queue_id))
     return "/ui?done=deleted"
+
+
+@asynccontextmanager
+async def _without_dead_letter_queue(visit: Visit, queue: QueueSummary) -> AsyncIterator[None]:
+    """Keep a deletion from moving the remaining messages there. If it fails, the queue gets it back."""
+    detached = redrive.options_for("", None)
+    before = {name: value for name, value in queue.options.items() if name in (*detached, "implicit_limit")}
+    if not (target := before.get("dead_letter_queue")) or queue.config.get("protected"):
+        yield
+        return
+    await visit.client.update_queue(queue.name, **detached)
+    try:
+        yield
+    except RaftqError as error:
+        try:
+            if (await visit.client.get_queue(queue.name)).id == queue.id:
+                await visit.client.update_queue(queue.name, **before)
+        except QueueNotFound:
+            raise error from None
+        except RaftqError:
+            advice = f"If the queue remains, give it its dead-letter queue {target} and its maximum deliveries again"
+            raise RaftqError(f"{error}. {advice}") from error
+        raise

@@ -465,9 +465,14 @@ def _status_of(error: RaftqError | SqsError) -> int:
 
 async def _require_same_queue(visit: Visit, form: _Form, params: Params) -> None:
     """Refuse a form whose queue has been replaced. One that is gone is the action's matter."""
+    is_of_queue = form.page.startswith("/queues/")
+    if is_of_queue and "queue_id" not in params:
+        raise InvalidArgument(
+            "nothing was changed, because this form is from before an upgrade; check it, and try again"
+        )
     if (shown_id := integer(params, "queue_id")) is None:
         return
-    name = params["name"] if form.page.startswith("/queues/") else params.get("queue", "")
+    name = params["name"] if is_of_queue else params.get("queue", "")
     with suppress(QueueNotFound):
         if (await visit.client.get_queue(name)).id != shown_id:
             raise InvalidArgument(

@@ -128,7 +128,7 @@ def dashboard_redrive(site):
     store_dead_letter(site)
     request = site.gateway()
     token = re.search(r'name="csrf" value="(\w+)"', request("/ui/queues/source/send"))[1]
-    form = urlencode({"csrf": token, "confirmed": "yes", "partition": 0, "offset": 0}).encode()
+    form = urlencode({"csrf": token, "confirmed": "yes", "queue_id": "", "partition": 0, "offset": 0}).encode()
     return Move(partial(request, "/ui/queues/source/move/one", form), site.depth)
 
 

@@ -1,8 +1,9 @@
 """The section of a subscription's page that moves it back or forth, after showing what that would do."""
 
+from functools import partial
 from typing import Final
 
-from raftq.gateway.ui.forms import integer
+from raftq.gateway.ui.forms import integer, require_count
 from raftq.gateway.ui.refusals import blaming
 from raftq.gateway.ui.subscription.section import SubscriptionSection, page_url, subscription_of
 from raftq.gateway.ui.visit import Context, Params, Visit
@@ -32,7 +33,10 @@ async def _preview(visit: Visit, params: Params) -> str:
 
 async def _seek(visit: Visit, params: Params) -> str:
     visit.require("manage", params["name"], subscription_of(params))
-    await visit.client.seek(params["name"], subscription_of(params), to=params.get("to", ""), force="force" in params)
+    seek = partial(visit.client.seek, params["name"], subscription_of(params), to=params.get("to", ""))
+    if "counted" in params:
+        require_count(params, (await seek(dry_run=True)).skipped)
+    await seek(force="force" in params)
     return page_url(params, done="sought")
 
 
