@@ -454,6 +454,7 @@ def test_without_a_quorum_a_form_comes_back_and_works_later(tmp_path, browser, m
             site.run(site.cluster.stop_node(node))
         with monkeypatch.context() as patch:
             patch.setattr(sessions, "_TIMEOUT_SECONDS", 0.3)
+            patch.setattr("raftq.gateway.ui.routes._FORM_SECONDS", 0.3)
             for route, tab in tabs.items():
                 typed = tab.typed(route)
                 tab.submit(route)
