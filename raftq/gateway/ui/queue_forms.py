@@ -251,7 +251,7 @@ async def delete(visit: Visit, params: Params) -> str:
 async def _without_dead_letter_queue(visit: Visit, queue: QueueSummary) -> AsyncIterator[None]:
     """Keep a deletion from moving the remaining messages there. If it fails, the queue gets it back."""
     detached = redrive.options_for("", None)
-    before = {name: value for name, value in queue.options.items() if name in (*detached, "implicit_limit")}
+    before: Options = {name: value for name, value in queue.options.items() if name in (*detached, "implicit_limit")}
     if not (target := before.get("dead_letter_queue")) or queue.config.get("protected"):
         yield
         return
