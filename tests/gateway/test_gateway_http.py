@@ -127,7 +127,7 @@ def test_an_upgrade_offer_is_ignored(site, endpoint, protocol_name, step):
     data = (
         head(offer + b"Content-Length: %d\r\n" % len(body), **options) + body
         + head(offer + CHUNKED, **options) + b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body)
-        + b"GET /health/live HTTP/1.1\r\n%s\r\n" % offer
+        + b"GET /health/live HTTP/1.1\r\nHost: gateway\r\n%s\r\n" % offer
         + head(b"Connection: close\r\n", operation=b"Nothing")
     )  # fmt: skip
     with dial(endpoint) as connection, connection.makefile("rb") as stream:

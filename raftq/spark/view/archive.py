@@ -158,7 +158,7 @@ class _Collector:
                 for each in ranges:
                     self.ranges[key][kind].include(*each)
             progress[key] = _Progress(
-                recorded_from=max(bounds.released, partition.origins.folded_below),
+                recorded_from=bounds.records_whole_from(partition.origins.folded_below),
                 settled_below=bounds.needed_from,
                 end=partition.next_offset,
                 # Deleting a key whose messages are all gone leaves no trace in the state.

@@ -8,7 +8,6 @@ Nothing here may decide the outcome of a command.
 """
 
 from collections.abc import Iterable, Iterator
-from heapq import merge
 from itertools import islice
 from typing import NamedTuple
 
@@ -57,14 +56,9 @@ def _unrecorded_below(partition: Partition) -> int:
 
 
 def _unknown(partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
-    bounds = partition.bounds
-    truncated = [(start, min(stop, bounds.released))]
-    # Below `needed_from`, not even `annulled` shows an old discard.
-    unrecorded = [(start, min(stop, bounds.needed_from, _unrecorded_below(partition)))]
-    folded = bounds.folded.covered(start, max(start, min(stop, partition.origins.folded_below)))
-    for low, high in merge(truncated, unrecorded, folded):
-        if low < high:
-            yield from bounds.removed.missing(low, high)
+    return partition.bounds.without_records(
+        start, stop, unrecorded_below=_unrecorded_below(partition), folded_below=partition.origins.folded_below
+    )
 
 
 def complete_from(partition: Partition, first: int, unstored: Iterable[tuple[int, int]]) -> int:
@@ -79,7 +73,7 @@ def complete_from(partition: Partition, first: int, unstored: Iterable[tuple[int
             holes.include(*part)
     for part in _unknown(partition, first, partition.next_offset):
         holes.include(*part)
-    for absent in (partition.bounds.removed, partition.bounds.lost, partition.jumps, skipped(partition)):
+    for absent in (partition.bounds.removed_or_lost(), partition.jumps, skipped(partition)):
         for start, stop in absent if holes else ():
             holes.take(start, stop)
     return max(first, holes.end)

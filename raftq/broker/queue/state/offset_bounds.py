@@ -30,6 +30,7 @@ field, computes with a boundary or combines sets. A rule that was copied elsewhe
 """
 
 from collections.abc import Iterable, Iterator
+from heapq import merge
 from itertools import chain, pairwise
 
 from raftq.base.jumps import NO_JUMPS, Jump, Jumps
@@ -176,6 +177,30 @@ class OffsetBounds:
     def foldable_below(self) -> int:
         """The offset below which finished messages may be folded. From `keep_from` on, only removed ones may."""
         return self.passed if self.removed else min(self.passed, self.keep_from)
+
+    def records_whole_from(self, folded_below: int) -> int:
+        """The offset from which no record of an outcome is truncated or folded."""
+        return max(self.released, folded_below)
+
+    def may_lack_below(self, written: int) -> int:
+        """The offset below which a gap in a replica's storage, which ends at `written`, need not be a loss."""
+        return min(max(written, self.passed), self.keep_from)
+
+    def removed_or_lost(self) -> Iterator[tuple[int, int]]:
+        """The ranges of both sets, in no order."""
+        return chain(self.removed, self.lost)
+
+    def without_records(
+        self, start: int, stop: int, *, unrecorded_below: int, folded_below: int
+    ) -> Iterator[tuple[int, int]]:
+        """The finished messages, other than removed ones, whose outcomes are unknown. The ranges may overlap."""
+        truncated = [(start, min(stop, self.released))]
+        # Below `needed_from`, not even `annulled` shows an old discard.
+        unrecorded = [(start, min(stop, self.needed_from, unrecorded_below))]
+        folded = self.folded.covered(start, max(start, min(stop, folded_below)))
+        for low, high in merge(truncated, unrecorded, folded):
+            if low < high:
+                yield from self.removed.missing(low, high)
 
     @property
     def has_passed_needed(self) -> bool:

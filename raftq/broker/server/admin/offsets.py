@@ -116,7 +116,7 @@ async def _complete_from(call: ServerCall, fields: ops.GetSkipped) -> ops.FirstC
     log, first = call.group.log, first_readable(call.group, partition)
     _, written = log.offsets(*call.partition) or (first, first)
     # A log retains every message from `keep_from` on, so a gap there would be a loss.
-    stop = min(max(written, partition.bounds.passed), partition.bounds.keep_from)
+    stop = partition.bounds.may_lack_below(written)
     try:
         unstored = log.extent.gaps(*call.partition, first, stop) if first < stop else []
     except (Corrupted, OSError) as error:
