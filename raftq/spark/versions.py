@@ -20,8 +20,8 @@ __all__ = [
 
 VERSION: Final = tuple(map(int, pyspark.__version__.split(".")[:2]))
 
-if VERSION < (4, 0):
-    raise SparkUnavailableError(f"raftq needs Spark 4.0 or later, not {pyspark.__version__}")
+if VERSION < (4, 1):
+    raise SparkUnavailableError(f"raftq needs Spark 4.1 or later, not {pyspark.__version__}")
 
 NEWEST_JAVA: Final = NEWEST_MAJOR if VERSION >= (4, 2) else 21
 

@@ -28,7 +28,7 @@ MONDAY, TUESDAY = ["coffee", "tea", "monday"], ["coffee", "tea", "tuesday"]
 def test_writes_are_exactly_once_or_refused(release, tmp_path, monkeypatch):
     """The oldest Spark needs Java 17 or 21."""
     packages = tmp_path / "packages"
-    wanted = CLIENT_PACKAGES + (("pyspark==4.0.*",) if release == "oldest" else ())
+    wanted = CLIENT_PACKAGES + (("pyspark==4.1.*",) if release == "oldest" else ())
     pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input")
     subprocess.run([*pip, "install", "--target", packages, *wanted], check=True)
     # Spark gives the process of a foreachBatch 10 s to import pyspark and pandas, and has no setting

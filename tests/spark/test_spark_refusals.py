@@ -32,9 +32,8 @@ def test_an_audit_can_plan_its_tasks_through_spark_connect():
     assert TaskRunner(ConnectSession()).slots > 1
 
 
-@pytest.mark.parametrize("version", [(4, 0), (4, 1)])
-def test_streams_on_an_older_spark(monkeypatch, version):
-    monkeypatch.setattr(versions, "VERSION", version)
+def test_streams_on_an_older_spark(monkeypatch):
+    monkeypatch.setattr(versions, "VERSION", (4, 1))
     source = RaftqDataSource({})
     with pytest.raises(SparkUnavailableError, match=r"streams need Spark 4\.2"):
         source.streamReader(SCHEMA)
