@@ -25,7 +25,7 @@ def start_worker(jobs, caplog, *queues):
     return "\n".join(each.getMessage() for each in caplog.records if each.levelname == "WARNING")
 
 
-def test_a_declared_key_is_refused_until_the_queue_can_honor_it(create, client, prefix):
+def test_a_declared_key_is_refused_until_the_queue_can_honor_it(create, client, prefix, caplog):
     plain = declare(create())
     waiting = plain.enqueue()
     jobs = create()
@@ -35,9 +35,8 @@ def test_a_declared_key_is_refused_until_the_queue_can_honor_it(create, client, 
         charge.enqueue("acme")
     with pytest.raises(InvalidArgument, match="has a key"), jobs.batch() as batch:
         batch.add(charge, "acme")
-    declare(jobs, "sweep", key="sweep", every="1h")
-    with pytest.raises(InvalidArgument, match="sweep has a key"):
-        jobs.worker(burst=True).run()
+    declare(jobs, "sweep", key="sweep", cron="0 6 29 2 *")
+    assert "sweep has a key" in start_worker(jobs, caplog)
     assert waiting.status().state == "acked"
     client.delete_queue(f"{prefix}default", force=True)
     charge.enqueue("acme")
@@ -121,22 +120,14 @@ def test_a_job_does_not_run_with_swapped_arguments_or_absorb_a_call(create):
     assert "for 'payer' would reach the parameter 'payee'" in stale.status().error
 
 
-def test_an_on_failure_whose_key_fails_may_have_its_own_order_of_parameters(jobs):
-    payers = []
-    regions = {"ada": "north"}
+def test_an_on_failure_with_its_own_order_of_parameters_is_refused(jobs):
+    @jobs.task(name="refund")
+    def refund(payee, payer): ...
 
-    @jobs.task(name="refund", key=lambda payee, _payer: regions[payee])
-    def refund(payee, payer):
-        payers.append(payer)
+    def pay(payer, payee): ...
 
-    @jobs.task(name="pay", delivery_limit=1, on_failure=refund)
-    def pay(payer, payee):
-        raise LookupError(payer)
-
-    pay.enqueue("ada", "bob")
-    regions.clear()
-    jobs.worker(burst=True).run()
-    assert payers == ["bob"]
+    with pytest.raises(InvalidArgument, match="'payer' would reach 'payee'"):
+        jobs.task(name="pay", on_failure=refund)(pay)
 
 
 def test_an_on_failure_whose_key_has_failed_does_not_run_with_swapped_arguments(create):

@@ -107,19 +107,18 @@ def test_a_job_that_kills_its_worker_is_named_before_it_runs_again(create, work)
 
 
 @pytest.mark.parametrize("flags", [[], ["--processes=1"]], ids=["threads", "processes"])
-def test_a_time_limit_or_an_expiry_is_one_unhandled_event_in_the_senders_trace(python, work, tmp_path, flags):
-    calls = [("sleeps", "slow cleanup"), ("blocks", "loop"), ("sleeps", "quick"), ("outlasts", "1h")]
+def test_a_time_limit_is_one_unhandled_event_in_the_senders_trace(python, work, tmp_path, flags):
+    calls = [("sleeps", "slow cleanup"), ("blocks", "loop"), ("sleeps", "quick")]
     script = (
         "import failing_app as app, sentry_sdk\n"
         f"for name, text in {calls}:\n"
-        "    print(app.jobs.remote(f'failing_app.{name}', expires='1h').enqueue(text=text).id)\n"
+        "    print(app.jobs.remote(f'failing_app.{name}').enqueue(text=text).id)\n"
         "print(sentry_sdk.get_traceparent()[:32])"
     )
     *ids, trace_id = python("-c", script).stdout.split()
     _, noted = work("--prefetch=0", *flags)
     events = read_events(tmp_path / "events")
-    errors = ["TimeoutError"] * 3 + ["JobDied"]
-    assert sorted(summary(event)[1:] for event in events) == list(zip(ids, errors, strict=True))
+    assert sorted(summary(event)[1:] for event in events) == [(each, "TimeoutError") for each in ids]
     assert len(noted) == len(calls)
     for event in events:
         assert event["exception"]["values"][-1]["mechanism"]["handled"] is False
