@@ -73,8 +73,3 @@ async def sleeps(text):
 async def blocks(text):
     time.sleep(1.5)  # noqa: ASYNC251
     await asyncio.sleep(600)
-
-
-@task(delivery_limit=5)
-def outlasts(text):
-    raise Retry("2h")

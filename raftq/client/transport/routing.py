@@ -219,7 +219,9 @@ class Router(ConnectionPool):
             if request["do"] == ops.METADATA.name:
                 raise ConnectionFailed(f"the node at {connection.address} is still starting")
         if request["do"] == ops.METADATA.name and (name := request.get("queue")):
-            self._seen[name] = _SeenQueue(_queue_in(cast("ops.Routes", reply), name), serial)
+            info = _queue_in(cast("ops.Routes", reply), name)
+            self._seen[name] = _SeenQueue(info, serial)
+            self.on_new_queue((name, info.id))  # Else a queue that is only looked up would never be freed.
         return reply
 
     def is_checked(self, connection: Connection, queue: QueueInfo) -> bool:
