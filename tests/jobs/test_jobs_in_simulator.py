@@ -1,13 +1,12 @@
 """The public `Jobs` and its worker run unchanged in a simulated process, and a seed decides all that happens."""
 
 import asyncio
-import threading
 
-import pytest
 from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.jobs import Jobs, current
 from raftq.sim.environment.hardware import Hardware
+from raftq.sim.environment.threads import simulated_threads
 
 
 class Application:
@@ -41,7 +40,7 @@ class Application:
 
 def simulate(seed):
     events = []
-    with ServerCluster(seed=seed, groups=2) as world:
+    with ServerCluster(seed=seed, groups=2) as world, simulated_threads():
         machine = Hardware(world.loop, world.fabric, "worker", seed=seed)
 
         async def work(*, is_new):
@@ -53,9 +52,7 @@ def simulate(seed):
             async with app.jobs.flow() as flow:
                 flow.add(app.count, 2)
                 flow.then(app.add, 3, 4)
-            results = [await job.aresult(120) for job in [*sent, flow.job]]
-            await app.jobs.aclose()
-            return results
+            return [await job.aresult(120) for job in [*sent, flow.job]]
 
         sending = world.client_process.spawn(send())
         machine.start()[0].spawn(work(is_new=False))
@@ -73,8 +70,7 @@ def simulate(seed):
         return events, world.loop.callbacks, world.loop.trace.digest()
 
 
-def test_a_seed_gives_the_same_run_through_a_crash_and_a_deploy(monkeypatch):
-    monkeypatch.setattr(threading.Thread, "start", lambda _: pytest.fail("a thread has started"))
+def test_a_seed_gives_the_same_run_through_a_crash_and_a_deploy():
     first = simulate(1)
     assert simulate(1) == first
     assert simulate(2) != first

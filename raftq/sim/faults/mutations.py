@@ -24,7 +24,7 @@ from raftq.broker.partition_copy import PartitionCopy
 from raftq.broker.queue.administration import retention, tick
 from raftq.broker.queue.commands.move import UNFENCE, Move, encode_move
 from raftq.broker.queue.consuming import overtaken
-from raftq.broker.queue.moving import loading
+from raftq.broker.queue.moving import loading, promotion
 from raftq.broker.queue.ordering import per_key
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.ordering.key_backlog import KeyBacklog
@@ -606,8 +606,11 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "size_limit_counts_removed": [Wrap(LogQueueExpiry, "_measures", _returns(False))],
     # A round of erasure ends once the old log files are deleted.
     "erasure_skips_kept_files": [Wrap(Eraser, "_rewrite_kept_files", _returns(()))],
-    # Readers and `read_key` get the batches that a promotion has skipped.
-    "skipped_batches_visible": [Wrap(SkippedOffsets, "of", lambda *_: RangeSet())],
+    # A promotion skips the batches after its checkpoint without a jump, and readers and `read_key` get them.
+    "skipped_batches_visible": [
+        Wrap(promotion, "_promote", lambda promote, *arguments, **_: promote(*arguments, floor=0)),
+        Wrap(SkippedOffsets, "of", lambda *_: RangeSet()),
+    ],
     # The log is never truncated beyond a message that is still needed.
     "release_stops_at_oldest": [Wrap(passing, "choose", _returns(0))],
     # A follower that installs a snapshot gives up all its entries, and fetches them again.
