@@ -292,7 +292,7 @@ class TaskRun:
         await self._work(3)
 
     async def restore(self) -> None:
-        """The cluster is lost a little after a backup. New jobs take the positions of those since then."""
+        """The cluster is lost a little after a backup. The ids of the jobs since then must find no new job."""
         await self._work(2)
         await self._end_stories()
         backup = await self._operations.back_up()

@@ -10,6 +10,7 @@ import pytest
 from sim_task_bugs import INVENTED_BUGS, RELEASED_BUGS
 from support.waiting import until
 
+from raftq.broker.queue.administration import jumping
 from raftq.sim.task_scenario import TaskRun, run_tasks
 from raftq.sim.tasks import model
 from raftq.sim.tasks.model.allowances import Allowance
@@ -82,6 +83,9 @@ def test_a_run_in_which_nothing_happens_fails():
 def test_a_planted_bug_is_found(name, monkeypatch):
     bug = BUGS[name]
     monkeypatch.setattr(bug.owner, bug.name, bug.replacement)
+    if bug.episode is TaskRun.restore:
+        # With the jump, no new job gets a lost one's position. A cold restore can lack it.
+        monkeypatch.setattr(jumping, "reach_floor", lambda *_: None)
     seeds = range(bug.seed, bug.seed + FURTHER_SEEDS)
     results = (run_tasks(seed, (bug.episode,)) for seed in seeds)
     assert any(text.startswith(f"{bug.rule}:") for each in results for text in each.violations)
