@@ -218,8 +218,9 @@ def test_a_schedule_is_followed_through_deploys(shop):
 
     cron, last = daily(9)
     with working(deploy(cron=cron)):
-        [schedule] = until(lambda: shop.rows("schedules"))
-        assert (schedule["state"], schedule["last_tick"]) == ("active", None)
+        # The worker records the schedule before its first receive.
+        [schedule] = until(lambda: [each for each in shop.rows("schedules") if each["state"] == "active"])
+        assert schedule["last_tick"] is None
         assert schedule["next_tick"] == last + 86_400
         until(lambda: "no worker" not in shop.overview())
         assert "None is known yet" in shop.overview()
