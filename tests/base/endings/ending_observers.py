@@ -175,7 +175,9 @@ def audit(site, queue):
     ledger = site.root / f"{queue}.ledger"
     report = _audited(site.files["directory"], ledger=ledger, only=("acknowledged",))
     [figures] = (each.figures for each in report.audits if each.name == "acknowledged")
-    return ", ".join(name for name, count in figures.items() if count and name != "bodies_compared")
+    return ", ".join(
+        name for name, count in figures.items() if count and name not in {"bodies_compared", "unchecked_rows"}
+    )
 
 
 @cache
