@@ -12,8 +12,9 @@ from raftq import KeyBacklog, MessageStatus
 
 @pytest.mark.parametrize("command", ["create", "update"])
 def test_every_option_has_a_flag(client, objects, command):
+    confirmation = ["--yes"] if command == "update" else []
     objects(
-        *("queue", command, "orders", "--fair", "--no-paused", "--max-in-flight", 0),
+        *("queue", command, "orders", *confirmation, "--fair", "--no-paused", "--max-in-flight", 0),
         *("--max-in-flight-per-key", 2, "--delivery-rate", "600/m", "--delivery-burst", 3),
         *("--delivery-rate-per-key", "0.5", "--delivery-burst-per-key", 4),
     )

@@ -88,7 +88,7 @@ def test_a_duration_that_deletes_or_delivers_needs_a_unit(client, run, line):
 
 
 def test_zero_and_a_flag_that_names_its_unit_need_none(client, run):
-    run("queue", "update", "q", "--message-ttl", "0", "--retain-seconds", "60")
+    run("queue", "update", "q", "--yes", "--message-ttl", "0", "--retain-seconds", "60")
     assert client.calls[0][2] == {"message_ttl": 0, "retain_seconds": 60}
 
 
