@@ -61,6 +61,21 @@ def test_a_node_is_killed_and_comes_back(tmp_path):
     asyncio.run(main())
 
 
+def test_a_node_that_has_only_just_been_started_stops_without_an_error(tmp_path):
+    async def main():
+        async with Processes(1, data=tmp_path) as processes:
+            processes.kill("n1")
+            processes.start_node("n1")
+            await processes.terminate("n1")
+            processes.start_node("n1")
+            await processes.ready()
+            processes.pause("n1")
+            with pytest.raises(ConnectionFailed, match=r"n1 did not stop within 0\.1 s"):
+                await processes.terminate("n1", seconds=0.1)
+
+    asyncio.run(main())
+
+
 def test_a_node_that_cannot_start_is_named(tmp_path):
     (tmp_path / "n1").write_text("this is not a directory")
 

@@ -314,14 +314,19 @@ class Processes:
                     await asyncio.sleep(_POLL_SECONDS)
         except TimeoutError:
             pass  # Nodes that still run are killed and reported below.
-        failed = [name for name, process in processes.items() if process.poll() != 0]
+        problems = [problem for name in names if (problem := self._problem_in_stopping(name, seconds))]
         for name in names:
             self.kill(name)
-        if failed:
-            raise ConnectionFailed(
-                f"{', '.join(failed)} did not stop within {seconds:g} s of SIGTERM, or failed; "
-                f"see {self.log_path(failed[0])}"
-            )
+        if problems:
+            raise ConnectionFailed("; ".join(problems))
+
+    def _problem_in_stopping(self, name: str, seconds: float) -> str | None:
+        status = self._running[name].poll()
+        if status is None:
+            return f"{name} did not stop within {seconds:g} s of SIGTERM; see {self.log_path(name)}"
+        # A node that is still importing has no handler for SIGTERM, and nothing to close.
+        was_starting = status == -signal.SIGTERM and not self._listens(name)
+        return None if status == 0 or was_starting else self.last_words(name)
 
     async def stop(self) -> None:
         """Terminate all nodes, and kill those that do not exit. Safe to repeat."""
