@@ -108,6 +108,28 @@ def test_a_task_that_waits_for_slow_workers_can_be_cancelled():
     run(scenario)
 
 
+def test_a_task_leaves_a_new_queue_of_its_sources_name_alone():
+    async def scenario(gateway):
+        client = gateway.admin
+        await client.create_queue("q", semantics="sqs")
+        for step in range(20):
+            await client.create_queue("dead", semantics="sqs")
+            await client.update_queue("q", dead_letter_queue="dead")
+            await client.send_many("dead", [b"old"] * 10, headers={"raftq-dead-queue": "q"})
+            await start(gateway, MaxNumberOfMessagesPerSecond=2)
+            await asyncio.sleep(step * 0.1)
+            await client.update_queue("q", dead_letter_queue=None)
+            await client.delete_queue("dead", force=True)
+            await client.create_queue("dead", semantics="sqs")
+            bodies = await bury(client, "qqq")
+            await asyncio.sleep(5)
+            assert set(await drain(gateway, "q")) <= {"old"}
+            assert sorted(await drain(gateway, "dead")) == bodies
+            await client.delete_queue("dead")
+
+    run(scenario, seconds=600)
+
+
 @pytest.mark.parametrize("room", [None, 30])
 def test_a_gateway_that_stops_at_any_moment_repeats_nothing(room):
     async def scenario(gateway):

@@ -17,6 +17,8 @@ Rules:
    each by cancelling it. Reading ignores the order of keys, so it leaves those behind a message that is not ready
    or that it cannot decrypt.
 5. A later message blocks no earlier one. So it is no reason to read the log, which needs more grants.
+6. A task reads its source by name, so it looks for its record after each read. It would otherwise move the
+   messages of a new queue of that name.
 """
 
 import asyncio
@@ -236,6 +238,7 @@ class _MoveTaskRunner:
                 self._source.name, max_messages=self._batch_size, wait=_IDLE_SECONDS, visibility_timeout=STALE_SECONDS
             )
             self._held.add(messages)
+            await self._require_same_source()
             if not messages and (self._kept or not await self._waits_for_others()):
                 break
             for name, group in groupby(filter(self._is_from_before, messages), self._destination):
@@ -248,6 +251,12 @@ class _MoveTaskRunner:
         if may_block and self._batch_size and isinstance(client, AsyncClient):
             return await self._move_blocked(client)
         return "COMPLETED"
+
+    async def _require_same_source(self) -> None:
+        """Raise QueueNotFound unless the queue of the source's name has this task's record (rule 6)."""
+        source = await fetch(self._call.client, self._source.name)
+        if _active(source, self._task.handle(source)) is None:
+            raise QueueNotFound
 
     async def _waits_for_others(self) -> bool:
         """Whether dead letters are ready behind messages that other consumers have. Raises: SqsError if paused."""
@@ -278,6 +287,7 @@ class _MoveTaskRunner:
         lacks_key = False
         order = KeyOrder(self._source)
         async for page in read_unfinished(client, self._source.name, self._ends[None]):
+            await self._require_same_source()
             letters = self._movable(page, order)
             lacks_key |= any(each.detail.state == "ready" for each in page.locked)
             while size := self._batch_size:
