@@ -1,7 +1,8 @@
 """Graceful shutdown: transfer leaderships, redirect clients, then close their connections.
 
 1. The node stops listening and transfers each group it leads to a reachable voter with an intact
-   log. This includes groups whose election it is about to win.
+   log. This includes groups whose election it is about to win. It offers a group to each node only
+   once, or nodes that stop together would pass it back and forth until their time is up.
 2. From then on, requests for groups led elsewhere are redirected instead of forwarded, so clients
    move to other nodes with nothing in flight. They get 50 ms for that, and up to 250 ms more while
    requests are in progress.
@@ -13,6 +14,7 @@ are working on. The visibility timeout covers clients that never return.
 """
 
 import asyncio
+from collections import defaultdict
 from typing import Final
 
 from raftq.base.limits import SECOND
@@ -45,10 +47,13 @@ class GracefulShutdown:
         self._router = router
         self._listener = listener
         self._transferring: list[Group] = []
+        self._offered: defaultdict[int, list[str]] = defaultdict(list)
+        """By group, the transferees that this node has chosen since the shutdown began, in order."""
         self._transferred = asyncio.Event()
         context.events.led.listen(self.led)
         context.events.follows.listen(self.leader_changed)
         context.events.deposed.listen(self.leader_changed)
+        context.events.link_lost.listen(self.link_lost)
 
     async def run(self) -> None:
         """Return once nothing depends on this node, or the steps have timed out."""
@@ -75,8 +80,7 @@ class GracefulShutdown:
         self._transferring = [
             group
             for group in self._context.host.groups.values()
-            if not group.quarantined
-            and (group.raft.role is Role.CANDIDATE or group.leadership.transfer.begin(reachable=linked))
+            if not group.quarantined and (group.raft.role is Role.CANDIDATE or self._offer(group))
         ]
         if not self._transferring:
             return bool(linked)
@@ -90,10 +94,32 @@ class GracefulShutdown:
                 _log.warning("leadership transfer timed out, shutting down anyway", groups=remaining)
         return True
 
+    def _offer(self, group: Group) -> bool:
+        """Start a transfer to a node that has not been offered the group yet. Return whether there is one."""
+        offered = self._offered[group.group]
+        others = [node for node in self._context.host.links.up() if node not in offered]
+        transferee = group.leadership.transfer.begin(reachable=others)
+        if transferee is not None:
+            offered.append(transferee)
+        return transferee is not None
+
     def led(self, group: Group) -> None:
         """Transfer a leadership that this node won after the shutdown began."""
         if self._context.stopping:
-            group.leadership.transfer.begin(reachable=self._context.host.links.up())
+            self._offer_to_next(group)
+
+    def link_lost(self, node: str) -> None:
+        """Replace a transferee that has gone, as when it has finished its own shutdown."""
+        for group in list(self._transferring):
+            if group.raft.role is Role.LEADER and self._offered[group.group][-1:] == [node]:
+                self._offer_to_next(group)
+
+    def _offer_to_next(self, group: Group) -> None:
+        """Wait for the group only if a transferee is left."""
+        self._transferring = [each for each in self._transferring if each is not group]
+        if self._offer(group):
+            self._transferring.append(group)
+        self.leader_changed(group)
 
     def leader_changed(self, _group: Group) -> None:
         """Called when a group's leader changes to another node, or to none."""

@@ -7,7 +7,7 @@ from raftq.base.limits import DISK_RESERVE_BYTES, MIB
 from raftq.base.wire.errors import NotLeader, decode_error
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.server.routing import awaiting_leader
-from raftq.broker.server.shutdown import REDIRECT_SECONDS
+from raftq.broker.server.shutdown import REDIRECT_SECONDS, TRANSFER_SECONDS
 from raftq.log.raft import Role
 
 
@@ -170,6 +170,19 @@ def test_a_leadership_on_its_way_to_a_node_that_stops_goes_on_to_the_next(world)
     node, task = stopping(world, heir)
     world.until(task.done, 1)
     assert node.host.groups[group].leader_node in {leader, last}
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_nodes_that_stop_together_do_not_pass_leadership_back_and_forth(count):
+    with ServerCluster(groups=6) as world:
+        world.run(3)
+        terms = {number: group.raft.term for number, group in world.nodes["n3"].host.groups.items()}
+        begun_at = world.loop.now
+        nodes, tasks = zip(*(stopping(world, name) for name in NAMES[:count]), strict=True)
+        world.until(lambda: all(task.done() for task in tasks), 1)
+        assert world.loop.now - begun_at < TRANSFER_SECONDS * 1e6 / 2
+        for number, term in terms.items():
+            assert nodes[0].host.groups[number].raft.term - term <= 2 * count
 
 
 def test_what_a_session_holds_outlives_the_stop_of_its_node(world):

@@ -87,17 +87,18 @@ class LeadershipTransfer:
         self._stalled_again_at = Micros(0)
         self._full_again_at = Micros(0)
 
-    def begin(self, *, reachable: Container[str]) -> bool:
-        """Start a transfer to a `reachable` node. False if none is suitable, or this is no leader."""
+    def begin(self, *, reachable: Container[str]) -> str | None:
+        """Start a transfer to a `reachable` node, and return that. None if none is suitable, or this is no leader."""
         group = self._group
         if group.raft.role is not Role.LEADER:
-            return False
+            return None
         among = {replica for replica, node in group.nodes.items() if node in reachable}
         best = choose_transferee(group.raft, rotation=group.group, among=among)
         if best is None:
-            return False
-        self._transfer(group.nodes[best])
-        return True
+            return None
+        transferee = group.nodes[best]
+        self._transfer(transferee)
+        return transferee
 
     def has_transferee_on(self, node: str) -> bool:
         """Whether the replica on `node` has caught up and could lead at once."""
