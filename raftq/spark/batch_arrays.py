@@ -28,6 +28,7 @@ from raftq.errors import ProtocolError
 _HEADER: Final = np.dtype(list(zip(Header._fields, ["S4", *"BBHIIIIQIIQ", *"Q" * 8, *"IBQ"], strict=True)), align=True)
 """Times are unsigned here, so that a negative one exceeds its limit."""
 assert _HEADER.itemsize == HEADER_BYTES
+TIMESTAMP: Final = pa.timestamp("us", tz="UTC")
 _MANY: Final = 32
 _SMALL_BYTES: Final = 2 * KIB
 """For many batches below this mean size, one more copy of all costs less than slicing each."""
@@ -120,6 +121,19 @@ class BatchArrays:
     def raw_headers(self) -> pa.Array:
         return self._blobs("header_length", self._headers_at)
 
+    def priorities(self) -> pa.Array:
+        return fixed_array(self.column("priority", "u1", "priority").astype(np.int32), pa.int32())
+
+    def due_times(self, log_times: np.ndarray) -> pa.Array:
+        """When each message is due by its own `delay` or `deliver_at`, or null; see rule 7 of the batch format.
+
+        `log_times` has a value for each message.
+        """
+        own = self.column("due", "<i8")
+        due = np.where(own == 0, self.spread(self.headers["delay"].astype(np.int64)), own)
+        is_delay = (due > 0) & (due <= DELAY_MICROS_MAX)
+        return optional_times(np.where(is_delay, due + log_times, due))
+
     def dedup_hashes(self) -> pa.Array:
         if not (data := self._stored("dedup_hash")):
             return self._nulls
@@ -167,6 +181,12 @@ class BatchArrays:
 
 def fixed_array(values: np.ndarray, kind: pa.DataType) -> pa.Array:
     return pa.Array.from_buffers(kind, len(values), [None, pa.py_buffer(values)])
+
+
+def optional_times(values: np.ndarray) -> pa.Array:
+    """Convert microseconds, of which 0 stands for null."""
+    valid = pa.py_buffer(np.packbits(values != 0, bitorder="little"))
+    return pa.Array.from_buffers(TIMESTAMP, len(values), [valid, pa.py_buffer(values)])
 
 
 def binary_array(lengths: np.ndarray, data: Buffer, *, empty_is_null: bool = True) -> pa.Array:

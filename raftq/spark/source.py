@@ -28,7 +28,7 @@ from raftq.spark.files.reader import RaftqReader
 from raftq.spark.options import DataSourceOptions, is_live
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.writing import identity, sink
-from raftq.spark.tables import arrow_schema, schema_of
+from raftq.spark.tables import WITH_BODY, arrow_schema, schema_of
 from raftq.spark.versions import check_streams
 
 __all__ = ["FORMAT", "RaftqDataSource", "RaftqReader", "arrow_schema", "read_table", "register"]
@@ -53,6 +53,7 @@ class RaftqDataSource(DataSource):
         columns = schema_of(options.table).fieldNames()
         if options.with_body:
             columns.insert(columns.index("marked"), "body")
+            columns += WITH_BODY
         if options.is_physical:
             columns.append("kind")
         return schema_of(options.table, columns)

@@ -148,6 +148,9 @@ _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
         "size": IntegerType(),
         "body": BinaryType(),
         "body_hash": LongType(),
+        "priority": IntegerType(),
+        "deliver_at": TimestampType(),
+        "raw_headers": BinaryType(),
         **_LAST,
         "queue_name": StringType(),
         **_COPY,
@@ -166,9 +169,11 @@ _COLUMNS: Final[dict[str, dict[str, DataType]]] = {
     },
 }
 
+WITH_BODY: Final = ("headers", "priority", "deliver_at", "raw_headers")
+"""The columns of `messages` that come with `body`. A copy through the sink would otherwise lose them."""
+
 _ON_REQUEST: Final = frozenset(
-    {"batches", "body", "body_hash", "digest", "headers", "run_count", "run_digest", "run_offset"}
-    | {"due_at"}
+    {"batches", "body", "body_hash", "digest", "due_at", "run_count", "run_digest", "run_offset", *WITH_BODY}
     | _COPY.keys()
 )
 """Left out by default. Most of them cost a pass over the bodies, or Python work for each message."""

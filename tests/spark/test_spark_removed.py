@@ -154,6 +154,28 @@ def test_a_log_that_only_grows_is_divided_by_offsets(world):
     world.play(scenario, PipelineClient)
 
 
+def test_retention_between_two_tasks_of_a_partition_is_a_loss(world):
+    async def scenario(client):
+        await client.create_queue("log", partitions=1, retain="log")
+        await client.send_many("log", [b"x"] * 12)
+        first, second, _ = await tasks_of(world, client, minPartitions="3")
+        *_, lenient, _ = await tasks_of(world, client, minPartitions="3", failOnDataLoss="false")
+        await client.trim("log", 1, partition=0, force=True)
+        assert [row["offset"] async for row in first()] == [1, 2, 3]
+        await client.trim("log", 6, partition=0, force=True)
+        with pytest.raises(OffsetOutOfRange, match=r"offsets 4 to 5 .* load it again"):
+            await anext(second())
+        with pytest.warns(UserWarning, match="offsets 4 to 5"):
+            assert [row["offset"] async for row in lenient()] == [6, 7]
+
+    world.play(scenario, PipelineClient)
+
+
+def test_only_the_first_piece_of_a_micro_batch_moves_on_with_retention():
+    whole = live.LiveOffsetRange(None, 0, range(3, 12), from_earliest=True)
+    assert [each.from_earliest for each in whole.pieces(3)] == [True, False, False]
+
+
 @pytest.mark.parametrize("bound", ["endingOffsets", "endingTimestamp"])
 def test_a_query_stays_within_an_end_that_it_is_given(world, bound, monkeypatch):
     monkeypatch.setattr(requests, "READ_BYTES", 1)

@@ -127,6 +127,24 @@ def test_every_source_gives_what_the_consumer_got(tmp_path, level, options):
     assert len(copies) > len(kinds)
 
 
+def test_every_source_gives_what_a_copy_needs(tmp_path):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, priorities=3, compression="zstd")
+        await client.send("q", b"plain")
+        await client.send("q", b"urgent" * 500, priority=2, headers={"n": 7})
+        await client.send("q", b"later" * 500, delay=3_600)
+        await client.send_many("q", [b"a" * 500, b"b" * 500], priority=[1, 0], delay=[60, 120])
+
+    with ServerCluster("n1", groups=1) as world:
+        world.run(5)
+        world.carry_out(scenario)
+        found = everywhere(world, tmp_path)
+    assert column(found["cluster"], "priority") == [0, 2, 0, 1, 0]
+    assert [each is None for each in column(found["cluster"], "deliver_at")] == [True, True, False, False, False]
+    for name in ("priority", "deliver_at", "headers", "raw_headers"):
+        assert by_source(found, name) == dict.fromkeys(SOURCES, column(found["cluster"], name)), name
+
+
 def of_last_release():
     unknown = ProtocolError("no operation is called so", reason="unknown_operation")
 

@@ -37,7 +37,7 @@ _OF_LOGS: Final = frozenset({"node", "group", "index", "term", "chain", "chain_o
 """The columns that say where a log has a batch. All but `group` and `marked` are null."""
 _NO_ENTRY: Final = cast("EntryRow", None)
 """Only the columns in `_OF_LOGS` would read it."""
-_CONTENTS: Final = frozenset({"body", "body_hash", "dedup_hash", "digest", "headers", "key"})
+_CONTENTS: Final = frozenset({"body", "body_hash", "dedup_hash", "digest", "headers", "key", "raw_headers"})
 
 
 @dataclass(frozen=True)

@@ -40,6 +40,11 @@ def _body_hash(batches: BatchArrays, _: object) -> pa.Array:
     return pa.array(hashes.view(np.int64))
 
 
+def _deliver_at(batches: BatchArrays, rows: list[BatchRow]) -> pa.Array:
+    log_times = np.array([row.log_time for row in rows], np.int64)
+    return batches.due_times(batches.spread(log_times))
+
+
 _OF_MESSAGE: Final[dict[str, Callable[[BatchArrays, list[BatchRow]], pa.Array]]] = {
     "offset": _offset,
     "sequence": _sequence,
@@ -50,6 +55,9 @@ _OF_MESSAGE: Final[dict[str, Callable[[BatchArrays, list[BatchRow]], pa.Array]]]
     "headers": lambda batches, _: header_maps(batches.raw_headers()),
     "body": lambda batches, _: batches.bodies(),
     "body_hash": _body_hash,
+    "priority": lambda batches, _: batches.priorities(),
+    "deliver_at": _deliver_at,
+    "raw_headers": lambda batches, _: batches.raw_headers(),
 }
 
 

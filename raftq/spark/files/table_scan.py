@@ -21,7 +21,7 @@ from raftq.spark.logs.source import BatchPortion
 from raftq.spark.tables import ENTRIES, MESSAGES
 
 _RUNS: Final = frozenset(("run_offset", "run_count", "run_digest", "batches"))
-_CONTENTS: Final = _RUNS | {"body", "body_hash", "dedup_hash", "digest", "headers", "key"}
+_CONTENTS: Final = _RUNS | {"body", "body_hash", "dedup_hash", "digest", "headers", "key", "raw_headers"}
 """Columns that need a batch decompressed."""
 
 

@@ -18,16 +18,15 @@ import pyarrow as pa
 
 from raftq.base import batch
 from raftq.base.batch import EncodedHeaders
-from raftq.base.limits import DELAY_MICROS_MAX, MIB
+from raftq.base.limits import MIB
 from raftq.client.encryption import Keyring
 from raftq.client.partitions import BatchFields, Columns, Narrow, PartitionClient, Stretch, fields_of, partition_for
 from raftq.client.producing.outgoing import full_at
 from raftq.client.reading.absent import united
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import MessageTooLarge, OffsetOutOfRange
-from raftq.spark.batch_arrays import BatchArrays, fixed_array
+from raftq.spark.batch_arrays import TIMESTAMP, BatchArrays, fixed_array, optional_times
 
-TIMESTAMP: Final = pa.timestamp("us", tz="UTC")
 BLOCK: Final = pa.schema(
     {
         "offset": pa.int64(),
@@ -102,24 +101,11 @@ def _block(batches: BatchArrays, base_offsets: np.ndarray, log_times: np.ndarray
         batches.raw_headers(),
         fixed_array(np.where(times == 0, log_times, times), TIMESTAMP),
         fixed_array(log_times, TIMESTAMP),
-        fixed_array(batches.column("priority", "u1", "priority").astype(np.int32), pa.int32()),
+        batches.priorities(),
         batches.dedup_hashes(),
-        _optional_times(_due_times(batches, log_times)),
+        batches.due_times(log_times),
     ]
     return pa.RecordBatch.from_arrays(arrays, schema=BLOCK)
-
-
-def _due_times(batches: BatchArrays, log_times: np.ndarray) -> np.ndarray:
-    """When each message is due by its own `delay` or `deliver_at`, or 0; see rule 7 of the batch format."""
-    own = batches.column("due", "<i8")
-    due = np.where(own == 0, batches.spread(batches.headers["delay"].astype(np.int64)), own)
-    return np.where((due > 0) & (due <= DELAY_MICROS_MAX), due + log_times, due)
-
-
-def _optional_times(values: np.ndarray) -> pa.Array:
-    """Convert microseconds, of which 0 stands for null."""
-    valid = pa.py_buffer(np.packbits(values != 0, bitorder="little"))
-    return pa.Array.from_buffers(TIMESTAMP, len(values), [valid, pa.py_buffer(values)])
 
 
 def due_micros(rows: pa.RecordBatch) -> np.ndarray:
@@ -129,7 +115,7 @@ def due_micros(rows: pa.RecordBatch) -> np.ndarray:
 
 def with_due(rows: pa.RecordBatch, due: np.ndarray) -> pa.RecordBatch:
     """Replace the column `deliver_at` with microseconds, of which 0 stands for null."""
-    return rows.set_column(rows.schema.get_field_index("deliver_at"), "deliver_at", _optional_times(due))
+    return rows.set_column(rows.schema.get_field_index("deliver_at"), "deliver_at", optional_times(due))
 
 
 def offsets_of(block: pa.RecordBatch) -> range:

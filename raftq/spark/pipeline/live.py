@@ -120,12 +120,14 @@ class KeyBucket(NamedTuple):
 
 @dataclass
 class LiveOffsetRange(InputPartition):
-    """What one task reads. With `from_earliest`, retention may have removed the first offsets."""
+    """What one task reads."""
 
     queue: QueueInfo
     partition: int
     offsets: range
     from_earliest: bool = False
+    """Retention may remove the first offsets until the task begins. Of a partition's tasks, only the first has this:
+    another would leave a hole after the rows that the earlier ones have read."""
     since_us: int | None = None
     """Messages with an earlier log time are left out."""
     until_us: int | None = None
@@ -143,7 +145,8 @@ class LiveOffsetRange(InputPartition):
     def pieces(self, size: int) -> "list[LiveOffsetRange]":
         """Divide the range into parts of `size` messages."""
         cuts = [self.jumps.advance(self.offsets.start, at) for at in range(0, self.messages, size)]
-        return [replace(self, offsets=range(*bounds)) for bounds in pairwise([*cuts, self.offsets.stop])]
+        pieces = [replace(self, offsets=range(*bounds)) for bounds in pairwise([*cuts, self.offsets.stop])]
+        return pieces[:1] + [replace(each, from_earliest=False) for each in pieces[1:]]
 
     def wanted_in(self, block: pa.RecordBatch) -> pa.RecordBatch:
         if self.since_us is not None:
@@ -450,6 +453,8 @@ class LiveReader(_LiveSourceBase, DataSourceReader):
         for side, given in self._times.items():
             found = await client.offsets_at(queue, given.micros(self._zone))
             bounds[side] = [found[partition][0] for partition in range(len(held))]
+        if "starting" not in self._times:
+            bounds["starting"] = await self._resolve(client, queue, dict(enumerate(held)), "starting")
         offsets = map(range, bounds["starting"], bounds["ending"])
         is_pass = bool(queue.config.get("index_keys"))
         return [LiveOffsetRange(queue, partition, each, is_pass=is_pass) for partition, each in enumerate(offsets)]
@@ -470,15 +475,21 @@ class LiveReader(_LiveSourceBase, DataSourceReader):
         # Partitions that were added since the plan are shared among the planned ones.
         partitions = range(task.partition, len(queue.groups), len(task.queue.groups))
         low, high = task.offsets.start, task.offsets.stop
+        requested = await self._requested(client, queue, partitions)
+        for each in requested[:1] if queue.id == task.queue.id else ():
+            if each.from_earliest and 0 < low < each.offsets.start:
+                advice = f"they were there when this DataFrame was planned, so load it again, or {_ADVICE}"
+                self._data_loss(blocks.missing(queue.name, each.partition, range(low, each.offsets.start), advice))
         return [
             replace(
                 each,
                 offsets=range(max(each.offsets.start, low), min(each.offsets.stop, high)),
+                from_earliest=each.from_earliest and low == 0,
                 is_pass=each.is_pass and high == _NO_END,
                 is_cut_pass=each.is_pass and high != _NO_END,
                 keys=task.keys,
             )
-            for each in await self._requested(client, queue, partitions)
+            for each in requested
         ]
 
     def _has_open_end(self, queue: QueueInfo, partition: int) -> bool:

@@ -36,6 +36,7 @@ from raftq.broker.queue.config import check_queue_name
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.absent import AbsentOffsets, OffsetSet, united
 from raftq.errors import Corrupted, InvalidArgument, RaftqError, UnsupportedVersion
+from raftq.spark.batch_arrays import TIMESTAMP
 from raftq.spark.headers import HEADERS, header_maps
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.recording import (
@@ -268,7 +269,7 @@ class ExportedPartition(NamedTuple):
                 for group in range(file.num_row_groups):
                     table = file.read_row_group(group, blocks.BLOCK.names, use_threads=False)
                     if "deliver_at" not in table.schema.names:  # Releases before 0.10.0 did not export it.
-                        table = table.append_column("deliver_at", pa.nulls(len(table), blocks.TIMESTAMP))
+                        table = table.append_column("deliver_at", pa.nulls(len(table), TIMESTAMP))
                     if table.schema != blocks.BLOCK or not self._is_in_order(table):
                         raise Corrupted(f"{part.path} was changed after it was exported")
                     splits = map(blocks.split_at_gaps, table.to_batches())

@@ -13,7 +13,7 @@ from pyspark.sql import types
 from raftq.base.batch import HeaderValue, decode_headers, encode_headers
 from raftq.base.filters.near_misses import header_text
 from raftq.errors import InvalidArgument, ProtocolError
-from raftq.spark.pipeline import blocks
+from raftq.spark.batch_arrays import TIMESTAMP
 
 _BYTES: Final = (types.BinaryType, types.StringType, types.NullType)
 _HEADER_VALUES: Final = (*_BYTES, types.IntegralType, types.BooleanType)
@@ -84,7 +84,7 @@ def messages_of(rows: pa.RecordBatch, columns: Mapping[str, int], *, has_text_he
             "body": given["body"].cast(pa.binary()),
             "raw_headers": headers,
             "priority": given.get("priority", nothing).cast(pa.int64()).fill_null(0),
-            "deliver_at": given.get("deliver_at", nothing).cast(blocks.TIMESTAMP),
+            "deliver_at": given.get("deliver_at", nothing).cast(TIMESTAMP),
         }
     )
 
