@@ -236,7 +236,11 @@ def test_a_reused_plan_reads_what_the_queue_holds_now(cluster, messages, options
     assert query() == sorted(cluster.numbers(name))
     cluster.expire(name)
     cluster.fill(name, range(50, 60))
-    assert query() == list(range(50, 60))
+    if messages and "minPartitions" in options:  # A later task cannot tell when the first has run.
+        with pytest.raises(raftq.OffsetOutOfRange, match="load it again"):
+            query()
+    else:
+        assert query() == list(range(50, 60))
     cluster.client.delete_queue(name, force=True)
     cluster.client.create_queue(name)
     cluster.client.send(name, b"7")

@@ -154,9 +154,10 @@ class ChosenRun:
             assert self.world.machine.digest() == before
 
     def drain(self):
-        self.world.tick(100)
-        while self.world.machine.next_deadline() <= self.world.now:
-            self.world.tick()
+        for _ in range(2):  # The held deliveries expire, and then their backoffs pass.
+            self.world.tick(100)
+            while self.world.machine.next_deadline() <= self.world.now:
+                self.world.tick()
         self.held.clear()
         for name in self.NAMES:
             self.world.operate(commands.encode_redrive, subscription=name)
