@@ -44,6 +44,9 @@ class NullFile:
     def sync_now(self) -> None:
         """Nothing."""
 
+    def drop_cache(self, stop: int) -> None:
+        """Nothing."""
+
     def read(self, position: int, length: int) -> bytes:  # noqa: ARG002 - the port's.
         return bytes(length)
 

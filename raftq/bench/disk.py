@@ -3,7 +3,8 @@
 It limits every broker that syncs each message on three nodes.
 
 Three files grow at once, as the logs of three nodes do, and are synced every 2 MiB. Overwriting a
-file can be twice as fast, but logs append.
+file can be twice as fast, but logs append. Synced pages are dropped from the cache, or the figure would
+show what the kernel spends on fresh pages.
 """
 
 import ctypes
@@ -14,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from raftq.base.env.disk import sync_data
+from raftq.base.env.disk import drop_cache, sync_data
 from raftq.base.limits import MIB
 from raftq.bench.results import NODES
 
@@ -49,4 +50,5 @@ def _grow(path: Path, end: float) -> int:
             for _ in range(_SYNC_BYTES // _STEP_BYTES):
                 written += file.write(step)
             sync_data(file.fileno())
+            drop_cache(file.fileno(), written)
     return written

@@ -97,6 +97,10 @@ class File(Protocol):
         """
         ...
 
+    def drop_cache(self, stop: int) -> None:
+        """Advise the kernel to free the cached pages before `stop`, which have been synced. It cannot fail."""
+        ...
+
     def read(self, position: int, length: int) -> bytes:
         """Up to `length` bytes; fewer at the end of the file.
 

@@ -108,6 +108,14 @@ def sync_data(fd: int) -> None:
         getattr(os, "fdatasync", os.fsync)(fd)
 
 
+def drop_cache(fd: int, stop: int) -> None:
+    """Advise the kernel to free the clean cached pages before `stop`. macOS takes no such advice."""
+    assert stop > 0, "a length of 0 would mean the whole file"
+    if hasattr(os, "posix_fadvise"):
+        with contextlib.suppress(OSError):  # Nothing depends on it.
+            os.posix_fadvise(fd, 0, stop, os.POSIX_FADV_DONTNEED)
+
+
 def _full_fsync(fd: int) -> bool:
     """Flush through the drive's cache, which fsync does not do on macOS; False if unsupported."""
     command = getattr(fcntl, "F_FULLFSYNC", None)
@@ -187,6 +195,10 @@ class RealFile:
     def sync_now(self) -> None:
         assert not self._closing, "synced after close"
         sync_data(self._fd)
+
+    def drop_cache(self, stop: int) -> None:
+        assert not self._closing, "advised after close"
+        drop_cache(self._fd, stop)
 
     def read(self, position: int, length: int) -> bytes:
         assert not self._closing, "read after close"

@@ -667,6 +667,7 @@ class Group:
             if ready.send_now:
                 self.outgoing.send(ready.send_now)
             if ready.write is not None:
+                self.log.is_following = self.raft.role is Role.FOLLOWER
                 self.log.write(ready.write)
                 if self.stopped:
                     return  # The disk failed, and `stop` has failed all waiters.

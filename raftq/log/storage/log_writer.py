@@ -23,6 +23,8 @@ Rules
     read error would stop the node. The log fails once that has lasted for `UNREADABLE_EXIT_MICROS`.
 8.  The durable end is recorded (`durable_end.py`) after a mark, once a second, and at the close. That is done
     just after a sync has returned, because a stalled disk would block the call.
+9.  A follower that writes fast drops its synced pages from the cache. The kernel then reuses them, where it would
+    otherwise spend much of the node's CPU on fresh ones. A leader keeps its pages, because consumers read them.
 """
 
 import errno
@@ -67,6 +69,12 @@ FAST_BYTES_PER_SECOND = 16 * MIB
 LARGE_UNIT_BYTES = 64 * KIB
 """The same holds if units of at least this size make up most of the current segment."""
 
+CACHE_STEP_BYTES = 2 * MIB
+"""Pages are dropped in aligned steps of this size, because the kernel frees no part of a huge page."""
+
+CACHED_TAIL_BYTES = 2 * MIB
+"""At least this much stays cached, because a follower's key index reads what has just been committed."""
+
 _SHORTAGES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
 
 
@@ -100,6 +108,8 @@ class LogWriter:
         """So little free space that history must be compacted, whatever its age."""
         self.is_critical = False
         """Half of the reserve is gone too. The rest is for acks and compaction, not for fetching history."""
+        self.is_following = False
+        """Whether another replica serves the reads of this log (rule 9)."""
         self.shortage: str | None = None
         """Why writes are paused (no disk space, no descriptor, a read error), or None."""
         self._unreadable_since = NEVER
@@ -151,6 +161,8 @@ class LogWriter:
         self._end_recorded_at = self._last_sync
         self._large_bytes = 0
         """Bytes of large units since `_segment_began`."""
+        self._dropped_bytes = 0
+        """The newest segment's pages before this position have been dropped from the cache."""
         self.next_space_check = Micros(0)
         """When `tick` next checks free space. The check alone does not move `deadline`."""
         self.deadline: Micros = Micros(self._last_sync + IDLE_MARK_MICROS)
@@ -390,6 +402,22 @@ class LogWriter:
             if is_due:
                 self._record_end()
             self._flush()
+            if self.is_following and not self._failed:
+                self._drop_cache()  # Last, so that the disk works meanwhile.
+
+    def _drop_cache(self) -> None:
+        file = self._appender.file
+        unneeded = self._appender.position - self._unsynced - CACHED_TAIL_BYTES
+        stop = unneeded - unneeded % CACHE_STEP_BYTES
+        if stop > self._dropped_bytes and self._is_fast():
+            assert file is not None
+            self._dropped_bytes = stop
+            file.drop_cache(stop)
+
+    def _is_fast(self) -> bool:
+        """Whether the newest segment has grown faster than `FAST_BYTES_PER_SECOND`."""
+        elapsed = max(self._clock.monotonic() - self._segment_began, 1)
+        return self._appender.position * SECOND > elapsed * FAST_BYTES_PER_SECOND
 
     def _record_end(self) -> None:
         self._end_recorded_at = self._last_sync
@@ -450,6 +478,7 @@ class LogWriter:
         appender.begin(file, sequence=prepared.sequence, segment_bytes=prepared.segment_bytes)
         self._segment_began = self._clock.monotonic()
         self._large_bytes = 0
+        self._dropped_bytes = 0
         self._first_number = appender.number + 1
         self._files.current(appender)
         return True
@@ -489,10 +518,8 @@ class LogWriter:
         # Filling a spare with zeros makes later syncs cheaper, but doubles the bytes written. A
         # fast log needs the bandwidth more, and must not wait for its next segment. A log of large
         # units has few syncs to gain from, and the zeros would delay those of the other logs.
-        elapsed = max(self._clock.monotonic() - self._segment_began, 1)
-        fast = self._appender.position * SECOND > elapsed * FAST_BYTES_PER_SECOND
         bulky = 2 * self._large_bytes > self._appender.position
-        self._spare.prepare(wanted, written=not (fast or bulky))
+        self._spare.prepare(wanted, written=not (self._is_fast() or bulky))
 
     def _spare_settled(self) -> None:
         if self._failed:

@@ -165,5 +165,8 @@ class _GuardedFile:
     def sync_now(self) -> None:
         self._file.sync_now()
 
+    def drop_cache(self, stop: int) -> None:
+        self._file.drop_cache(stop)
+
     def close(self) -> None:
         self._file.close()

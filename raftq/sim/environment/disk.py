@@ -119,6 +119,10 @@ class SimFile:
         if error is not None:
             raise error
 
+    def drop_cache(self, stop: int) -> None:
+        self._check()
+        assert 0 < stop <= self._inode.size, "only what has been written is cached"
+
     def read(self, position: int, length: int) -> bytes:
         self._check()
         inode = self._inode

@@ -52,6 +52,16 @@ async def synced(file):
     return await future
 
 
+def test_dropping_the_cache_keeps_synced_and_unsynced_bytes(disk):
+    data = random.Random(1).randbytes(3 * MIB)
+    with contextlib.closing(disk.open("file", create=True)) as file:
+        file.write(0, [data[:MIB]])
+        file.sync_now()
+        file.write(MIB, [data[MIB:]])
+        file.drop_cache(2 * MIB)
+        assert file.read(0, len(data)) == data
+
+
 def test_chooses_aio_where_it_works_and_threads_elsewhere(tmp_path, monkeypatch):
     disk = RealDisk(str(tmp_path))
     assert disk.sync_method == ("aio" if aio_works(tmp_path) else "threads")

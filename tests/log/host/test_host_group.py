@@ -11,6 +11,7 @@ from raftq.errors import Busy, InvalidArgument, StorageFull
 from raftq.log.host import SYNCED, TAKEN, Redirect
 from raftq.log.host.maintenance import Maintenance
 from raftq.log.host.tuning import Tuning
+from raftq.sim.environment.disk import SimFile
 
 
 @pytest.fixture
@@ -18,6 +19,25 @@ def world():
     with HostCluster() as world:
         world.start()
         yield world
+
+
+@pytest.mark.parametrize(("pause", "is_bulk"), [(0, True), (0.2, False)])
+def test_only_followers_that_write_fast_drop_their_cache(world, monkeypatch, pause, is_bulk):
+    dropped = Counter()
+
+    def drop_cache(file, stop):
+        [name] = (name for name, machine in world.machines.items() if machine.disk is file._disk)
+        assert all(write.position >= stop for write in file._inode.writes), "unsynced pages"
+        dropped[name] += 1
+
+    monkeypatch.setattr(SimFile, "drop_cache", drop_cache)
+    leader = world.led()
+    for number in range(16):
+        heard = world.propose(leader, b"%d" % number, bytes(MIB))
+        world.until(lambda heard=heard: heard)
+        world.run(pause)
+    world.run(1)
+    assert dropped.keys() == (set(NAMES) - {leader} if is_bulk else set())
 
 
 def test_a_group_elects_commits_and_applies_everywhere(world):
