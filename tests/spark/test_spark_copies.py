@@ -222,6 +222,17 @@ def test_a_replay_does_not_run_into_a_restored_copy_of_its_source(cluster, tmp_p
         assert replay(cluster.url, restored.url, speed="max", queues=[other]).verified
 
 
+@pytest.mark.parametrize("kind", ["cluster", "directories", "backup"])
+def test_a_replay_leaves_out_what_was_trimmed(cluster, kind):
+    name = cluster.queue(partitions=1, retain="log")
+    for number in range(3):
+        cluster.client.send(name, b"%d" % number)
+    cluster.client.trim(name, 2, force=True)
+    report = replay(recorded(cluster, kind), cluster.url, speed="max", queues=[name], prefix="copy-")
+    assert (report.messages, report.skipped, report.verified) == (1, 2, True)
+    assert cluster.numbers(f"copy-{name}") == [2]
+
+
 def test_a_prefix_does_not_lead_a_replay_into_another_queue_of_its_source(cluster):
     name = cluster.queue(3)
     cluster.client.create_queue(f"copy-{name}")

@@ -335,6 +335,28 @@ def test_what_was_cancelled_or_erased_since_is_counted_apart(cluster, tmp_path, 
     assert (report.figures["cancelled"], report.figures["erased"], report.figures["duplicate"]) == (1, 1, 0)
 
 
+def test_a_row_of_a_key_that_was_erased_before_is_extra_unless_an_interrupted_run_wrote_it(cluster, tmp_path):
+    name = cluster.queue(partitions=1, retain="log", index_keys=True)
+    for key in (b"first", b"erased", b"last"):
+        cluster.client.send(name, b"value", key=key)
+    interrupted = export_to(tmp_path / "interrupted", cluster.url, name)
+    edit_manifest(interrupted, name, offsets={})
+    cluster.client.delete_key(name, b"erased")
+    export_to(interrupted, cluster.url, name)
+    assert figures(audit_export(interrupted, cluster.url)) == {"rows": 3, "matched": 2, "erased": 1}
+    forged = export_to(tmp_path / "forged", cluster.url, name)
+    rewrite(files(forged, name)[0], lambda rows: rows.insert(1, rows[0] | {"offset": 1}))
+    report = audit_export(forged, cluster.url)
+    assert (found(report), figures(report)) == ([("extra", 1, 1)], {"rows": 3, "matched": 2, "extra": 1})
+
+
+def test_an_archive_without_a_file_of_entries_is_a_gap(world, tmp_path):
+    archive = shutil.copytree(world.archive, tmp_path / "archive")
+    for path in archive.glob("log-[1-9]*/*.entries"):
+        path.unlink()
+    assert audit_export(world.export, archive).verdict == "incomplete"
+
+
 def test_an_archive_keeps_what_was_superseded_and_an_export_need_not(cluster, tmp_path):
     name = cluster.queue(partitions=1, retain="log", index_keys=True, keep_last=1)
     for key in (b"a", b"b", b"b", b"b"):

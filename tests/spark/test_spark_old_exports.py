@@ -73,11 +73,20 @@ def test_an_export_replays_as_it_did_and_continues_without_duplicates(cluster, t
     counts = [proof.figures[name] for name in ("matched", "duplicate", "cancelled")]
     assert (proof.verdict, proof.is_whole, counts) == ("passed", True, [6, 1, 1])
     export(root, tmp_path / "second")
+    assert audit_export(tmp_path / "second", cluster.url).verdict == "passed"
     for source in (root, tmp_path / "second"):
         assert replayed(cluster, source, f"{source.name}-") == [*expected, b"e"]
         assert client.describe_queue(f"{source.name}-payments").delayed == 1
     with pytest.raises(raftq.InvalidArgument, match="does not tell what each of its rows is"):
         export(root, tmp_path / "physical", physical=True)
+
+
+def test_spark_sees_the_due_times_of_a_continued_export(cluster, tmp_path, spark):
+    cluster.client.send("payments", b"later", delay="30d")
+    export(cluster.url, tmp_path / "export", queues=["payments"])
+    rows = spark.read.parquet(str(tmp_path / "export"))
+    assert [row.offset for row in rows.where("deliver_at IS NOT NULL").collect()] == [6]
+    assert rows.where("queue_name = 'payments' AND body IS NOT NULL").count() == 7
 
 
 def test_an_export_that_does_not_record_its_duplicates_is_not_verified(cluster, tmp_path):

@@ -305,11 +305,15 @@ class _ExportAudit:
             )
             return ExportClaims(lists_files=self.folder.has_stream_log, unfiltered=old)
         queue = self.folder.manifest.queues[name]
+        absent = queue.absent_in(partition)
+        unfiltered = OffsetRuns.between(0, queue.unfiltered.ends.get(partition, 0) if queue.unfiltered else 0)
+        adopted = OffsetRuns.of_ranges(queue.adopted.get(partition, ()))
         return ExportClaims(
             offsets=range(*queue.offsets[partition]) if partition in queue.offsets else None,
-            left_out=OffsetRuns.of_ranges(queue.absent_in(partition).offsets().ranges),
+            left_out=OffsetRuns.of_ranges(absent.offsets().ranges),
             lists_files=True,
-            unfiltered=OffsetRuns.between(0, queue.unfiltered.ends.get(partition, 0) if queue.unfiltered else 0),
+            unfiltered=unfiltered,
+            unwritten=OffsetRuns.of_ranges(absent.removed.ranges) - adopted - unfiltered,
         )
 
     def _facts(self, key: QueuePartition) -> SourceFacts:

@@ -47,6 +47,8 @@ class ExportClaims(NamedTuple):
     """Whether a manifest or a stream's log would show that a first or a last file is gone."""
     unfiltered: OffsetRuns = NO_RUNS
     """The rows that a release may have written which did not leave duplicates out."""
+    unwritten: OffsetRuns = NO_RUNS
+    """The offsets that were left out before any run could write them."""
 
 
 @dataclass
@@ -111,8 +113,16 @@ class PartitionCase:
         given = found["stored"] - excused - source.of(Kind.UNKNOWN) - beyond
 
         repeated = (rows & duplicates) - found["disowned"] - self.claims.unfiltered
-        self._extra(result, rows, repeated, NO_RUNS if found["late"] else impossible)
-        changed = self._changed(result, rows, {**found, f"{_CHANGED}kind": found["disowned"] & given}) - repeated
+        # These would pass for rows that were erased since, whatever they hold.
+        invented = (rows & erased & self.claims.unwritten) - compared
+        rows -= invented
+        self._extra(result, rows, repeated, invented | (NO_RUNS if found["late"] else impossible))
+        differences = {
+            **found,
+            f"{_CHANGED}kind": found["disowned"] & given,
+            f"{_CHANGED}deliver_at": found[f"{_CHANGED}deliver_at"] - self.claims.unfiltered,  # They had none.
+        }
+        changed = self._changed(result, rows, differences) - repeated
         missing = (given & inside) - compared
         result.add("missing", missing, lambda _: "the source has these messages, and no file has a readable row")
         acknowledged = found["acknowledged"] & inside

@@ -291,7 +291,8 @@ def _prepare(
         new = export_files.ExportedQueue(queue.id, queue.partitions, queue.config)
         known = manifest.queues.setdefault(name, new)
         has_jumped = any(absent.jumps for absent in queue.absent.values())
-        exported = export_files.exported_partitions(root, name, known) if has_jumped else []
+        written = export_files.exported_partitions(root, name, known)
+        exported = written if has_jumped else []
         if known.id != queue.id and not (exported and is_successor(exported, recording)):
             if named or _cluster_of(known.id) != _cluster_of(queue.id) or _has_files(root, name):
                 failures[name] = _mismatch(root, name, known.id, queue.id)
@@ -299,7 +300,7 @@ def _prepare(
                     raise failures[name]
                 continue
             known = manifest.queues[name] = new
-            exported = []
+            written = exported = []
         losses = list(lost_exports(exported, recording))
         if losses and not recording.allow_gaps:
             advice = "Export to a new directory, or use --allow-gaps to keep them and go on at the first new message"
@@ -315,6 +316,8 @@ def _prepare(
         known.config = queue.config
         if queue.unfiltered is not None:
             known.unfiltered = queue.unfiltered.after(known.unfiltered)
+        for each in written:
+            known.adopt(each)
         # The offsets that are left out, or were skipped by a standby's promotion. They are no gap.
         for partition, absent in queue.absent.items():
             known.note_absent(partition, absent)
@@ -330,6 +333,8 @@ def _continued_manifest(root: Location, *, is_physical: bool) -> export_files.Ex
         made = "with" if manifest.is_physical else "without"
         raise InvalidArgument(f"{root} was exported {made} --physical; go on {made} it, or export to a new directory")
     export_files.end_unfiltered(root, manifest)
+    if any(queue.unfiltered for queue in manifest.queues.values()):
+        export_files.write_common_schema(root)
     return manifest
 
 

@@ -179,7 +179,7 @@ def replay(
 def _replay(source: Source, queues: Sequence[str], settings: _ReplaySettings, *, allow_gaps: bool) -> ReplayReport:
     if not settings.slots.amounts:
         recording = open_recording(source, queues, allow_gaps=allow_gaps, span=settings.span)
-        return _replay_messages(recording.filtered(), settings)
+        return _replay_messages(replace(recording.filtered(), starts_retained=True), settings)
     queues = queues or settings.slots.queues
     with recorded.open_logs(source, queues, allow_gaps=allow_gaps, span=settings.span) as recording:
         return _replay_with_consumers(source, recording.filtered(), settings)

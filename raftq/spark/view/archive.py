@@ -55,9 +55,10 @@ def kinds_in_archive(source: ArchiveSource, on_damage: OnDamage = fail) -> Queue
     )
     for group, selected in source.intervals().items():
         parts = source.parts_from_start(group)
-        if selected:
-            first = [part.key for part in parts].index(selected[0].key)
-            collector.add_group(parts[first:], len(parts) if reads_to_end else len(selected))
+        keys = {part.key for part in selected}
+        # A selected part whose files are missing is no longer among the `parts`.
+        if present := [position for position, part in enumerate(parts) if part.key in keys]:
+            collector.add_group(parts[present[0] :], len(parts) if reads_to_end else len(present))
         elif reads_to_end:
             collector.add_group(parts, len(parts))
     erased_keys = _erased_keys(source, collector.of_kind(Kind.ERASED), on_damage)

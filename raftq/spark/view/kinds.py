@@ -57,6 +57,8 @@ class PartitionKinds:
     ranges: Mapping[Kind, OffsetSet] = field(default_factory=dict)
     start: int = 0
     """The source is complete from this offset on. Below it, only some messages are left."""
+    retained_from: int = 0
+    """Readers get nothing below this offset. Files have such messages until compaction removes them."""
     end: int | None = None
     """The end of the committed offsets; None if the source has no others."""
     erased_keys: Mapping[bytes, int] = field(default_factory=dict)

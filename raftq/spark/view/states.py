@@ -45,6 +45,7 @@ def kinds_in_state(
     return PartitionKinds(
         ranges={kind: offsets for kind, offsets in ranges.items() if offsets},
         start=complete_from(partition, bounds.readable_from, ((each.start, each.stop) for each in lacking)),
+        retained_from=bounds.readable_from,
         end=partition.next_offset,
         unexplained=NO_OFFSETS if config.message_ttl_us else offset_set(recorded.unexplained),
         lost=lost,

@@ -58,6 +58,7 @@ FILE_BYTES: Final = 256 * MIB
 ROW_GROUP_BYTES: Final = 4 * MIB
 """Both before compression. A reader or writer holds one row group for each partition."""
 
+_COMMON_SCHEMA: Final = "_common_metadata"
 _FORMAT: Final = 4
 _UNFILTERED_FORMATS: Final = (1, 2, 3)
 """Those of releases before 0.10.0, which exported every stored message."""
@@ -88,6 +89,16 @@ class ExportedQueue(msgspec.Struct):
     jumps: dict[int, list[tuple[int, int]]] = {}
     """The source's jumps as of the last run. The files have messages inside one only if that loss was accepted."""
     unfiltered: Unfiltered | None = None
+    adopted: dict[int, list[tuple[int, int]]] = {}
+    """The offsets that interrupted runs have written. Only there can a `removed` offset have a row."""
+
+    def adopt(self, exported: "ExportedPartition") -> None:
+        """Record the files beyond `offsets`, before a new run judges their messages."""
+        _, partition = exported.key
+        _, end = self.offsets.get(partition, (0, 0))
+        if exported.held.stop > end:
+            ranges = sorted([*self.adopted.get(partition, ()), (end, exported.held.stop)])
+            self.adopted[partition] = list(united(ranges).ranges)
 
     def note_removed(self, partition: int, ranges: Iterable[tuple[int, int]]) -> None:
         """Record those of the removed ranges that are beyond `offsets`. What is exported stays."""
@@ -163,13 +174,23 @@ def end_unfiltered(root: Location, manifest: ExportManifest) -> None:
 
 def write_manifest(root: Location, manifest: ExportManifest) -> None:
     manifest.format = _FORMAT
-    data = msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
+    _write_whole(root, MANIFEST, msgspec.json.format(msgspec.json.encode(manifest)) + b"\n")
+
+
+def write_common_schema(root: Location) -> None:
+    """Tell Spark the columns. It would otherwise take them from one file, which may be of an earlier release."""
+    stream = pa.BufferOutputStream()
+    pq.write_metadata(_SCHEMA, stream)
+    _write_whole(root, _COMMON_SCHEMA, stream.getvalue().to_pybytes())
+
+
+def _write_whole(root: Location, name: str, data: bytes) -> None:
     if isinstance(root, S3Path):
-        (root / MANIFEST).upload(data)
+        (root / name).upload(data)
     else:
         temporary = _temporary(root)
         temporary.write_bytes(data)
-        _commit(temporary, root / MANIFEST)
+        _commit(temporary, root / name)
 
 
 def _temporary(root: Path) -> Path:

@@ -96,6 +96,8 @@ class Recording:
     """Whether it is known to be from a cluster with users, as a live cluster or a backup tells."""
     is_filtered: bool = False
     """Whether a read leaves out what consumers were not given; see `filtered`."""
+    starts_retained: bool = False
+    """Whether a read of files leaves out what a trim or retention has removed, as a read of the cluster does."""
 
     def filtered(self) -> "Recording":
         """The recording without duplicates, and without cancelled and erased messages."""
@@ -179,6 +181,7 @@ class RecordingCursor:
         self._absent_in = recording.absent_in
         self._recorded_kinds_in = recording.kinds_in
         self._is_filtered = recording.is_filtered
+        self._starts_retained = recording.starts_retained
         self._is_live = recording.connection is not None
         self._client = client
 
@@ -243,8 +246,12 @@ class RecordingCursor:
         return replace(kinds, end=None) if self._is_live else kinds
 
     def _first_wanted(self, key: QueuePartition) -> int:
-        is_cut = self._starts_complete and key not in self._resumed
-        return self._recorded_kinds_in(key).start if is_cut else 0
+        if key in self._resumed:
+            return 0
+        kinds = self._recorded_kinds_in(key)
+        if self._starts_complete:
+            return kinds.start
+        return kinds.retained_from if self._starts_retained else 0
 
     def _readable(self, key: QueuePartition, found: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Drop the messages that are uncommitted or of unknown kind, and those before the start."""
