@@ -56,7 +56,7 @@ def costs_of(sessions: Sequence[int]) -> ResourceUsage:
     for session, process in processes_in(resident):
         with suppress(psutil.Error):
             resident[session] += process.memory_info().rss
-            cpu += _cpu_seconds(process.pid)
+            cpu += cpu_seconds_of(process.pid)
     return ResourceUsage(cpu, max(resident.values(), default=0))
 
 
@@ -68,7 +68,7 @@ def processes_in(sessions: Collection[int]) -> Iterator[tuple[int, psutil.Proces
                 yield session, psutil.Process(process_id)
 
 
-def _cpu_seconds(process: int) -> float:
+def cpu_seconds_of(process: int) -> float:
     """Read the clock that `clock_getcpuclockid` names. psutil counts only in steps of 10 ms."""
     try:
         return time.clock_gettime(~process << 3 | 2)

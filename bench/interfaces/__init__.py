@@ -1,0 +1,5 @@
+"""Times each feature through each interface, beside a plain send: `python -m bench.interfaces.run --help`.
+
+features.py   what is timed: a queue's state, and the calls of each interface
+run.py        starts the servers, takes the CPU times and prints the rows
+"""
