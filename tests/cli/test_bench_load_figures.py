@@ -1,14 +1,18 @@
 """The parts of `raftq bench load` that need no cluster: its refusals, histograms and ledgers."""
 
+import asyncio
 import pickle
 import random
+from collections import Counter
 
 import pytest
 
 from raftq.bench.histogram import Histogram
+from raftq.bench.load.keys import choose_key, hottest_share
 from raftq.bench.load.ledger import ConsumerLedger, Ledger
 from raftq.bench.load.meter import Meter
 from raftq.bench.load.protocol import Share
+from raftq.bench.load.receiving import Handler
 from raftq.bench.load.workload import Workload
 
 
@@ -29,6 +33,13 @@ from raftq.bench.load.workload import Workload
         ("--queues 1000 --producers 1000", "--producers counts for each queue"),
         ("--queues 1000 --partitions 1000", "--queues times --partitions"),
         ("--batch 10 --in-flight 5", "raise --in-flight"),
+        ("--handling-time slow", "--handling-time"),
+        ("--handling-time -1ms", "--handling-time"),
+        ("--handling-time 2h", "--handling-time must be 0 to 3,600"),
+        ("--handling-time 5ms --consumers 0", "needs at least one of --consumers"),
+        ("--handling-time 2s --max-handling-time 1s", "every message would fail"),
+        ("--key-choice zipf", "zipf needs --keys"),
+        ("--key-choice pareto --keys 5", "zipf"),
         ("--paused", "add --consumers 0"),
         ("--backlog 100 --max-messages 10", "its max_messages is 10"),
         ("--consumers 0 --rate 1000 --max-bytes 1MiB", "its max_bytes is"),
@@ -68,6 +79,58 @@ def test_the_warm_up_is_counted_but_not_measured():
     assert (sent.messages, sent.measured_messages, sent.latency.count) == (4, 2, 2)
     assert sent.latency.percentile_ms(50) == pytest.approx(62.5, rel=0.01)
     assert sent.latency.percentile_ms(100) == pytest.approx(4_000, rel=0.01)
+
+
+def test_a_message_counts_after_its_handling_which_is_no_part_of_its_latency():
+    meter = Meter(lambda: 12.0)
+    meter.measure_between(11.5, 20, timed_from=5)
+    meter.record(meter.tally.received, 10, handled_seconds=1.5)
+    received = meter.take_tally().received
+    assert received.measured_messages == 1
+    assert received.latency.percentile_ms(100) == pytest.approx(500, rel=0.01)
+
+
+@pytest.mark.parametrize("seconds", [0.0001, 0.002, 0.5])
+@pytest.mark.parametrize("timer_error", [-0.0005, 0.001])
+def test_the_handling_time_is_right_on_average_with_an_inexact_timer(monkeypatch, seconds, timer_error):
+    now = [0.0]
+
+    async def sleep(wanted):
+        now[0] += wanted + timer_error
+
+    async def handle_all():
+        handler = Handler(seconds, lambda: now[0])
+        return sum([await handler.handle() for _ in range(1_000)])
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    assert asyncio.run(handle_all()) == pytest.approx(now[0])
+    assert now[0] == pytest.approx(1_000 * seconds, abs=0.002)
+
+
+@pytest.mark.parametrize("keys", [1, 2, 10, 100_000])
+def test_the_nth_key_of_zipf_has_an_nth_of_the_messages_of_the_first(monkeypatch, keys):
+    monkeypatch.setattr("raftq.bench.load.keys.random", random.Random(1))
+    counts = Counter(choose_key("zipf", keys, turn) for turn in range(100_000))
+    hottest = 1 / sum(1 / rank for rank in range(1, keys + 1))
+    assert hottest_share("zipf", keys) == pytest.approx(hottest)
+    assert 0 <= min(counts) <= max(counts) < keys
+    for key in range(min(keys, 10)):
+        assert counts[key] / 100_000 == pytest.approx(hottest / (key + 1), rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("options", "choice", "rate_max"),
+    [
+        ({"ordering": "key"}, "zipf", 300),
+        ({"ordering": "key"}, "random", 400),
+        ({"max_in_flight_per_key": 1}, "zipf", 300),
+        ({}, "zipf", None),
+    ],
+)
+def test_a_key_bounds_the_rate_only_if_consumers_cannot_share_it(options, choice, rate_max):
+    clients = {"queues": 2, "subscriptions": 3, "consumers": 5}
+    workload = Workload(**clients, handling_time=0.01, keys=2, key_choice=choice, queue_options=options)
+    assert (workload.consumers_rate_max, workload.hottest_key_rate_max) == (1_000, pytest.approx(rate_max))
 
 
 def test_duplicates_and_unacknowledged_messages_hide_no_loss_in_merged_ledgers():

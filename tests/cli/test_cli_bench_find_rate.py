@@ -129,6 +129,27 @@ def test_a_rate_holds_only_if_everything_keeps_up(run, modelled, beyond):
     assert f"{found['rate']:,} messages per second.\nLimited by the generator" in shown
 
 
+@pytest.mark.parametrize(
+    ("options", "capacity", "kind"),
+    [
+        ("--consumers 4", 400, "consumers"),
+        ("--consumers 4 --ordering key --keys 2 --key-choice zipf", 150, "key"),
+        ("--consumers 4 --ordering key --keys 1000 --key-choice zipf", 400, "consumers"),
+        ("--consumers 4", 100, "unknown"),
+    ],
+)
+def test_a_search_names_the_handling_time_only_if_that_explains_its_rate(run, modelled, options, capacity, kind):
+    modelled(lambda rate: {"received_per_second": min(rate, capacity)})
+    result = run("bench", "load", "--find-rate", "--handling-time", "10ms", *options.split(), "--json")
+    assert json.loads(result.stdout)["limited_by"] == kind
+
+
+def test_the_option_of_ten_million_is_no_rate(run, modelled):
+    modelled(lambda rate: {"unsent": 1} if rate > 5_000 else {})
+    result = run("bench", "load", "--find-rate", "--rate", "10000000", "--json")
+    assert json.loads(result.stdout)["trials"][0]["rate"] == 1_000
+
+
 def test_a_loss_ends_the_search(run, modelled):
     modelled(lambda rate: {"lost": 3} if rate > 1_000 else {})
     result = run("bench", "load", "--find-rate", "--json")

@@ -3,12 +3,16 @@
 import asyncio
 import json
 import os
+import re
 import select
+import shlex
 import signal
 import subprocess
 import sys
 import time
 from contextlib import asynccontextmanager
+from itertools import groupby
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -19,15 +23,16 @@ from raftq.bench.load.bodies import read_stamp
 from raftq.bench.load.processes import local_processes
 from raftq.bench.load.protocol import Target
 from raftq.bench.load.queues import count_messages, own_queues
-from raftq.bench.load.receiving import receive
+from raftq.bench.load.receiving import Handler, receive
 from raftq.bench.load.run import run_load
 from raftq.bench.load.workload import Workload
 from raftq.embedded.launcher.processes import Processes
-from raftq.errors import ConnectionFailed
+from raftq.errors import ConnectionFailed, RaftqError, Timeout
 
 pytestmark = pytest.mark.cluster
 
 PASSWORD = "correct-horse-battery"
+GUIDE = Path(__file__).parents[2] / "docs" / "operating" / "capacity.md"
 
 
 @pytest.fixture(scope="module")
@@ -75,9 +80,9 @@ async def in_this_process(shares):
         await cancel_all([task])
 
 
-def measure(node, workload, **options):
+def measure(node, workload, timeout=30, **options):
     options = {"launcher": in_this_process, "generators": 1} | options
-    return asyncio.run(run_load(workload, Target(node.url), **options))
+    return asyncio.run(run_load(workload, Target(node.url, timeout), **options))
 
 
 def faults(report):
@@ -91,14 +96,105 @@ def test_two_generators_run_every_part_of_a_workload(run):
     result = run("bench", "load", *f"{workload} {clients} {queues} --json".split())
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)
-    assert (report["sent"], report["received"]) == (201, 402)
+    measured = report["sent"] - 50 - 51  # Without the warm-up and the backlog.
+    assert measured >= 100  # More if the drain has outlasted the second.
+    assert report["received"] == 2 * report["sent"]
     assert (report["lost"], report["duplicated"], report["reordered"]) == (0, 0, 0)
-    assert report["acknowledge_latency"]["count"] == 100
-    assert report["receive_latency"]["count"] == 200
-    assert sum(second["sent"] for second in report["timeline"]) == 201
+    assert report["acknowledge_latency"]["count"] == measured
+    assert report["receive_latency"]["count"] == 2 * measured
+    assert report["backlog_drain"]["backlog"] == 2 * 51
+    assert sum(second["sent"] for second in report["timeline"]) == report["sent"]
     assert (report["local"], report["generators"]) == (False, 2)
     assert "receive p99 ms" in result.stderr
     assert PASSWORD not in result.output
+
+
+def phases(report):
+    return [phase for phase, _ in groupby(second.phase for second in report.timeline)]
+
+
+def received_in(report, phase):
+    return sum(second.received for second in report.timeline if second.phase == phase)
+
+
+def test_a_backlog_is_stored_after_the_warm_up_and_measured_for_longer_than_the_seconds(node):
+    workload = Workload(rate=10, warm_up=0.5, backlog=100, consumers=2, handling_time=0.02, seconds=0.2)
+    report = measure(node, workload)
+    assert phases(report)[:3] == ["warm-up", "fill", "measure"]
+    assert (received_in(report, "warm-up"), received_in(report, "fill")) == (5, 0)
+    assert (report.drain.backlog, report.drain.has_caught_up) == (100, True)
+    assert report.measured_seconds >= report.drain.seconds >= 0.95
+    assert round(report.received_per_second * report.measured_seconds) >= 100
+    assert (report.received, *faults(report)) == (report.sent, 0, 0, 0)
+
+
+def test_the_producers_of_a_catch_up_build_the_backlog_and_go_on_for_the_seconds_after_its_drain(node):
+    workload = Workload(rate=50, warm_up=0.4, backlog=50, is_catch_up=True, subscriptions=2, seconds=0.5)
+    report = measure(node, workload)
+    assert phases(report)[:3] == ["warm-up", "fill", "measure"]
+    assert report.drain.backlog >= 2 * 50
+    assert report.drain.has_caught_up
+    assert report.measured_seconds >= report.drain.seconds + 0.5
+    assert round(report.received_per_second * report.measured_seconds) >= 2 * 50
+    # All but the warm-up are timed, and the oldest has waited while the others were sent.
+    assert report.acknowledge.count == report.sent - 20
+    assert report.receive.percentile_ms(100) >= 950
+    assert (report.received, *faults(report)) == (2 * report.sent, 0, 0, 0)
+
+
+def test_a_catch_up_whose_sends_fail_ends_with_their_error(node, monkeypatch):
+    def fail():
+        raise Timeout("planted")
+
+    count = generator.Sender._count
+    monkeypatch.setattr(generator.Sender, "_count", lambda *arguments: count(*arguments[:-1], fail))
+    with pytest.raises(RaftqError, match=r"the backlog was not built.*planted"):
+        measure(node, Workload(rate=50, backlog=50, is_catch_up=True))
+
+
+def test_a_backlog_that_never_shrinks_is_given_up_and_is_not_lost(node):
+    report = measure(node, Workload(rate=100, backlog=100, handling_time=0.1, seconds=0.2), timeout=5)
+    assert not report.drain.has_caught_up
+    assert not report.kept_up
+    assert report.unreceived == report.sent - report.received > 100
+    assert faults(report) == (0, 0, 0)
+
+
+def test_consumers_handle_one_message_at_a_time_beside_each_other(node, monkeypatch):
+    busy, most = [], []
+    handle = Handler.handle
+
+    async def watched(handler):
+        busy.append(handler)
+        most.append(len(busy))
+        try:
+            return await handle(handler)
+        finally:
+            busy.remove(handler)
+
+    monkeypatch.setattr(Handler, "handle", watched)
+    report = measure(node, Workload(producers=0, backlog=60, consumers=3, handling_time=0.05, prefetch=5, seconds=0.2))
+    assert (report.received, max(most)) == (60, 3)
+    assert report.received_per_second <= 1.02 * 3 / 0.05
+    assert report.received_per_second * report.measured_seconds == pytest.approx(60)
+
+
+def test_the_guide_sizes_consumers(run):
+    [command] = re.findall(r"^raftq (bench load .*--handling-time.*)", GUIDE.read_text(), re.MULTILINE)
+    result = run(*shlex.split(command), "--backlog", 300, "--json")
+    assert result.exit_code == 0, result.output
+    report = json.loads(result.stdout)
+    assert (report["workload"]["handling_time"], report["workload"]["key_choice"]) == (0.02, "zipf")
+    assert (report["received"], report["lost"], report["reordered"]) == (300, 0, 0)
+    for limit in "consumers_rate_max", "hottest_key_rate_max":
+        assert f"rate of {report[limit]:,.1f} per second" in GUIDE.read_text()
+
+
+def test_the_hottest_key_bounds_an_ordered_queue_whatever_its_consumers(node):
+    keys = {"keys": 2, "key_choice": "zipf", "queue_options": {"ordering": "key"}}
+    report = measure(node, Workload(producers=0, backlog=90, consumers=8, handling_time=0.02, **keys))
+    assert (report.received, *faults(report)) == (90, 0, 0, 0)
+    assert report.drain.seconds >= 0.95 * 45 * 0.02  # One of the keys has at least half of the messages.
 
 
 def test_a_loss_fails_the_command_and_charts_are_still_drawn(run, tmp_path, monkeypatch):
@@ -217,7 +313,7 @@ def test_a_tenant_needs_permissions_only_on_the_queues_of_the_load(run, node):
     url = node.url.replace("admin:", "tester:")
     result = run("bench", "load", "--url", url, "--backlog", 5, "--rate", 10, "--seconds", 0.5)
     assert result.exit_code == 0, result.output
-    assert "received 10 " in " ".join(result.stdout.split())
+    assert "The backlog of 5 messages was drained" in result.stdout
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,12 @@ def test_the_example(read, data):
         ("keyDistributor: RANDOM_NANO", {"keys": 10_000, "key_choice": "random"}),
         ("subscriptionsPerTopic: 0\nconsumerPerSubscription: 4", {"consumers": 0}),
         ("warmupDurationMinutes: 2", {"warm_up": 120}),
-        ("consumerBacklogSizeGB: 1\nsubscriptionsPerTopic: 2", {"backlog": 2**19, "subscriptions": 2}),
+        (
+            "consumerBacklogSizeGB: 1\nsubscriptionsPerTopic: 2",
+            {"backlog": 2**19, "is_catch_up": True, "subscriptions": 2},
+        ),
+        ("consumerBacklogSizeGB: 0", {"backlog": 0}),
+        ("consumerBacklogSizeGB: 1\nproducersPerTopic: 0", {"backlog": 2**20, "producers": 0}),
         ("useRandomizedPayloads: false\nrandomBytesRatio: 0.5", {}),
         (
             "useRandomizedPayloads: true\nrandomBytesRatio: 0.5\nrandomizedPayloadPoolSize: 9",
@@ -59,6 +64,11 @@ def test_a_rate_of_zero_is_a_search_whose_trials_share_the_time(read):
     text = "producerRate: 0\ntestDurationMinutes: 5\nwarmupDurationMinutes: 0"
     assert read(text) == ({"rate": None, "seconds": 30, "warm_up": 1}, True)
     assert read(text, rate=7) == ({"rate": 7, "seconds": 300, "warm_up": 0}, False)
+
+
+@pytest.mark.parametrize(("rate", "meant"), [(9_999_999, 9_999_999), (10_000_000, None), (100_000_000, None)])
+def test_a_rate_of_ten_million_is_as_fast_as_possible_and_no_search(read, rate, meant):
+    assert read(f"producerRate: {rate}\ntestDurationMinutes: 5") == ({"rate": meant, "seconds": 300}, False)
 
 
 def test_a_payload_is_found_beside_the_folder_of_workloads(read, tmp_path):

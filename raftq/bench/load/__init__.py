@@ -10,6 +10,7 @@ It polls them for their figures, and compares their ledgers at the end.
     generator               one process's share of the work
     sending, receiving      a producer and a consumer
     bodies                  a message's body, which names its producer and its scheduled time
+    keys                    how a message's key is chosen
     meter                   what a generator measures
     ledger                  which messages were lost, duplicated or reordered
     report, charts          the merged figures

@@ -5,6 +5,7 @@ from typing import Final, Literal, NamedTuple
 
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
+from raftq.bench.load.workload import Workload
 
 _SATURATED_SHARE: Final = 0.8
 _BUSY_SHARE: Final = 0.5
@@ -33,7 +34,7 @@ class NodeStrain(NamedTuple):
 class Bottleneck(NamedTuple):
     """What limited the rate."""
 
-    kind: Literal["core", "disk", "generator", "unknown"]
+    kind: Literal["consumers", "key", "core", "disk", "generator", "unknown"]
     node: str | None
     text: str
 
@@ -65,6 +66,20 @@ def strains_between(
 def _long_sync_micros(usage: ops.NodeUsage, latency: float) -> int:
     longest_harmless = latency * SECOND / _SYNCS_IN_A_ROW
     return sum(micros * count for micros, count in usage["syncs"] if micros >= longest_harmless)
+
+
+def handling_bottleneck(workload: Workload) -> Bottleneck | None:
+    """Judge a trial that failed. Return None unless its rate came close to what its handling time allows."""
+    consumers_max, key_max = workload.consumers_rate_max, workload.hottest_key_rate_max
+    if consumers_max is None or workload.rate is None:
+        return None
+    if key_max is not None and key_max < consumers_max:
+        text = f"the hottest key, which allows {key_max:,.1f} per second; more consumers do not help"
+        found, rate_max = Bottleneck("key", None, text), key_max
+    else:
+        text = f"the consumers, which have time for {consumers_max:,.1f} per second; add --consumers"
+        found, rate_max = Bottleneck("consumers", None, text), consumers_max
+    return found if workload.rate >= _SATURATED_SHARE * rate_max else None
 
 
 def find_bottleneck(nodes: Sequence[NodeStrain], *, generator_share: float, is_generator_limit: bool) -> Bottleneck:

@@ -43,7 +43,7 @@ def draw(report: Report, directory: Path) -> list[Path]:
 
 
 def _over_time(axis: Any, report: Report, label: str, field: str, *, is_rate: bool = False) -> None:
-    shown = [second for second in report.timeline if second.phase != "fill"]
+    shown = [second for second in report.timeline if second.phase != "fill" or report.workload.is_catch_up]
     values = []
     for second in shown:
         value = getattr(second, field)

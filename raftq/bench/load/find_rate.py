@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftq.base.task_groups import cancel_all
 from raftq.base.wire import operations as ops
 from raftq.bench.load import rate_search
-from raftq.bench.load.bottleneck import Bottleneck, NodeStrain, find_bottleneck, strains_between
+from raftq.bench.load.bottleneck import Bottleneck, NodeStrain, find_bottleneck, handling_bottleneck, strains_between
 from raftq.bench.load.protocol import Target
 from raftq.bench.load.rate_search import Attempt, Verdict
 from raftq.bench.load.report import Report, Second
@@ -124,7 +124,7 @@ def _conclude(goal: RateGoal, trials: list[Trial]) -> FoundRate:
     last_at_rate: Mapping[int | None, Trial] = {trial.rate: trial for trial in trials}
     held = rate_search.highest_held(_attempts(trials))
     failed = last_at_rate[rate_search.lowest_failed(_attempts(trials))]
-    bottleneck = find_bottleneck(
+    bottleneck = handling_bottleneck(failed.report.workload) or find_bottleneck(
         failed.nodes, generator_share=failed.report.generator_share, is_generator_limit=failed.report.is_generator_limit
     )
     return FoundRate(goal, held, last_at_rate.get(held, failed).report, bottleneck, trials)

@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import math
 import time
 from collections.abc import Coroutine
 from contextlib import AsyncExitStack, suppress
@@ -10,8 +11,8 @@ from typing import Any, Final
 
 from raftq.base.task_groups import cancel_all
 from raftq.bench.load.bodies import Bodies
-from raftq.bench.load.meter import Clock, Meter
-from raftq.bench.load.protocol import Channel, Collect, Outcome, Progress, Share, Start, Stop
+from raftq.bench.load.meter import TIMER_SECONDS, Clock, Meter
+from raftq.bench.load.protocol import Channel, Collect, Fill, Measure, Outcome, Pause, Progress, Share, Start, Stop
 from raftq.bench.load.receiving import receive, subscription_name
 from raftq.bench.load.sending import Sender
 from raftq.client.client import AsyncClient
@@ -59,22 +60,32 @@ class _Generator:
         self._client_slots = cycle(range(max(_CLIENTS_MAX // share.count, 1)))
         self._open_clients = AsyncExitStack()
         self._senders: list[Sender] = []
-        self._consumers: list[tuple[Consumer[Any], int]] = []
-        """Each with the number of its subscription."""
+        self._fillers: list[tuple[Sender, int]] = []
+        """Each with its number of messages."""
+        self._consumers: list[Consumer[Any]] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._failure: BaseException | None = None
         self._preparing = self._spawn(self._prepare())
         self._sending: list[asyncio.Task[None]] | None = None
+        self._knows_begin = False
 
     async def answer(self, request: object) -> Progress | Outcome:
         """Carry out the request. Raises: the error of any producer or consumer."""
         if self._failure is not None:
             raise self._failure
         meter = self._meter
-        if isinstance(request, Start):
-            self._start(request.at)
-        if isinstance(request, Stop):
-            await self._stop()
+        match request:
+            case Start(at, measure):
+                self._measure(measure)
+                self._sending = [self._spawn(sender.run(at)) for sender in self._senders]
+            case Measure():
+                self._measure(request)
+            case Pause():
+                self._set_prefetch(0)
+            case Fill():
+                self._preparing = self._spawn(self._fill())
+            case Stop():
+                await self._stop()
         if isinstance(request, Collect | Stop):
             return Outcome(meter.take_tally(), meter.ledger, meter.strain)
         has_sent = self._sending is not None and all(map(_has_succeeded, self._sending))
@@ -104,8 +115,12 @@ class _Generator:
         for number in self._share.fillers:
             queue = number - first_filler
             filler = await self._sender(number, queue)
-            await filler.fill(len(range(queue, workload.backlog, workload.queues)))
+            self._fillers.append((filler, len(range(queue, workload.backlog, workload.queues))))
         gc.freeze()  # A full collection over hundreds of clients would show up as latency.
+
+    async def _fill(self) -> None:
+        for filler, messages in self._fillers:
+            await filler.fill(messages)
 
     async def _next_client(self, queue: int) -> AsyncClient:
         """Return a client that has logged in to the queue's leaders, so that no message waits for that."""
@@ -131,31 +146,34 @@ class _Generator:
         consumer = client.consumer(
             self._share.queues[queue],
             subscription=subscription_name(subscription),
-            prefetch=workload.prefetch,
+            prefetch=0 if workload.backlog and not workload.warm_up else workload.prefetch,
             reconnect=True,
         )
-        if not workload.backlog:  # It would fetch a part of that before the start.
-            await consumer.open()
-        self._consumers.append((consumer, subscription))
+        self._consumers.append(await consumer.open())
+        self._spawn(receive(consumer, subscription, workload, self._meter))
 
-    def _start(self, start: float) -> None:
-        measured_from = start + self._workload.warm_up
-        self._meter.measure_between(measured_from, measured_from + self._workload.seconds)
+    def _set_prefetch(self, prefetch: int | None) -> None:
+        for consumer in self._consumers:
+            consumer.prefetch = prefetch
+
+    def _measure(self, measure: Measure) -> None:
+        self._meter.measure_between(measure.begin, measure.end, timed_from=measure.timed_from)
+        if self._knows_begin or measure.begin == math.inf:
+            return
+        self._knows_begin = True
         self._spawn(self._meter.watch_strain())
-        self._sending = [self._spawn(sender.run(start)) for sender in self._senders]
-        for consumer, subscription in self._consumers:
-            self._spawn(self._consume(consumer, subscription, start))
-
-    async def _consume(self, consumer: Consumer[Any], subscription: int, start: float) -> None:
         if self._workload.backlog:
-            await asyncio.sleep(start - self._meter.clock())
-            await consumer.open()
-        await receive(consumer, subscription, self._workload, self._meter)
+            self._spawn(self._resume_at(measure.begin))
+
+    async def _resume_at(self, begin: float) -> None:
+        while (now := self._meter.clock()) < begin:  # noqa: ASYNC110 - an early delivery would not be measured.
+            await asyncio.sleep(max(begin - now, TIMER_SECONDS))
+        self._set_prefetch(self._workload.prefetch)
 
     async def _stop(self) -> None:
         """Commit the consumers' acknowledgements, so that the queues hold only what was not received."""
         await cancel_all(self._tasks)
-        await asyncio.gather(*(_close(consumer) for consumer, _ in self._consumers))
+        await asyncio.gather(*map(_close, self._consumers))
 
 
 async def _close(consumer: Consumer[Any]) -> None:

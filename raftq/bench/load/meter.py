@@ -1,8 +1,8 @@
 """Measures a generator's messages, and the delays that the generator itself causes.
 
 A latency counts from the time for which its message was scheduled, however late that was sent. It is
-measured if that time is after the warm-up. A message counts towards a rate if it arrives within the
-measured seconds.
+measured if that time is after the warm-up. A message counts towards a rate if it arrives, and has been
+handled, within the measured seconds.
 """
 
 import asyncio
@@ -21,6 +21,8 @@ from raftq.bench.load.ledger import Ledger
 Clock = Callable[[], float]
 """Returns the coordinator's `time.monotonic()`."""
 
+TIMER_SECONDS: Final = 0.001
+"""The event loop's resolution. A shorter sleep would spin."""
 _PROBE_SECONDS: Final = 0.01
 
 
@@ -82,34 +84,39 @@ class Meter:
         self.ledger = Ledger()
         self.strain = Strain()
         self.tally = Tally()
+        self.until = math.inf
+        """The end of the measured seconds, which is unknown while a backlog drains."""
         self._from = math.inf
-        self._until = math.inf
+        self._timed_from = math.inf
 
-    def measure_between(self, begin: float, end: float) -> None:
+    def measure_between(self, begin: float, end: float, *, timed_from: float = math.inf) -> None:
+        """Latencies count for the messages that are scheduled from `begin` or `timed_from`, whichever is first."""
         self._from = begin
-        self._until = end
+        self._timed_from = min(begin, timed_from)
+        self.until = end
 
     def take_tally(self) -> Tally:
         """Return the figures since the last call."""
         taken, self.tally = self.tally, Tally()
         return taken
 
-    def record(self, flow: Flow, scheduled: float, count: int = 1) -> None:
-        """Count messages that have just been acknowledged or delivered."""
+    def record(self, flow: Flow, scheduled: float, count: int = 1, *, handled_seconds: float = 0.0) -> None:
+        """Count messages that have just been acknowledged, or were delivered `handled_seconds` ago."""
         now = self.clock()
         flow.messages += count
-        if self._from <= now <= self._until:
+        if self._from <= now <= self.until:
             flow.measured_messages += count
             flow.last_at = now
-        if scheduled >= self._from:
-            flow.latency.record(now - scheduled, count)
+        latency = now - handled_seconds - scheduled
+        if scheduled >= self._timed_from:
+            flow.latency.record(latency, count)
         elif scheduled != UNSCHEDULED:
-            flow.warm_up_latency.record(now - scheduled, count)
+            flow.warm_up_latency.record(latency, count)
 
     def record_unsent(self, scheduled: float, count: int, receivers: int) -> None:
         """Count messages that are given up. Their wait so far is their latency, or it would be hidden."""
         self.tally.unsent += count
-        if scheduled < self._from:
+        if scheduled < self._timed_from:
             return
         waited = self.clock() - scheduled
         self.tally.sent.latency.record(waited, count)
@@ -121,7 +128,7 @@ class Meter:
         began, busy_before = self.clock(), _busy_seconds()
         cpu_before = time.process_time()
         due = began + _PROBE_SECONDS
-        while due < self._until:
+        while due < self.until:
             await asyncio.sleep(due - self.clock())
             now, busy = max(self.clock(), due), _busy_seconds()
             if now < self._from:

@@ -1,10 +1,11 @@
 """What the coordinator of a load exchanges with its generators.
 
-A generator speaks only to reply. It answers `Poll` and `Start` with `Progress`, and `Collect` and `Stop`
-with `Outcome`. Once it has failed, it answers with the error.
+A generator speaks only to reply. It answers `Collect` and `Stop` with `Outcome`, and the other requests
+with `Progress`. Once it has failed, it answers with the error.
 """
 
 import asyncio
+import math
 import pickle
 import struct
 from collections.abc import Callable, Mapping, Sequence
@@ -60,7 +61,7 @@ class Share(NamedTuple):
     def fillers(self) -> range:
         workload = self.workload
         first = workload.all_producers + workload.all_consumers
-        needed = min(workload.queues, workload.backlog)
+        needed = 0 if workload.is_catch_up else min(workload.queues, workload.backlog)
         return self._part(range(first, first + needed), range(self.count))
 
     def _sending_generators(self) -> int:
@@ -79,11 +80,31 @@ class Poll(NamedTuple):
     """Asks for the figures since the last `Progress`."""
 
 
+class Measure(NamedTuple):
+    """Sets the measured time, on the coordinator's clock. What is not known yet is infinite."""
+
+    begin: float = math.inf
+    """Paused consumers resume then."""
+    end: float = math.inf
+    """The producers stop then."""
+    timed_from: float = math.inf
+    """Messages that are scheduled from then on have their latency measured, even before `begin`."""
+
+
 class Start(NamedTuple):
-    """Starts the producers and consumers of a generator that is ready."""
+    """Starts the producers of a generator that is ready, or starts them again."""
 
     at: float
     """On the coordinator's clock."""
+    measure: Measure
+
+
+class Pause(NamedTuple):
+    """Pauses the consumers until the measured time begins."""
+
+
+class Fill(NamedTuple):
+    """Stores the backlog at full speed. The generator is ready again once it has stored its part."""
 
 
 class Collect(NamedTuple):
@@ -99,7 +120,7 @@ class Progress(NamedTuple):
 
     tally: Tally
     is_ready: bool
-    """It has connected, and has stored its part of the backlog."""
+    """It has connected, and is not storing a backlog."""
     has_sent: bool
     """Its producers have finished, and each of their messages has a result."""
 

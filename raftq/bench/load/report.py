@@ -18,9 +18,9 @@ class Second(NamedTuple):
     """About one second of a load."""
 
     second: float
-    """Its end, counted from the start of the producers. While filling, from the start of that."""
+    """Its end, counted from the beginning of the first phase."""
     phase: str
-    """"fill", "warm-up", "measure" or "drain"."""
+    """"warm-up", "fill", "measure" or "drain"."""
     seconds: float
     sent: int
     received: int
@@ -57,11 +57,33 @@ def _all_latencies(flow: Flow) -> Histogram:
     return both
 
 
+class BacklogDrain(NamedTuple):
+    """How the consumers fared with a backlog, from the moment at which they resumed."""
+
+    backlog: int
+    """The messages that waited then, once for each subscription."""
+    has_caught_up: bool
+    seconds: float
+    """Until they had caught up with the producers, or were given up on."""
+    received_per_second: float
+    """In those seconds, with the messages that were sent meanwhile."""
+    measured_seconds: float
+    """Those seconds, and the ones that were measured after them."""
+
+    def row(self) -> dict[str, Any]:
+        return {
+            "backlog": self.backlog,
+            "caught_up": self.has_caught_up,
+            "seconds": round(self.seconds, 3),
+            "received_per_second": round(self.received_per_second, 1),
+        }
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """The result of a load.
 
-    Counts cover all messages. Rates and latencies leave out the warm-up and the filling of the backlog.
+    Counts cover all messages. Rates and latencies leave out the warm-up, and rates the building of the backlog too.
     """
 
     workload: Workload
@@ -82,6 +104,8 @@ class Report:
     unsent: int
     sent_per_second: float
     received_per_second: float
+    drain: BacklogDrain | None = None
+    """None without a backlog, or without consumers."""
     acknowledge: Histogram
     receive: Histogram
     strains: tuple[Strain, ...]
@@ -89,6 +113,18 @@ class Report:
     timeline: tuple[Second, ...]
     clock_error_ms: float = 0.0
     """The most by which the clocks of two generators may have differed."""
+
+    @property
+    def measured_seconds(self) -> float:
+        return self.drain.measured_seconds if self.drain else self.workload.seconds
+
+    @property
+    def handling_share(self) -> float:
+        """The part of the measured time that the average consumer spent on handling messages."""
+        workload = self.workload
+        if not workload.handling_time:
+            return 0.0
+        return min(self.received_per_second * workload.handling_time / workload.all_consumers, 1.0)
 
     @property
     def generator_share(self) -> float:
@@ -119,8 +155,10 @@ class Report:
         workload = self.workload
         if not workload.consumers:
             return True
+        if self.drain and not self.drain.has_caught_up:
+            return False
         each_subscription = self.received_per_second / workload.subscriptions
-        on_the_way = _ON_THE_WAY_SECONDS + workload.hold_seconds
+        on_the_way = _ON_THE_WAY_SECONDS + workload.transit_seconds
         has_rate = self._reaches(each_subscription, self.sent_per_second, on_the_way)
         return has_rate and self.unreceived <= workload.backlog * workload.subscriptions
 
@@ -132,7 +170,7 @@ class Report:
         return is_complete and self.producers_kept_up and self.consumers_kept_up
 
     def _reaches(self, rate: float, wanted: float, on_the_way_seconds: float) -> bool:
-        seconds = self.workload.seconds
+        seconds = self.measured_seconds
         allowed = wanted * (_SHORTFALL_SHARE * seconds + on_the_way_seconds) + self.workload.batch
         return (wanted - rate) * seconds <= allowed
 
@@ -153,7 +191,12 @@ class Report:
             "failure": self.failure,
             "sent_per_second": round(self.sent_per_second, 1),
             "received_per_second": round(self.received_per_second, 1),
+            "measured_seconds": round(self.measured_seconds, 3),
+            "backlog_drain": self.drain.row() if self.drain else None,
             "kept_up": self.kept_up,
+            "handling_share": round(self.handling_share, 2),
+            "consumers_rate_max": self.workload.consumers_rate_max,
+            "hottest_key_rate_max": self.workload.hottest_key_rate_max,
             "generators": len(self.strains),
             "generator_was_limit": self.is_generator_limit,
             "generator_share": round(self.generator_share, 2),

@@ -1,4 +1,10 @@
-"""Coordinates a load: starts its generators, polls them until every message has arrived, and merges their figures."""
+"""Coordinates a load: starts its generators, polls them until every message has arrived, and merges their figures.
+
+    without a backlog   warm-up, measure, drain
+    with one            warm-up, fill, measure (until the consumers have caught up, at least), drain
+
+The last phase only collects what is still on its way, so that every message is accounted for.
+"""
 
 import asyncio
 import math
@@ -11,18 +17,34 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from raftq.bench.load.ledger import Ledger
-from raftq.bench.load.meter import Tally
+from raftq.bench.load.meter import TIMER_SECONDS, Tally
 from raftq.bench.load.processes import local_processes
-from raftq.bench.load.protocol import Channel, Collect, Launcher, Outcome, Poll, Progress, Share, Start, Stop, Target
+from raftq.bench.load.protocol import (
+    Channel,
+    Collect,
+    Fill,
+    Launcher,
+    Measure,
+    Outcome,
+    Pause,
+    Poll,
+    Progress,
+    Share,
+    Start,
+    Stop,
+    Target,
+)
 from raftq.bench.load.queues import count_messages, own_queues
-from raftq.bench.load.report import Report, Second, second_of
+from raftq.bench.load.report import BacklogDrain, Report, Second, second_of
 from raftq.bench.load.workload import Workload
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError, Timeout
 
 _POLLS_PER_SECOND: Final = 5
 _START_SECONDS: Final = 0.2
-"""Time for `Start` to reach every generator."""
+"""Time for a request to reach every generator."""
+_CAUGHT_UP_SECONDS: Final = 0.25
+"""Consumers have caught up when no more is left than the producers send in this time."""
 _QUIET_SECONDS: Final = 2.0
 """After this long without a delivery, the queues are asked whether they hold the missing messages."""
 _REPLY_SECONDS: Final = 60.0
@@ -68,8 +90,11 @@ class _Timeline:
         self._workload = workload
         self._on_second = on_second
         self._current = Tally()
-        self._origin = self._began = time.monotonic()
-        self._is_filling = True
+        self._origin: float | None = None
+        """The beginning of the first phase."""
+        self._aligned_to = self._began = time.monotonic()
+        self._phases: list[tuple[float, str]] = []
+        """Each with its beginning, in that order."""
 
     @property
     def backlog(self) -> int:
@@ -80,36 +105,37 @@ class _Timeline:
         self.total.add(tally)
         self._current.add(tally)
 
-    def start(self, at: float) -> None:
+    def begin(self, phase: str, at: float) -> None:
+        """Cut the current second short, and count full seconds from `at`."""
         self.end_second()
-        self._origin = self._began = at
-        self._is_filling = False
+        self._aligned_to = self._began = at
+        if self._origin is None:
+            self._origin = at
+        self.announce(phase, at)
+
+    def announce(self, phase: str, at: float) -> None:
+        """The seconds that begin from `at` on belong to this phase."""
+        self._phases.append((at, phase))
 
     async def until_next_poll(self) -> None:
         """End the current second if it is over, and then wait. A poll falls on each full second."""
-        elapsed = time.monotonic() - self._origin
-        if math.floor(elapsed) > math.floor(self._began - self._origin):
-            self.end_second(even_if_idle=not self._is_filling)
-        due = self._origin + (math.floor(elapsed * _POLLS_PER_SECOND) + 1) / _POLLS_PER_SECOND
-        await asyncio.sleep(due - time.monotonic() + 0.001)  # A timer may fire that much early.
+        elapsed = time.monotonic() - self._aligned_to
+        if math.floor(elapsed) > math.floor(self._began - self._aligned_to):
+            self.end_second(even_if_idle=True)
+        due = self._aligned_to + (math.floor(elapsed * _POLLS_PER_SECOND) + 1) / _POLLS_PER_SECOND
+        await asyncio.sleep(due - time.monotonic() + TIMER_SECONDS)  # A timer may fire that much early.
 
     def end_second(self, *, even_if_idle: bool = False) -> None:
         now, tally = time.monotonic(), self._current
-        if even_if_idle or tally.sent.messages or tally.received.messages or tally.failed:
+        is_shown = even_if_idle or tally.sent.messages or tally.received.messages or tally.failed
+        if is_shown and self._origin is not None:
+            phase = next(phase for at, phase in reversed(self._phases) if at <= self._began)
             second = second_of(
-                tally, second=now - self._origin, phase=self._phase(), seconds=now - self._began, backlog=self.backlog
+                tally, second=now - self._origin, phase=phase, seconds=now - self._began, backlog=self.backlog
             )
             self.seconds.append(second)
             self._on_second(second)
         self._began, self._current = now, Tally()
-
-    def _phase(self) -> str:
-        workload, elapsed = self._workload, self._began - self._origin
-        if self._is_filling:
-            return "fill"
-        if elapsed < workload.warm_up:
-            return "warm-up"
-        return "measure" if elapsed < workload.warm_up + workload.seconds else "drain"
 
 
 class _Found(NamedTuple):
@@ -131,18 +157,124 @@ class _Coordinator:
         self._timeline = timeline
 
     async def run(self) -> Report:
-        workload = self._workload
         await self._poll_until(lambda progress: progress.is_ready)
-        start = time.monotonic() + _START_SECONDS
-        self._timeline.start(start)
-        await self._ask(Start(start))
-        end = start + workload.warm_up + workload.seconds if workload.producers else start
-        await self._poll_until(lambda progress: progress.has_sent and time.monotonic() >= end)
-        if workload.consumers:
-            await self._drain()
+        drain = None
+        if self._workload.backlog:
+            drain = await self._run_with_backlog()
+        else:
+            await self._run_steadily()
         outcomes: list[Outcome] = await self._ask(Stop())
         self._timeline.end_second()
-        return await self._report(outcomes, start)
+        return await self._report(outcomes, drain)
+
+    async def _run_steadily(self) -> None:
+        workload, start = self._workload, _soon()
+        begin = start + workload.warm_up
+        end = begin + workload.seconds
+        self._timeline.begin("warm-up", start)
+        self._timeline.announce("measure", begin)
+        self._timeline.announce("drain", end)
+        await self._ask(Start(start, Measure(begin, end)))
+        await self._finish_sending(end)
+
+    async def _run_with_backlog(self) -> BacklogDrain | None:
+        """Return the figures of the backlog's drain, or None without consumers."""
+        workload = self._workload
+        if workload.warm_up:
+            await self._warm_up()
+        await self._ask(Pause())
+        measure = await (self._build_backlog() if workload.is_catch_up else self._store_backlog())
+        drain = await self._measure_drain(measure.begin) if workload.consumers else None
+        if drain is not None and not workload.producers:
+            await self._ask(measure._replace(end=time.monotonic()))
+            if drain.has_caught_up:  # A duplicate may have been counted in place of the last message.
+                await self._drain()
+            return drain
+        seconds = workload.seconds
+        if drain is not None:
+            # The producers must learn of the end before it comes.
+            seconds = max(seconds + (drain.seconds if workload.is_catch_up else 0), _soon() - measure.begin)
+            drain = drain._replace(measured_seconds=seconds)
+        end = measure.begin + seconds
+        self._timeline.announce("drain", end)
+        await self._ask(measure._replace(end=end))
+        await self._finish_sending(end)
+        return drain
+
+    async def _warm_up(self) -> None:
+        start = _soon()
+        end = start + self._workload.warm_up
+        self._timeline.begin("warm-up", start)
+        await self._ask(Start(start, Measure(end=end)))
+        await self._finish_sending(end)
+
+    async def _store_backlog(self) -> Measure:
+        """Store the backlog at full speed, and then start the producers and the measurement."""
+        self._timeline.begin("fill", time.monotonic())
+        await self._ask(Fill())
+        await self._poll_until(lambda progress: progress.is_ready)
+        measure = Measure(begin=_soon())
+        self._timeline.begin("measure", measure.begin)
+        await self._ask(Start(measure.begin, measure))
+        return measure
+
+    async def _build_backlog(self) -> Measure:
+        """Start the producers, and the measurement once they have built the backlog. Raises: RaftqError."""
+        workload, timeline, start = self._workload, self._timeline, _soon()
+        failed_before = timeline.total.failed
+        timeline.begin("fill", start)
+        await self._ask(Start(start, Measure(timed_from=start)))
+        while timeline.backlog < workload.backlog * workload.subscriptions:
+            if timeline.total.failed > failed_before:  # Otherwise a cluster that is down would be awaited forever.
+                raise RaftqError(f"the backlog was not built, because sends failed with {timeline.total.failure}")
+            await timeline.until_next_poll()
+            await self._ask(Poll())
+        measure = Measure(begin=_soon(), timed_from=start)
+        await self._ask(measure)
+        await asyncio.sleep(measure.begin - time.monotonic())
+        await self._ask(Poll())
+        timeline.begin("measure", measure.begin)
+        return measure
+
+    async def _measure_drain(self, begin: float) -> BacklogDrain:
+        """Wait until the consumers have caught up, or the backlog has not shrunk for the length of a timeout."""
+        workload, timeline = self._workload, self._timeline
+        sent, received = timeline.total.sent, timeline.total.received
+        backlog = timeline.backlog + received.measured_messages - sent.measured_messages * workload.subscriptions
+        lowest, lowest_at = backlog, begin
+        has_caught_up = False
+        while not has_caught_up and time.monotonic() < lowest_at + self._timeout + workload.transit_seconds:
+            await timeline.until_next_poll()
+            await self._ask(Poll())
+            left = timeline.backlog - await self._count_removed()
+            now = time.monotonic()
+            if left < lowest:
+                lowest, lowest_at = left, now
+            # What is left may only be the newest of the messages that were sent since the beginning.
+            newest_seconds = _CAUGHT_UP_SECONDS + workload.transit_seconds
+            newest_share = newest_seconds / max(now - begin, newest_seconds)
+            has_caught_up = left <= sent.measured_messages * workload.subscriptions * newest_share
+        has_last_delivery = has_caught_up and received.last_at > begin
+        seconds = (received.last_at if has_last_delivery else time.monotonic()) - begin
+        return BacklogDrain(
+            backlog=backlog,
+            has_caught_up=has_caught_up,
+            seconds=seconds,
+            received_per_second=received.measured_messages / seconds,
+            measured_seconds=seconds,
+        )
+
+    async def _count_removed(self) -> int:
+        """Count the messages that the queues' options have kept from ever being delivered."""
+        if not self._workload.discarding_options:
+            return 0
+        counts = await count_messages(self._client, self._queues)
+        return counts.dead + counts.discarded
+
+    async def _finish_sending(self, end: float) -> None:
+        await self._poll_until(lambda progress: progress.has_sent and time.monotonic() >= end)
+        if self._workload.consumers:
+            await self._drain()
 
     async def _ask(self, request: object) -> list[Any]:
         """Send the request to every generator, and return their replies."""
@@ -168,7 +300,7 @@ class _Coordinator:
         """Wait until every message has arrived, the queues are empty, or the time is up."""
         workload, timeline = self._workload, self._timeline
         delivered_at = time.monotonic()
-        deadline = delivered_at + max(workload.seconds, self._timeout) + workload.hold_seconds
+        deadline = delivered_at + max(workload.seconds, self._timeout) + workload.transit_seconds
         while time.monotonic() < deadline:
             if not timeline.backlog and not self._missing(await self._ask(Collect())):
                 return
@@ -193,16 +325,14 @@ class _Coordinator:
             await asyncio.sleep(_QUIET_SECONDS)
             counts = await count_messages(self._client, self._queues)
         unreceived = min(counts.depth, missing)
-        removed = counts.dead + counts.discarded if self._workload.discarding_options else 0
+        removed = await self._count_removed()
         return _Found(unreceived=unreceived, discarded=min(removed, missing - unreceived))
 
-    async def _report(self, outcomes: Sequence[Outcome], start: float) -> Report:
+    async def _report(self, outcomes: Sequence[Outcome], drain: BacklogDrain | None) -> Report:
         workload, total, ledger = self._workload, self._timeline.total, _merged(outcomes)
         missing = ledger.missing(workload.subscriptions)
         found = await self._find(missing)
-        receiving_seconds = workload.seconds
-        if not workload.producers and total.received.measured_messages == ledger.received > 0:
-            receiving_seconds = total.received.last_at - start  # The backlog ran out.
+        seconds = drain.measured_seconds if drain else workload.seconds
         return Report(
             workload=workload,
             sent=ledger.sent,
@@ -215,13 +345,19 @@ class _Coordinator:
             failed=total.failed,
             failure=total.failure,
             unsent=total.unsent,
-            sent_per_second=total.sent.measured_messages / workload.seconds,
-            received_per_second=total.received.measured_messages / receiving_seconds,
+            sent_per_second=total.sent.measured_messages / seconds,
+            received_per_second=total.received.measured_messages / seconds,
+            drain=drain,
             acknowledge=total.sent.latency,
             receive=total.received.latency,
             strains=tuple(outcome.strain for outcome in outcomes),
             timeline=tuple(self._timeline.seconds),
         )
+
+
+def _soon() -> float:
+    """Return the earliest time of which every generator can be told before it comes."""
+    return time.monotonic() + _START_SECONDS
 
 
 def _merged(outcomes: Sequence[Outcome]) -> Ledger:

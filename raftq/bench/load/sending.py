@@ -2,22 +2,24 @@
 
 import asyncio
 import math
-import random
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from raftq.base.limits import MIB
 from raftq.bench.load.bodies import UNSCHEDULED, Bodies
-from raftq.bench.load.meter import Meter
+from raftq.bench.load.keys import choose_key
+from raftq.bench.load.meter import TIMER_SECONDS, Meter
 from raftq.bench.load.workload import Workload
 from raftq.client.producing.producer import BUFFER_BYTES, Producer
 from raftq.errors import RaftqError, StorageFull
 
 _GRACE_SECONDS: Final = 2.0
 """How long a producer that is behind its schedule may go on after the end."""
-_TIMER_SECONDS: Final = 0.001
-"""The event loop's resolution. A shorter sleep would spin."""
+_SLEEP_SECONDS_MAX: Final = 1.0
+"""A producer that waits for its next message notices the end of the load within this time."""
+_ROUNDING_SECONDS: Final = 1e-7
+"""More than the error of a sum of times, which must not add a message that is due at the very end."""
 _MESSAGES_PER_TURN: Final = 100
 """After this many, the process's other producers and consumers get a turn."""
 _FILL_BATCH: Final = 1_000
@@ -51,41 +53,42 @@ class Sender:
         await self._finish()
 
     async def run(self, start: float) -> None:
-        """Send from `start` until the load ends. Raises: RaftqError if a send can never succeed."""
+        """Send from `start` until the meter's end. Raises: RaftqError if a send can never succeed."""
         workload = self._workload
         await asyncio.sleep(start - self._meter.clock())
         if workload.rate is None:
-            await self._run_unlimited(start + workload.warm_up + workload.seconds)
+            await self._run_unlimited()
         else:
             await self._run_at_rate(start, workload.rate)
         await self._finish()
 
-    async def _run_unlimited(self, end: float) -> None:
+    async def _run_unlimited(self) -> None:
         room = self._window() - self._workload.batch
         while True:
             await self._until_in_flight(room)
             now = self._meter.clock()
-            if now >= end and self._sequence:  # However late it starts, it sends once.
+            if now >= self._meter.until and self._sequence:  # However late it starts, it sends once.
                 return
             await self._send(now)
 
     async def _run_at_rate(self, start: float, rate: float) -> None:
         """The calls of all producers are evenly spaced, and the producers take turns."""
-        workload, clock = self._workload, self._meter.clock
-        duration = workload.warm_up + workload.seconds
+        workload, meter = self._workload, self._meter
         spacing = workload.batch / rate
-        all_calls = math.ceil(round(duration / spacing, 6))
-        calls = range(self._number, all_calls, workload.all_producers)
         room = self._window() - workload.batch
-        for call in calls:
-            scheduled = start + call * spacing
+        call = self._number
+        while (scheduled := start + call * spacing) < meter.until - _ROUNDING_SECONDS:
             await self._until_in_flight(room)
-            while (now := clock()) < scheduled:  # noqa: ASYNC110 - a timer may be early.
-                await asyncio.sleep(max(scheduled - now, _TIMER_SECONDS))
-            if now > start + duration + _GRACE_SECONDS:
-                break
-            await self._send(scheduled)
-        self._count_unsent(calls[self._sequence // workload.batch :], start, spacing)
+            now = meter.clock()
+            if now < scheduled:
+                await asyncio.sleep(min(max(scheduled - now, TIMER_SECONDS), _SLEEP_SECONDS_MAX))
+            elif now > meter.until + _GRACE_SECONDS:
+                all_calls = math.ceil((meter.until - _ROUNDING_SECONDS - start) / spacing)
+                self._count_unsent(range(call, all_calls, workload.all_producers), start, spacing)
+                return
+            else:
+                await self._send(scheduled)
+                call += workload.all_producers
 
     def _count_unsent(self, calls: range, start: float, spacing: float) -> None:
         """There may be billions, so neighbors share the time of the last of them."""
@@ -145,12 +148,10 @@ class Sender:
         return range(self._sequence - count, self._sequence)
 
     def _key(self, sequence: int) -> bytes | None:
-        keys = self._workload.keys
-        if not keys:
+        workload = self._workload
+        if not workload.keys:
             return None
-        if self._workload.key_choice == "random":
-            return b"key-%d" % random.randrange(keys)
-        return b"key-%d" % ((self._number + sequence) % keys)
+        return b"key-%d" % choose_key(workload.key_choice, workload.keys, self._number + sequence)
 
     def _count_call(self, sequences: range, scheduled: float, call: asyncio.Task[object]) -> None:
         self._calls.discard(call)

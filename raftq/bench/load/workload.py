@@ -15,10 +15,12 @@ from raftq.base.limits import (
     MIB,
 )
 from raftq.bench.load.bodies import STAMP_BYTES
+from raftq.bench.load.keys import KEY_CHOICES, hottest_share
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument
 
-KEY_CHOICES: Final = ("round-robin", "random")
+UNLIMITED_RATE: Final = 10_000_000
+"""The rate with which the OpenMessaging Benchmark's workloads ask for as many messages as possible."""
 
 _SECONDS_MAX: Final = 86_400
 RANGES: Final = {
@@ -34,6 +36,7 @@ RANGES: Final = {
     "in_flight": (1, 1_000_000),
     "batch": (1, MAX_BATCH_MESSAGES),
     "prefetch": (0, MAX_RECEIVE_MESSAGES),
+    "handling_time": (0, 3_600),
     "random_share": (0, 1),
     "body_pool": (1, 1_000_000),
     "warm_up": (0, _SECONDS_MAX),
@@ -70,12 +73,19 @@ class Workload:
     keys: int = 0
     key_choice: str = "round-robin"
     backlog: int = 0
-    """Messages that are stored, in all queues together, before the consumers start."""
+    """Messages that are stored in all queues together after the warm-up, while the consumers pause."""
+    is_catch_up: bool = False
+    """Whether the producers build the backlog at their rate, and `seconds` begin after its drain.
+
+    Otherwise it is stored at full speed, and `seconds` begin with the drain.
+    """
     in_flight: int = 1000
     """The most unacknowledged messages of a producer."""
     batch: int = 1
     """Messages in each call of a producer."""
     prefetch: int | None = None
+    handling_time: float = 0.0
+    """Seconds that a consumer spends on each message, one after another."""
     payload: bytes | None = field(default=None, repr=False)
     """Repeated or cut to fill each body, in place of random bytes."""
     random_share: float = 1.0
@@ -92,6 +102,7 @@ class Workload:
         _check_ranges(self)
         _check_clients(self)
         _check_queue_options(self)
+        _check_handling(self)
         _check_room(self)
 
     @property
@@ -141,6 +152,27 @@ class Workload:
         sorting = options.get("reorder_window", 1) if options.get("ordering") == "timestamp" else 0
         return float((options.get("delay") or 0) + sorting)
 
+    @property
+    def transit_seconds(self) -> float:
+        """The least time from a message's acknowledgement until it counts as received."""
+        return self.hold_seconds + self.handling_time
+
+    @property
+    def consumers_rate_max(self) -> float | None:
+        """The most messages per second that the consumers have time for, or None without a handling time."""
+        if not self.handling_time:
+            return None
+        return self.queues * self.consumers / self.handling_time
+
+    @property
+    def hottest_key_rate_max(self) -> float | None:
+        """The rate at which the most frequent key takes all of a consumer's time, if consumers cannot share it."""
+        options = self.create_options()
+        is_serial = options.get("ordering") == "key" or options.get("max_in_flight_per_key") == 1
+        if not (self.handling_time and self.keys and is_serial):
+            return None
+        return self.queues / (hottest_share(self.key_choice, self.keys) * self.handling_time)
+
     def create_options(self) -> dict[str, Any]:
         """Return the arguments of `create_queue`. The limit on a message's size is raised if necessary."""
         options: dict[str, Any] = read_queue_options(self.queue_options)
@@ -160,7 +192,9 @@ def _check_ranges(workload: Workload) -> None:
         if value is not None and not low <= value <= high:
             raise InvalidArgument(f"{_flag(name)} must be {low:,} to {high:,}, not {value!r:.40}")
     if workload.key_choice not in KEY_CHOICES:
-        raise InvalidArgument(f"--key-choice must be {' or '.join(KEY_CHOICES)}")
+        raise InvalidArgument(f"--key-choice must be one of {', '.join(KEY_CHOICES)}")
+    if workload.key_choice == "zipf" and not workload.keys:
+        raise InvalidArgument("--key-choice zipf needs --keys, like --keys 1000")
     if workload.payload == b"":
         raise InvalidArgument("the payload is empty")
 
@@ -170,6 +204,8 @@ def _check_clients(workload: Workload) -> None:
         raise InvalidArgument("--producers 0 needs a --backlog and --consumers that drain it")
     if not workload.producers and (workload.rate is not None or workload.warm_up):
         raise InvalidArgument("--rate and --warm-up need at least one of --producers")
+    if workload.is_catch_up and not (workload.producers and workload.backlog):
+        raise InvalidArgument("a catch-up needs a --backlog and --producers that build it")
     clients = workload.all_producers + workload.all_consumers
     if clients > MAX_SESSIONS:
         raise InvalidArgument(
@@ -196,6 +232,19 @@ def _check_queue_options(workload: Workload) -> None:
         encrypted = " with its encryption" if options.get("encrypted") else ""
         raise InvalidArgument(
             f"--message-size {workload.message_size}{encrypted} exceeds the queue's max_message_bytes, {largest}"
+        )
+
+
+def _check_handling(workload: Workload) -> None:
+    if not workload.handling_time:
+        return
+    if not workload.consumers:
+        raise InvalidArgument("--handling-time needs at least one of --consumers")
+    longest = workload.create_options().get("max_handling_time")
+    if longest and workload.handling_time >= longest:
+        raise InvalidArgument(
+            f"with a --handling-time of {workload.handling_time:g} s, every message would fail; "
+            f"raise the queue's max_handling_time, which is {longest:g} s"
         )
 
 

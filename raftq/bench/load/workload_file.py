@@ -14,12 +14,14 @@ from raftq.base.limits import KIB, MAX_MESSAGE_BYTES, MIB
 from raftq.base.text.parsing import decode_text
 from raftq.bench.extra import library
 from raftq.bench.load.rate_search import TRIAL_SECONDS_MIN, USUAL_TRIALS
-from raftq.bench.load.workload import RANGES, Workload
+from raftq.bench.load.workload import RANGES, UNLIMITED_RATE, Workload
 from raftq.errors import InvalidArgument
 
 _FILE_BYTES_MAX: Final = 64 * KIB
 _GIB: Final = 1_024 * MIB
 _MINUTE_SECONDS: Final = 60
+_RATE_MAX: Final = 2**31 - 1
+"""The highest that the benchmark reads."""
 _KEYS: Final = 10_000
 """The number of keys in that benchmark."""
 _KEY_CHOICES: Final = {"NO_KEY": None, "KEY_ROUND_ROBIN": "round-robin", "RANDOM_NANO": "random"}
@@ -79,8 +81,9 @@ def read_workload(path: Path, given: Mapping[str, Any], *, seeks_rate: bool = Fa
     if "backlog" not in fields:
         fields |= _backlog(file, fields)
     if "rate" not in fields and "producerRate" in file and fields.get("producers") != 0:
-        fields["rate"] = file.number("producerRate", 0, RANGES["rate"][1]) or None
-        seeks_rate = seeks_rate or fields["rate"] is None
+        rate = file.number("producerRate", 0, _RATE_MAX)
+        fields["rate"] = rate if 0 < rate < UNLIMITED_RATE else None
+        seeks_rate = seeks_rate or rate == 0
     for key, name in _MINUTES.items():
         if key in file and name not in fields:
             fields[name] = _seconds(file, key, *RANGES[name], is_for_trial=seeks_rate)
@@ -234,4 +237,7 @@ def _backlog(file: _File, fields: Mapping[str, Any]) -> dict[str, Any]:
     gibibytes = file.number("consumerBacklogSizeGB", 0, largest)
     if gibibytes and "backlogDrainRatio" in file and file.number("backlogDrainRatio", 0, 1) < 1:
         raise file.refusal("backlogDrainRatio", "must be 1, as every message is accounted for")
-    return {"backlog": int(gibibytes * _GIB / counted_bytes)}
+    backlog = int(gibibytes * _GIB / counted_bytes)
+    if backlog and fields.get("producers") != 0:
+        return {"backlog": backlog, "is_catch_up": True}
+    return {"backlog": backlog}

@@ -13,10 +13,11 @@ import typer
 from raftq.base.text.rates import parse_rate
 from raftq.bench.load import charts
 from raftq.bench.load.find_rate import FoundRate, RateGoal, find_rate
+from raftq.bench.load.keys import KEY_CHOICES
 from raftq.bench.load.protocol import Target
 from raftq.bench.load.rate_search import TRIAL_SECONDS_MIN
 from raftq.bench.load.report import Report
-from raftq.bench.load.workload import KEY_CHOICES, Workload
+from raftq.bench.load.workload import UNLIMITED_RATE, Workload
 from raftq.bench.load.workload_file import read_workload
 from raftq.cli.bench import load_output, rate_output
 from raftq.cli.bench.load_generators import Master, load_runner
@@ -49,7 +50,7 @@ _WORKLOAD_FLAGS: Final = {
     "message_size": _option(int, "Bytes in each body, at least 16. Default: 1KiB.", **SIZE),
     "rate": _option(
         str,
-        "Messages per second of all producers together, or like 600/m. Default: as many as possible.",
+        "Messages per second of all producers together, or like 600/m. Default, or 10000000: as many as possible.",
         metavar="RATE",
     ),
     "producers": _option(int, "Producers for each queue. Default: 1."),
@@ -58,16 +59,27 @@ _WORKLOAD_FLAGS: Final = {
     "partitions": _option(int, "Partitions of each queue. Default: 1."),
     "subscriptions": _option(int, "Subscriptions of each queue. Default: 1."),
     "keys": _option(int, "Give the messages this many different keys. Default: none."),
-    "key_choice": _option(str, "How keys are chosen. Default: round-robin.", **choice(KEY_CHOICES)),
-    "backlog": _option(int, "Messages to store before the consumers start."),
+    "key_choice": _option(
+        str,
+        "How keys are chosen. With zipf, the nth key is 1/n as frequent as the first. Default: round-robin.",
+        **choice(KEY_CHOICES),
+    ),
+    "backlog": _option(
+        int, "Messages to store after the warm-up, while the consumers pause. Their whole drain is measured."
+    ),
     "in_flight": _option(int, "Most unacknowledged messages of a producer. 1 waits for each. Default: 1000."),
     "batch": _option(int, "Messages in each call of a producer. Default: 1."),
     "prefetch": _option(int, "Most unacknowledged messages of a consumer. Default: automatic."),
+    "handling_time": _option(
+        float, "How long a consumer spends on each message, one at a time, like 20ms. Default: 0.", **DURATION
+    ),
     "random_share": _option(
         float, "The part of each body that is random; the rest is zeros. Default: 1.", metavar="SHARE"
     ),
     "warm_up": _option(float, "Run the load this long before measuring.", **DURATION),
-    "seconds": _option(float, "How long to measure. Default: 10 seconds.", **DURATION),
+    "seconds": _option(
+        float, "How long to measure, unless a backlog's drain decides that. Default: 10 seconds.", **DURATION
+    ),
 }
 _QUEUE_FLAGS: Final = {
     name: flag
@@ -130,6 +142,7 @@ def load(
         raftq bench load --message-size 1KiB --rate 20000 --producers 50 --consumers 10 --partitions 6 --seconds 60
         raftq bench load --url raftq://10.0.0.1:7400 --rate 5000 --keys 1000 --ordering key --json
         raftq bench load --backlog 1000000 --producers 0 --consumers 4 --plots charts
+        raftq bench load --rate 200 --consumers 8 --handling-time 20ms --ordering key --keys 1000 --key-choice zipf
         raftq bench load --find-rate --p99 20ms --producers 50 --consumers 10 --partitions 6
         raftq bench load --workload workload.yaml --rate 5000 --seconds 60
         raftq bench load --url raftq://10.0.0.1:7400 --producers 200 --master spark://10.0.0.9:7077
@@ -176,7 +189,8 @@ def _plan(
     """Return the workload, and the goal if its rate is to be found. Raises: InvalidArgument."""
     fields = {name: options[name] for name in _WORKLOAD_FLAGS if options[name] is not None}
     if "rate" in fields:
-        fields["rate"] = float(parse_rate(fields["rate"], "--rate"))
+        rate = float(parse_rate(fields["rate"], "--rate"))
+        fields["rate"] = None if rate == UNLIMITED_RATE else rate
     fields["queue_options"] = queue_options.given({name: options[name] for name in _QUEUE_FLAGS})
     if file is not None:
         fields, seeks_rate = read_workload(file, fields, seeks_rate=seeks_rate)

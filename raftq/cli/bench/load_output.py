@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from raftq.base.text.plurals import counted
 from raftq.bench.histogram import PERCENTILES, Histogram
-from raftq.bench.load.report import Report, Second
+from raftq.bench.load.report import BacklogDrain, Report, Second
 from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.client.transport.url import parse_url
 from raftq.errors import RaftqError
@@ -114,6 +114,25 @@ def _latency_line(name: str, histogram: Histogram) -> str:
     return _LATENCY_LINE.format(name, *values)
 
 
+def _drain_line(drain: BacklogDrain) -> str:
+    backlog = f"The backlog of {counted(drain.backlog, 'message', grouped=True)}"
+    speed = f"{drain.received_per_second:,.0f} received per second"
+    if drain.has_caught_up:
+        return f"{backlog} was drained in {drain.seconds:,.1f} s, at {speed}."
+    return f"{backlog} was not drained: it stopped shrinking, and was given up after {drain.seconds:,.1f} s at {speed}."
+
+
+def _handling_lines(report: Report) -> Iterator[str]:
+    consumers_max, key_max = report.workload.consumers_rate_max, report.workload.hottest_key_rate_max
+    if consumers_max is not None:
+        yield (
+            f"The consumers were busy {report.handling_share:.0%} of the time. "
+            f"They have time for a rate of {consumers_max:,.1f} per second."
+        )
+    if key_max is not None:
+        yield f"The hottest key allows a rate of {key_max:,.1f} per second, however many consumers there are."
+
+
 def _conclusions(report: Report) -> Iterator[str]:
     workload = report.workload
     if report.kept_up and workload.rate is not None:
@@ -132,6 +151,9 @@ def _conclusions(report: Report) -> Iterator[str]:
         yield f"Failed sends: {report.failed:,}. The first failed with {report.failure}"
     if not report.consumers_kept_up and workload.producers:
         yield "The consumers fell behind the producers."
+    if report.drain:
+        yield _drain_line(report.drain)
+    yield from _handling_lines(report)
     if report.unreceived:
         yield f"Still in the queues at the end, and not lost: {report.unreceived:,}."
     if report.discarded:
