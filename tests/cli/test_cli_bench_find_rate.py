@@ -144,6 +144,12 @@ def test_a_search_names_the_handling_time_only_if_that_explains_its_rate(run, mo
     assert json.loads(result.stdout)["limited_by"] == kind
 
 
+def test_no_rate_holds_above_what_the_handling_time_allows(run, modelled):
+    modelled(lambda rate: {"received_per_second": min(rate, 100)})
+    result = run("bench", "load", "--find-rate", "--rate", "101", "--handling-time", "10ms", "--json")
+    assert 90 <= json.loads(result.stdout)["rate"] <= 100
+
+
 def test_the_option_of_ten_million_is_no_rate(run, modelled):
     modelled(lambda rate: {"unsent": 1} if rate > 5_000 else {})
     result = run("bench", "load", "--find-rate", "--rate", "10000000", "--json")

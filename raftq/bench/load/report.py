@@ -157,6 +157,10 @@ class Report:
             return True
         if self.drain and not self.drain.has_caught_up:
             return False
+        # In a short run, the allowance below would pass a rate that no long one could hold.
+        ceilings = workload.consumers_rate_max, workload.hottest_key_rate_max
+        if any(ceiling is not None and (workload.rate or 0) > ceiling for ceiling in ceilings):
+            return False
         each_subscription = self.received_per_second / workload.subscriptions
         on_the_way = _ON_THE_WAY_SECONDS + workload.transit_seconds
         has_rate = self._reaches(each_subscription, self.sent_per_second, on_the_way)
