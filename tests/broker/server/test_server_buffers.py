@@ -12,9 +12,9 @@ from raftq.base.wire import cbor, reading, requests
 from raftq.base.wire.connection import GOODBYE
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.server import read_buffer_memory
-from raftq.broker.server.admin import group_operations
 from raftq.broker.server.buffers.responses import ResponseRecipient
-from raftq.broker.server.dead_letters.read import dead_letter_reply
+from raftq.broker.server.dead_letters import read as letter_reading
+from raftq.broker.server.replicas.batches import batch_at
 from raftq.errors import Busy, InvalidArgument
 from raftq.sim.environment.slow_link import SimSlowLink
 
@@ -476,9 +476,9 @@ def test_a_forwarded_read_reserves_no_more_than_a_link_carries_at_once():
 def test_a_page_of_dead_letters_is_not_read_from_every_partition(monkeypatch):
     read_from = set()
 
-    def noted(group, queue, partition, letter):
+    def noted(group, queue, partition, offset):
         read_from.add(partition)
-        return dead_letter_reply(group, queue, partition, letter)
+        return batch_at(group, queue, partition, offset)
 
     async def scenario(client):
         await client.nack(await client.receive("jobs", max_messages=40))
@@ -487,13 +487,35 @@ def test_a_page_of_dead_letters_is_not_read_from_every_partition(monkeypatch):
         letters = await client.dead_letters("jobs", limit=40)
         assert [each.partition for each in letters] == list(range(40))
 
-    monkeypatch.setattr(group_operations, "dead_letter_reply", noted)
+    monkeypatch.setattr(letter_reading, "batch_at", noted)
     with ServerCluster("n1", groups=1) as world:
         admin = world.connect()
         queue = admin.create("jobs", partitions=40, delivery_limit=1)
         for partition in range(40):
             admin.publish(queue, [b"bad"], partition=partition)
         world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("compression", [None, "zstd"])
+def test_dead_letters_of_one_batch_share_its_read(monkeypatch, compression):
+    bodies, reads = [b"%d" % number * 50 for number in range(500)], []
+
+    def noted(*arguments):
+        reads.append(found := batch_at(*arguments))
+        return found
+
+    async def scenario(client):
+        await client.create_queue("jobs", partitions=1, compression=compression)
+        await client.send_many("jobs", bodies, keys=bodies)
+        await client.nack(await client.receive("jobs", max_messages=500), reject=True)
+        assert [(each.body, each.key) for each in await client.dead_letters("jobs")] == list(
+            zip(bodies, bodies, strict=True)
+        )
+
+    monkeypatch.setattr(letter_reading, "batch_at", noted)
+    with ServerCluster("n1", groups=1) as world:
+        world.carry_out(scenario)
+    assert len(reads) == len({each.base_offset for each in reads}) < 5
 
 
 # --- Neighbors ----------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.repeats import is_repeat
 from raftq.broker.queue.replies import Purged, Redriven, Swept
 from raftq.broker.server.admin.all_readers import apply_with_marker, concerns_markers, cursor_command, reading_all
-from raftq.broker.server.dead_letters.read import dead_letter_reply
+from raftq.broker.server.dead_letters.read import LetterReader
 from raftq.broker.server.handlers.read import offset_at
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.locks import KeyedLocks
@@ -130,11 +130,13 @@ async def _group_letters(call: ServerCall, fields: ops.GetLetters) -> ops.Letter
     scanned = machine.dead_letters(queue, partition, name, after_offset=fields["after"], limit=limit)
     chosen = [each for each in scanned if fields["reason"] in ("", each.reason)]
     letters: list[ops.Letter] = []
+    reader = LetterReader(call.group, queue, partition)
     size = 0
     for letter in chosen:
-        found = dead_letter_reply(call.group, queue, partition, letter)
+        found = reader.reply(letter)
         size += len(found["batch"])
-        if letters and (size > DEAD_PAGE_BYTES or len(letters) == fields["limit"]):
+        is_full = size > DEAD_PAGE_BYTES or len(letters) == fields["limit"] or reader.has_read_enough
+        if letters and is_full:
             return {"letters": letters, "next": letters[-1]["offset"]}
         letters.append(found)
     return {"letters": letters, "next": scanned[-1].offset if len(scanned) == limit else None}

@@ -2,26 +2,60 @@
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
-from raftq.base.batch import KEEPS_AGE, Batch, HeaderValue
+from raftq.base.batch import KEEPS_AGE, Batch, HeaderValue, read_header
 from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.limits import MIB
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.state.dead_letters import DeadLetter
-from raftq.broker.server.handlers.delivered_batches import cut_out
 from raftq.broker.server.replicas.batches import batch_at
-from raftq.errors import ProtocolError
+from raftq.errors import NotInstalled, ProtocolError
 from raftq.log.host import Group
+from raftq.log.storage.reading import StoredBatch
+
+_PAGE_READ_BYTES: Final = 16 * MIB
 
 
-def dead_letter_reply(group: Group, queue: QueueId, partition: Partition, letter: DeadLetter) -> ops.Letter:
-    """A dead letter as sent to a client, with the batch that holds its message.
+class LetterReader:
+    """Makes one page of a partition's dead letters for a client. Adjacent ones share the read of their batch."""
 
-    Raises: ReplicaDamaged, Corrupted.
-    """
-    offset = Offset(letter.offset)
-    first, data = cut_out(batch_at(group, queue, partition, offset), offset, offset + 1)
-    return {**_fields(partition, letter), "batch": bytes(data), "position": offset - first}
+    def __init__(self, group: Group, queue: QueueId, partition: Partition) -> None:
+        self._group = group
+        self._queue = queue
+        self._partition = partition
+        self._stored: StoredBatch | None = None
+        self._decoded: Batch | None = None
+        """None if the client has to unpack the stored batch."""
+        self._read_bytes = 0
+
+    @property
+    def has_read_enough(self) -> bool:
+        """Whether the page should end. Small dead letters of many large batches would otherwise stall the node."""
+        return self._read_bytes > _PAGE_READ_BYTES
+
+    def reply(self, letter: DeadLetter) -> ops.Letter:
+        """The dead letter with a batch that holds its message. Raises: ReplicaDamaged, Corrupted."""
+        stored = self._read(Offset(letter.offset))
+        data, position = stored.data, letter.offset - stored.base_offset
+        if self._decoded is not None:
+            alone = self._decoded.cut(position, position + 1)
+            if len(alone) < len(data):  # One message can be larger than its compressed batch.
+                data, position = alone, 0
+        return {**_fields(self._partition, letter), "batch": bytes(data), "position": position}
+
+    def _read(self, offset: Offset) -> StoredBatch:
+        stored = self._stored
+        if stored is not None and 0 <= offset - stored.base_offset < stored.count:
+            return stored
+        self._stored = stored = batch_at(self._group, self._queue, self._partition, offset)
+        self._decoded = None
+        if stored.count > 1:
+            with suppress(NotInstalled, ProtocolError):
+                self._decoded = Batch(memoryview(stored.data), read_header(stored.data))
+        self._read_bytes += len(self._decoded.data if self._decoded else stored.data)
+        return stored
 
 
 def _fields(partition: Partition, letter: DeadLetter) -> ops.LetterFacts:

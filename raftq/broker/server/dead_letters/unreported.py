@@ -22,7 +22,7 @@ from raftq.broker.queue.state.dead_letters import DeadLetters
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.server.dead_letters.forwarder import producer_of
-from raftq.broker.server.dead_letters.read import dead_letter_reply, decoded_headers
+from raftq.broker.server.dead_letters.read import LetterReader, decoded_headers
 from raftq.broker.server.handlers.read import first_readable
 from raftq.broker.server.handlers.withheld import readable_batches
 from raftq.errors import Corrupted, ReplicaDamaged
@@ -43,11 +43,12 @@ class FoundDeaths(NamedTuple):
 def own_deaths(group: Group, partition: Partition, dead: DeadLetters, start: int) -> FoundDeaths:
     """Return a page of the partition's own dead letters. Raises: ReplicaDamaged."""
     letters: list[ops.UnreportedDeath] = []
+    reader = LetterReader(group, partition.queue, partition.number)
     size = 0
     for letter in dead.unreported(start):
-        if len(letters) == ops.DEATHS_MAX or size >= _PAGE_BYTES:
+        if len(letters) == ops.DEATHS_MAX or size >= _PAGE_BYTES or reader.has_read_enough:
             return FoundDeaths(letters, letter.offset)
-        found = dead_letter_reply(group, partition.queue, partition.number, letter)
+        found = reader.reply(letter)
         letters.append({**found, "stored_at": letter.offset})
         size += len(found["batch"])
     return FoundDeaths(letters, OFFSET_MAX if letters else start)
