@@ -28,6 +28,7 @@ Rules:
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from raftq.base.batch import (
     HEADERS,
@@ -97,10 +98,6 @@ _FENCES = (Configure, Drop, Redeliver, Redrive, Subscribe, OpenProducer, Seek, S
 _NO_INDEX = Index(0)
 
 
-_ProposedBatch = tuple[int, int, Offset, Index, int, int]
-"""A producer's batch in flight: the fields of `AssignedBatch`, then its epoch."""
-
-
 class _PartitionTail:
     """The proposals in flight for one partition. Deleted when there are none."""
 
@@ -112,17 +109,36 @@ class _PartitionTail:
         self.unwanted = 0
         """How many of `messages` match no filter. `message_bytes` leaves them out."""
         self.message_bytes = 0
-        self.producers: dict[int, list[_ProposedBatch]] = {}
+        self.producers: dict[int, list[_ProposedPublish]] = {}
         """Each producer's batches in flight, ascending and all of one epoch."""
         self.in_flight = 0
         self.fence = _NO_INDEX
         """Publishes wait for this index; 0 is none."""
 
 
-_ProposedCommand = tuple[Index, _Key, _PartitionTail, int, int, int, int, _ProposedBatch | None]
-"""An unapplied command: index, partition, tail, message count, unwanted messages, bytes, producer id and batch.
-A command of `_FENCES` has no messages.
-"""
+@dataclass(slots=True, eq=False)
+class _ProposedFence:
+    """An unapplied command that defers the publishes to its partition (rule 3)."""
+
+    index: Index
+    key: _Key
+    tail: _PartitionTail
+
+
+@dataclass(slots=True, eq=False)
+class _ProposedPublish:
+    """An unapplied publish, with what it has added to its partition's tail."""
+
+    index: Index
+    key: _Key
+    tail: _PartitionTail
+    batch: Header
+    base_offset: Offset
+    unwanted: int
+    message_bytes: int
+
+    def as_assigned(self) -> AssignedBatch:
+        return AssignedBatch(self.batch.sequence, self.batch.count, self.base_offset, self.index, self.batch.checksum)
 
 
 class QueueAdmission:
@@ -149,7 +165,7 @@ class QueueAdmission:
         self._state = state
         self._queue_names = queue_names
         self._tails: dict[_Key, _PartitionTail] = {}
-        self._in_flight: deque[_ProposedCommand] = deque()
+        self._in_flight: deque[_ProposedFence | _ProposedPublish] = deque()
         self._delivers: deque[tuple[Index, bytes]] = deque()
         """The DELIVER and LEASE headers in flight. They are decoded only by `_check_overflow`."""
         self._activation = _NO_INDEX
@@ -227,30 +243,28 @@ class QueueAdmission:
         if self.expiring:
             self.expiring = {each: at for each, at in self.expiring.items() if at > index}
         queue = self._in_flight
-        while queue and queue[0][0] <= index:
+        while queue and queue[0].index <= index:
             self._forget(queue.popleft())
         self._transactions.applied(index)
         self._conditions.applied(index)
         self._budget.applied(index)
 
-    def _forget(self, command: _ProposedCommand) -> None:
+    def _forget(self, command: _ProposedFence | _ProposedPublish) -> None:
         """Remove an applied or rolled-back command from the overlay."""
-        at, key, tail, messages, unwanted, size, number, batch = command
+        tail = command.tail
         tail.in_flight -= 1
-        if messages:
-            tail.messages -= messages
-            tail.unwanted -= unwanted
-            tail.message_bytes -= size
-        elif tail.fence == at:
-            tail.fence = _NO_INDEX
-        if batch is not None:
-            batches = tail.producers[number]
-            if len(batches) > 1:
-                batches.remove(batch)
-            else:
-                del tail.producers[number]
         if not tail.in_flight:
-            del self._tails[key]
+            del self._tails[command.key]
+        elif isinstance(command, _ProposedPublish):
+            tail.messages -= command.batch.count
+            tail.unwanted -= command.unwanted
+            tail.message_bytes -= command.message_bytes
+            if producer := command.batch.producer:
+                tail.producers[producer].remove(command)
+                if not tail.producers[producer]:
+                    del tail.producers[producer]
+        elif tail.fence == command.index:
+            tail.fence = _NO_INDEX
 
     def _admit_commit(
         self,
@@ -266,7 +280,7 @@ class QueueAdmission:
             verdict = self._conditions.check(decode_conditions(conditions), self._proposed_end)
             if isinstance(verdict, Conflict) and self._in_flight:
                 # This replies once that entry is applied.
-                return DuplicateOf(self._in_flight[-1][0], verdict)
+                return DuplicateOf(self._in_flight[-1].index, verdict)
         if verdict is not None:
             return verdict
         before = len(self._in_flight)
@@ -277,7 +291,8 @@ class QueueAdmission:
             if not isinstance(verdict, Admitted):
                 while len(self._in_flight) > before:
                     taken = self._in_flight.pop()
-                    taken[2].next_offset = Offset(taken[2].next_offset - taken[3])
+                    assert isinstance(taken, _ProposedPublish)
+                    taken.tail.next_offset = taken.base_offset
                     self._forget(taken)
                 if isinstance(verdict, Later) and verdict.index > self._last_in_flight():
                     return QueueFull("a transaction publishes more than there is room for at once")
@@ -333,7 +348,7 @@ class QueueAdmission:
             tail = self._tails[key] = _PartitionTail(partition.next_offset if partition else 0)
         tail.fence = index
         tail.in_flight += 1
-        self._in_flight.append((index, key, tail, 0, 0, 0, 0, None))
+        self._in_flight.append(_ProposedFence(index, key, tail))
 
     def _admit_within_budget(self, body: Buffer, index: Index, gap: int) -> Verdict:
         batch = read_header(body)
@@ -509,7 +524,8 @@ class QueueAdmission:
 
     def _last_in_flight(self) -> Index:
         """The index of the last command in flight that may affect the free space; 0 is none."""
-        return max((each[-1][0] for each in (self._in_flight, self._delivers) if each), default=_NO_INDEX)
+        last_deliver, _ = self._delivers[-1] if self._delivers else (_NO_INDEX, b"")
+        return max(last_deliver, self._in_flight[-1].index if self._in_flight else _NO_INDEX)
 
     def _take(
         self,
@@ -530,16 +546,10 @@ class QueueAdmission:
         tail.unwanted += unwanted
         tail.message_bytes += size
         tail.in_flight += 1
-        number = batch.producer
-        entered: _ProposedBatch | None = None
-        if number:
-            entered = (batch.sequence, count, base_offset, index, batch.checksum, batch.epoch)
-            batches = tail.producers.get(number)
-            if batches is None:
-                tail.producers[number] = [entered]
-            else:
-                batches.append(entered)
-        self._in_flight.append((index, key, tail, count, unwanted, size, number, entered))
+        proposed = _ProposedPublish(index, key, tail, batch, base_offset, unwanted, size)
+        self._in_flight.append(proposed)
+        if producer := batch.producer:
+            tail.producers.setdefault(producer, []).append(proposed)
         return encode_stamp(
             batch.queue, batch.partition, base_offset, count, partition.arrival, has_markers=has_markers
         )
@@ -555,8 +565,8 @@ class QueueAdmission:
         new = len(new_keys)
         if not new or in_flight + new <= room:
             return None
-        if new <= room and self._in_flight[0][0] < index:
-            return Later(self._in_flight[0][0])
+        if new <= room and self._in_flight[0].index < index:
+            return Later(self._in_flight[0].index)
         # A producer sends the other messages again. A transaction, which has no producer, fails whole.
         excess = set(new_keys[max(room, 0) :]) if batch.producer else set()
         return InvalidArgument(
@@ -584,8 +594,8 @@ class QueueAdmission:
         known = partition.producers.get(number)
         in_flight = tail.producers.get(number) if tail else None
         if in_flight is not None:
-            last = in_flight[-1]
-            next_sequence, epoch = last[0] + last[1], last[5]
+            last = in_flight[-1].batch
+            next_sequence, epoch = last.sequence + last.count, last.epoch
         elif known is not None:
             next_sequence, epoch = known.next_sequence, known.epoch
         else:
@@ -595,9 +605,9 @@ class QueueAdmission:
                 return _window_full(batch)
             return None
         original = None
-        for entered in in_flight or ():
-            if entered[0] == sequence:
-                original = AssignedBatch(*entered[:5])
+        for proposed in in_flight or ():
+            if proposed.batch.sequence == sequence:
+                original = proposed.as_assigned()
         is_in_flight = original is not None
         if original is None and known is not None:
             original = known.find(sequence)

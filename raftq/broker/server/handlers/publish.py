@@ -6,6 +6,7 @@ offset. `acks` decides only when the response is sent. Below a quorum, the respo
 """
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -40,8 +41,21 @@ _COPY_BELOW_BYTES = 16 * 1024
 """Smaller batches are copied: kept as slices they would pin the receive chunk."""
 
 
+@dataclass(slots=True)
+class _AcceptedPublish:
+    """A verified batch on its way to the log of a group that this node leads."""
+
+    request: Request
+    group: Group
+    header: batch.Header
+    stamp: bytes
+    body: Buffer
+    acks: int
+    deadline: Micros
+
+
 class PublishHandler:
-    """Handles PUBLISH."""
+    """Takes a publish through its steps: it is verified, paced, admitted, proposed and responded to."""
 
     def __init__(
         self,
@@ -91,46 +105,47 @@ class PublishHandler:
         acks = publish.acks
         if acks == requests.ACKS_QUEUE:
             acks = requests.ACKS_NAMES.index(self._context.metadata.acks(header.queue))
-
-        def published(reply: object, position: LogPosition) -> None:
-            known = Published(requests.NO_OFFSET, header.count, duplicate=False)
-            if acks == requests.ACKS_QUORUM:
-                assert isinstance(reply, Published)
-                known = reply
-            if not known.duplicate:
-                self._stats.published(header.queue, header.partition, header.count, header.payload_bytes)
-            answer = requests.Published(
-                group_id, header.partition, known.base_offset, header.count, acks, known.duplicate,
-                position.term, position.index, position.chain,
-                tuple((at, Offset(first)) for at, first in known.repeated),
-            )  # fmt: skip
-            request.answer(FrameKind.PUBLISHED, *requests.encode_published(answer))
-
-        respond, arrived = answer_with(request, published), self._context.now()
-        paced = (header.queue, header.partition, len(body))
-
-        def done(reply: object, position: LogPosition | None) -> None:
-            self._pacer.finished(*paced)
-            respond(reply, position)
-
-        deadline = arrived + publish.timeout_ms * 1_000 if publish.timeout_ms else NEVER
-
-        def propose(refusal: Busy | None) -> None:
-            if refusal is not None:
-                done(refusal, None)
-                return
-            timeout = None
-            if publish.timeout_ms:
-                # An entry that is appended just before the deadline would get its response too late.
-                left = deadline - self._context.now()
-                timeout = Micros(left - min(group.window.commit_micros, left // 2))
-            group.propose(stamp, body, done, timeout=timeout, when=_WAITS_FOR[acks])
-
-        def start() -> None:
-            self._admission.submit(group, propose, sender=header.producer, size=len(body), deadline=deadline)
-
+        arrived, timeout = self._context.now(), publish.timeout_ms * 1_000
+        deadline = Micros(arrived + timeout) if timeout else NEVER
+        accepted = _AcceptedPublish(request, group, header, stamp, body, acks, deadline)
         spacing = self._spacing(header, request.user_id) if request.user_id else 0
-        self._pacer.submit(PacedPublish(*paced, arrived, publish.timeout_ms * 1_000, spacing, start))
+        start = partial(self._await_admission, accepted)
+        self._pacer.submit(PacedPublish(header.queue, header.partition, len(body), arrived, timeout, spacing, start))
+
+    def _await_admission(self, publish: _AcceptedPublish) -> None:
+        propose, sender = partial(self._propose, publish), publish.header.producer
+        self._admission.submit(publish.group, propose, sender=sender, size=len(publish.body), deadline=publish.deadline)
+
+    def _propose(self, publish: _AcceptedPublish, refusal: Busy | None) -> None:
+        group, done = publish.group, partial(self._finish, publish)
+        if refusal is not None:
+            done(refusal, None)
+            return
+        timeout = None
+        if publish.deadline != NEVER:
+            # An entry that is appended just before the deadline would get its response too late.
+            left = publish.deadline - self._context.now()
+            timeout = Micros(left - min(group.window.commit_micros, left // 2))
+        group.propose(publish.stamp, publish.body, done, timeout=timeout, when=_WAITS_FOR[publish.acks])
+
+    def _finish(self, publish: _AcceptedPublish, reply: object, position: LogPosition | None) -> None:
+        self._pacer.finished(publish.header.queue, publish.header.partition, len(publish.body))
+        answer_with(publish.request, partial(self._respond, publish))(reply, position)
+
+    def _respond(self, publish: _AcceptedPublish, reply: object, position: LogPosition) -> None:
+        header = publish.header
+        known = Published(requests.NO_OFFSET, header.count, duplicate=False)
+        if publish.acks == requests.ACKS_QUORUM:
+            assert isinstance(reply, Published)
+            known = reply
+        if not known.duplicate:
+            self._stats.published(header.queue, header.partition, header.count, header.payload_bytes)
+        answer = requests.Published(
+            publish.group.group, header.partition, known.base_offset, header.count, publish.acks, known.duplicate,
+            position.term, position.index, position.chain,
+            tuple((at, Offset(first)) for at, first in known.repeated),
+        )  # fmt: skip
+        publish.request.answer(FrameKind.PUBLISHED, *requests.encode_published(answer))
 
     def _spacing(self, header: batch.Header, user_id: int) -> int:
         """The pause after this batch that spends this node's share of a rate quota evenly; 0 without one."""
