@@ -22,7 +22,7 @@ from raftq.client.blocking.bridge import Bridge
 from raftq.client.client import BaseClient
 from raftq.client.producing.direct import DirectProducer, OneMessage
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.client.producing.receipts import Receipt, receipt_of
+from raftq.client.producing.receipts import Receipt, receipt_in
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound
 
 RUN_MIN: Final = 4
@@ -107,7 +107,9 @@ def _finish(lent: _BorrowedProducer, batch: OutgoingBatch) -> Receipt | None:
         if not batch.is_done:
             problem = "the client was closed during the call"
             raise ConnectionFailed(problem, outcome="unknown") from None
-    batch, _ = batch.locate(0)
-    if isinstance(batch.error, QueueNotFound) and batch.error.outcome == "not_applied":
+    try:
+        return receipt_in(batch, 0)
+    except QueueNotFound as error:
+        if error.outcome != "not_applied":
+            raise
         return None  # An ordinary send looks for a new queue of this name, or uses the fallback.
-    return receipt_of(batch.result(), 0, batch.sent)

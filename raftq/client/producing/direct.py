@@ -2,18 +2,20 @@
 
 It uses a connection borrowed from the event loop (`transport/borrowed_connection.py`), and continues the
 sequence numbers of the producer's send queue. Only an acknowledgement by a quorum ends a send here. In any
-other case the send queue takes the batch over, as if it had sent that batch itself.
+other case the send queue takes the batch over, as if it had sent that batch itself. So the batch is made, numbered,
+encoded and checked by the producer's own code. This module leaves out the steps that change the producer's state.
 """
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import Headers
 from raftq.base.ids import Partition
 from raftq.base.wire import requests
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.options import MessageOptions
-from raftq.client.ports import SECOND_US
+from raftq.client.options import MessageOptions, SharedOptions
 from raftq.client.producing.encoding import envelope_of
 from raftq.client.producing.lifetimes import warn_if_one_never_due
 from raftq.client.producing.outgoing import OutgoingBatch, sent_batch
@@ -42,7 +44,12 @@ class DirectProducer:
     """Sends to a queue with one partition, for as long as the connection is borrowed. `send` is thread-safe."""
 
     def __init__(
-        self, router: Router, times: HybridClock, queue: QueueInfo, send_queue: LentSendQueue, seconds: float
+        self,
+        router: Router,
+        times: HybridClock,
+        queue: QueueInfo,
+        send_queue: LentSendQueue,
+        new_batch: Callable[[SharedOptions], OutgoingBatch],
     ) -> None:
         self._router = router
         self._clock = router.outside.clock
@@ -50,7 +57,7 @@ class DirectProducer:
         self._queue = queue
         self._send_queue = send_queue
         self._borrowed = send_queue.borrowed
-        self._seconds_us = int(seconds * SECOND_US)
+        self._new_batch = new_batch
         self._body_bytes_max = min(queue.max_message_bytes, BATCH_BYTES_MAX)
 
     @property
@@ -68,15 +75,14 @@ class DirectProducer:
         batch = self._batch_of(message)
         if batch is None:
             return None
-        number = self._borrowed.answered
-        batch.producer = self._send_queue.producer
-        batch.epoch = self._send_queue.epoch
-        batch.sequence = self._send_queue.first_sequence + number
+        lent, answered = self._send_queue, self._borrowed.answered
+        batch.number(lent.producer, lent.epoch, lent.first_sequence + answered)
         data = batch.encode(self._queue.id, _ONLY_PARTITION)
         if len(data) > BATCH_BYTES_MAX:
             return None
+        batch.sent_us = self._clock.monotonic()
         parts = publish_parts(batch, batch.sent_us)
-        published = self._borrowed.exchange(number, batch, parts, self._acknowledgement)
+        published = self._borrowed.exchange(answered, batch, parts, partial(self._acknowledgement, batch))
         if published is None:
             return batch
         return receipt_of(published, 0, sent_batch(self._router.cluster, data, published))
@@ -89,23 +95,20 @@ class DirectProducer:
         time = self._times.now_if_steady()  # None unless the wall clock alone gives the time.
         if time is None:
             return None
-        if options:
-            warn_if_one_never_due(self._queue, envelope, self._clock)
-        now = self._clock.monotonic()
-        batch = OutgoingBatch(until=now + self._seconds_us, shared=envelope.shared)
+        warn_if_one_never_due(self._queue, envelope, self._clock)
+        batch = self._new_batch(envelope.shared)
         batch.add(body, envelope)
-        batch.is_bounded = True  # Progress does not postpone its deadline.
+        batch.note_awaited(0)
         batch.time = time
-        batch.sent_us = now
         return batch
 
-    def _acknowledgement(self, body: memoryview) -> requests.Published | None:
+    def _acknowledgement(self, batch: OutgoingBatch, body: memoryview) -> requests.Published | None:
         try:
-            published = requests.decode_published(body)
+            published = batch.decode_response(body)
         except ProtocolError:
             return None
-        is_final = published.acks == requests.ACKS_QUORUM and published.count == 1
-        return published if is_final and published.group == self._send_queue.group else None
+        is_final = published.acks == requests.ACKS_QUORUM and published.group == self._send_queue.group
+        return published if is_final else None
 
     async def finish(self, batch: OutgoingBatch) -> bool:
         """Take the connection back, on the event loop, and wait for the batch. Return False if it was not sent."""

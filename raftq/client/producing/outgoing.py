@@ -13,11 +13,11 @@ from raftq.base.ids import ClusterId, Offset, Partition, ProducerId, QueueId
 from raftq.base.limits import MAX_BATCH_MESSAGES
 from raftq.base.outcomes import own_copy
 from raftq.base.queue_options import FILTERS_KEY, filter_bits
-from raftq.base.wire.requests import Published
+from raftq.base.wire.requests import Published, decode_published
 from raftq.client.options import NOTHING, PLAIN, MessageExtras, SharedOptions
 from raftq.client.producing.encoding import BARE, Envelope, MessageColumns
 from raftq.client.producing.failures import UntoldFailures
-from raftq.errors import RaftqError
+from raftq.errors import ProtocolError, RaftqError
 
 BATCH_BYTES: Final = 256 * 1024
 """The size that only a batch of one message exceeds. Every batch has a fixed cost on each node, but
@@ -237,6 +237,11 @@ class OutgoingBatch:
         self.size = size
         return position
 
+    def note_awaited(self, position: int) -> None:
+        """Record that a call waits for this message. Its timeout then fixes the deadline."""
+        self.awaited.append(position)
+        self.is_bounded = True
+
     def _add_extras(self, position: int, extras: MessageExtras) -> None:
         if self.times is None:
             # Allocate all extra columns together: one of them already rules out the fast path.
@@ -295,6 +300,12 @@ class OutgoingBatch:
         part, within = self._locations[position]
         return part.locate(within)
 
+    def number(self, producer: ProducerId, epoch: int, next_sequence: int) -> None:
+        """Make this the producer's next batch."""
+        self.producer = producer
+        self.epoch = epoch
+        self.sequence = next_sequence + self.gap  # A writer may skip numbers on purpose.
+
     def encode(self, queue: QueueId, partition: Partition, compression: str = "none") -> bytes:
         """Encode the batch with its current sequence number, and keep the bytes in `data` for
         retries.
@@ -346,6 +357,13 @@ class OutgoingBatch:
             if column and column[0]:
                 return False
         return not self._differing
+
+    def decode_response(self, body: memoryview) -> Published:
+        """Decode the response to this batch. Raises: ProtocolError."""
+        published = decode_published(body)
+        if published.count != len(self.bodies):
+            raise ProtocolError("the response to a batch has the wrong message count")
+        return published
 
     def resolve(self, published: Published, cluster: ClusterId) -> None:
         self.published = published

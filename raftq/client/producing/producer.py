@@ -44,7 +44,7 @@ from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_one_
 from raftq.client.producing.limit_lookups import LimitLookups
 from raftq.client.producing.many import PartitionChoice, collect, divide
 from raftq.client.producing.outgoing import DEFAULT_LIMITS, BatchLimits, OutgoingBatch, full_at
-from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, receipt_of
+from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, receipt_in
 from raftq.client.producing.send_queue import SendQueue
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.routing import Router
@@ -293,7 +293,7 @@ class Producer:
         send_queue = self._send_queues[0].lend(self._count_adopted)
         if send_queue is None:
             return None
-        return DirectProducer(self._router, self._times, info, send_queue, self._seconds)
+        return DirectProducer(self._router, self._times, info, send_queue, self._batch)
 
     # --- Sending -----------------------------------------------------------------------------
 
@@ -330,8 +330,7 @@ class Producer:
         added = self._offer(body, envelope, is_awaited=True)
         batch, position = added if isinstance(added, tuple) else await added
         await batch.wait(self._loop)
-        batch, position = batch.locate(position)
-        return receipt_of(batch.result(), position, batch.sent)
+        return receipt_in(batch, position)
 
     async def submit(
         self,
@@ -519,8 +518,7 @@ class Producer:
             self._seal(send_queue)
         self._buffered += len(body) + envelope.size
         if is_awaited:
-            batch.awaited.append(position)
-            batch.is_bounded = True  # Progress does not postpone its deadline.
+            batch.note_awaited(position)
         full = batch.full
         if batch.size >= full.size or position + 1 >= full.messages:
             self._seal(send_queue)
@@ -564,7 +562,8 @@ class Producer:
             batches.append(batch)
         return batches, positions or None
 
-    def _batch(self, shared: SharedOptions, full: BatchLimits) -> OutgoingBatch:
+    def _batch(self, shared: SharedOptions, full: BatchLimits = DEFAULT_LIMITS) -> OutgoingBatch:
+        """Return an empty batch. It must change nothing, because a direct send calls it on another thread."""
         until = self._clock.monotonic() + self._seconds_us
         return OutgoingBatch(until=until, shared=shared, full=full)
 

@@ -76,6 +76,12 @@ def receipt_of(published: Published, position: int, sent: SentBatch | None = Non
     return receipt
 
 
+def receipt_in(batch: OutgoingBatch, position: int) -> Receipt:
+    """Return the receipt of a message of a finished batch, which may have been split. Raises: the message's error."""
+    batch, position = batch.locate(position)
+    return receipt_of(batch.result(), position, batch.sent)
+
+
 def receipt_at(partition: int, offset: int, batch: SentBatch | None) -> Receipt:
     """Rebuild as much of a send's receipt as `message_status` and `cancel` need."""
     fields: dict[str, Any] = dict.fromkeys(Receipt._fields)
@@ -113,8 +119,7 @@ class PendingReceipt:
 
     def peek(self) -> Receipt:
         """Internal: as `result`, but an error does not count as told to the program."""
-        batch, position = self._batch.locate(self._position)
-        return receipt_of(batch.result(), position, batch.sent)
+        return receipt_in(self._batch, self._position)
 
     def when_done(self, callback: Callable[[], None]) -> None:
         """Internal: call `callback` on the loop once `done` is true."""

@@ -305,8 +305,7 @@ class SendQueue:
 
     def _number(self, batch: OutgoingBatch) -> bool:
         identity = self._identity
-        batch.producer, batch.epoch = identity.producer, identity.epoch
-        batch.sequence = identity.next_sequence + batch.gap  # A writer may skip numbers on purpose.
+        batch.number(identity.producer, identity.epoch, identity.next_sequence)
         try:
             if batch.refused_keys:
                 check_not_held_back(batch)
@@ -521,9 +520,7 @@ class SendQueue:
             if reply.was_forwarded:
                 self._router.find_leader_later(self._group)
             try:
-                published = requests.decode_published(reply.body)
-                if published.count != len(batch.bodies):
-                    raise ProtocolError("the response to a batch has the wrong message count")
+                published = batch.decode_response(reply.body)
             except ProtocolError as error:
                 self._give_up(batch, error)
             else:
