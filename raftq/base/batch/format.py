@@ -63,7 +63,7 @@ Rule 7. A `due` or `expire` value up to DELAY_MICROS_MAX is relative to when the
 import sys
 from array import array
 from collections.abc import Sequence
-from struct import Struct
+from struct import Struct, calcsize
 from typing import Final, Literal, NamedTuple
 
 from xxhash import xxh3_64_intdigest, xxh3_128_digest
@@ -103,14 +103,13 @@ ALWAYS_REPEATED: Final = b"\xff" * 16
 KEEPS_AGE: Final = DELAY_MICROS_MAX - 1
 """As a batch's ttl: a queue with SQS semantics counts each message's retention from its `due` time."""
 NO_DEDUP: Final = bytes(16)
-HEADER_STRUCT: Final = Struct("<4sBBHIIIIQIIQqqqqqqqqIB3xQ")
+HEADER_STRUCT: Final = Struct("<4s B B H I I I I Q I I Q q q q q q q q q I B 3x Q")
 HEADER_BYTES: Final = HEADER_STRUCT.size
 assert HEADER_BYTES == 128
 CHECKED_BYTES: Final = HEADER_BYTES - 8
 CODEC_AT: Final = 5
 FLAGS_AT: Final = 6
 _LENGTH: Final = Struct("<I")
-_IDENTITY: Final = Struct("<8xI4xI4xQI4xQqq56xQ")
 _COPIED_BYTES: Final = 1_024
 """Up to this size, a copy costs less than a memoryview."""
 
@@ -199,6 +198,20 @@ class Header(NamedTuple):
     key_bytes: int
     priority: int
     checksum: int
+
+
+def header_struct(*names: str) -> Struct:
+    """A struct that unpacks only these fields of `Header`, without checks. Name them in the header's order."""
+    assert names == tuple(filter(names.__contains__, Header._fields)), names
+    fields = iter(Header._fields)
+    layout = "<"
+    for code in HEADER_STRUCT.format.removeprefix("<").split():
+        is_wanted = not code.endswith("x") and next(fields) in names
+        layout += code if is_wanted else f"{calcsize('<' + code)}x"
+    return Struct(layout)
+
+
+_IDENTITY: Final = header_struct("count", "queue", "producer", "epoch", "sequence", "base_time", "max_time", "checksum")
 
 
 # The queue state machine calls `read_header` and may store its errors, so do not reword them.

@@ -14,9 +14,9 @@ from raftq.broker.queue.commands.commit import Commit
 from raftq.broker.queue.commands.core import Ack
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.consuming.numbering import is_new_command
-from raftq.broker.queue.consuming.predictions import Arrivals, predict_ack, predict_deliver
+from raftq.broker.queue.consuming.predictions import predict_ack, predict_deliver
 from raftq.broker.queue.consuming.transactions import committed
-from raftq.broker.queue.producing.publish import predict_publish
+from raftq.broker.queue.producing.publish import Arrivals, predict_publish
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.errors import RaftqError
 from raftq.log.machine import Commands, Meta

@@ -131,6 +131,10 @@ class DeliverRequest(NamedTuple):
     prefetch: bool = False
     """Whether the consumer fetches ahead of its handler; see `state/suspects.py`. Needs feature level 2."""
 
+    @property
+    def by(self) -> CommandSender:
+        return tuple.__new__(CommandSender, self[:4])  # Saves a Python call.
+
 
 class Deliver(NamedTuple):
     """Serve receive requests, the longest waiting first."""

@@ -11,10 +11,9 @@ Rules:
 3. A request that gets nothing stores no reply, so it can wait and be proposed again with its number.
 4. If a receive gets its first delivery from partition n, the next starts at n + 1, so none starves.
 
-`predictions` repeats the simplest case without changing anything. Keep the two in step.
+`predictions` foresees which messages the simplest request takes. The rest of its reply comes from this module.
 """
 
-from collections.abc import Mapping
 from itertools import repeat
 from operator import attrgetter, itemgetter
 from typing import Final
@@ -22,7 +21,7 @@ from typing import Final
 from raftq.base import levels
 from raftq.base.ids import Micros, QueueId
 from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES
-from raftq.broker.queue.commands import CommandSender, Deliver, DeliverRequest
+from raftq.broker.queue.commands import Deliver, DeliverRequest
 from raftq.broker.queue.commands.layout import DELIVER
 from raftq.broker.queue.consuming.limited import partition_visits, take_messages
 from raftq.broker.queue.consuming.numbering import begin_command
@@ -51,6 +50,9 @@ _RANGE_FIELDS: Final = itemgetter(*map(MessageSpan._fields.index, Range._fields)
 _SCATTERED_MESSAGES_MIN: Final = 32
 """For fewer messages, `_take_scattered` does not pay."""
 
+Rotation = dict[tuple[QueueId, str], int]
+"""By queue and subscription, the partition at which the next receive starts."""
+
 
 def deliver(state: QueueGroupState, meta: Meta, command: Deliver) -> Result[Delivered]:
     effects: list[Effect] = []
@@ -60,8 +62,7 @@ def deliver(state: QueueGroupState, meta: Meta, command: Deliver) -> Result[Deli
 
 def _serve(state: QueueGroupState, meta: Meta, taker: DeliverRequest, effects: list[Effect]) -> TakerResult:
     """Serve one receive request: with new deliveries, those of its original, an error, or nothing."""
-    by = CommandSender(taker.session, taker.attachment, taker.number, taker.wanted)
-    begun = begin_command(state, meta, DELIVER, by)  # The session, or a stored reply or error.
+    begun = begin_command(state, meta, DELIVER, taker.by)  # The session, or a stored reply or error.
     if isinstance(begun, RaftqError):
         return TakerResult(taker.session, taker.number, (), begun)
     session = begun if isinstance(begun, Session) else state.sessions[taker.session]
@@ -93,9 +94,7 @@ def moved_away(state: QueueGroupState, queue: int) -> RaftqError | None:
     return next((each.error() for each in state.transits.values() if each.queue == queue), None)
 
 
-def in_rotation(
-    state: QueueGroupState, taker: DeliverRequest, session: Session, rotation: Mapping[tuple[QueueId, str], int]
-) -> list[Partition]:
+def in_rotation(state: QueueGroupState, taker: DeliverRequest, session: Session, rotation: Rotation) -> list[Partition]:
     """The partitions that the receive accepts, starting with the next in the rotation."""
     hosted = state.queues.get(taker.queue, [])
     guest = session.guest
@@ -110,6 +109,17 @@ def in_rotation(
     turn = rotation.get((taker.queue, taker.subscription), 0)
     first = next((at for at, partition in enumerate(hosted) if partition.number >= turn), 0)
     return hosted[first:] + hosted[:first]
+
+
+def advance_rotation(state: QueueGroupState, taker: DeliverRequest, first: Partition, rotation: Rotation) -> None:
+    """Record the partition of a receive's first delivery (rule 4)."""
+    if len(state.queues[taker.queue]) > 1:
+        rotation[taker.queue, taker.subscription] = first.number + 1
+
+
+def visibility_of(taker: DeliverRequest, subscription: Subscription) -> int:
+    """The microseconds from a delivery to its deadline."""
+    return taker.visibility_us or subscription.config.visibility_timeout_us
 
 
 def _pick(
@@ -145,14 +155,11 @@ def _pick(
         if is_fragmented:
             # Each message may have been a span of its own, even if `held` shows them merged.
             state.apply_cost += (wanted - messages) // 2
-        # The first delivery calls `touch` on `shared` for all, and advances the rotation (rule 4).
         if first:
-            state.touch(state.shared)
-            if len(state.queues[taker.queue]) > 1:
-                state.shared.rotation[taker.queue, taker.subscription] = partition.number + 1
+            state.touch(state.shared)  # Once for all the deliveries.
+            advance_rotation(state, taker, partition, state.shared.rotation)
 
-        visibility = taker.visibility_us or subscription.config.visibility_timeout_us
-        flight = _new_flight(session, held, now=meta.log_time, visibility=visibility)
+        flight = _new_flight(session, held, now=meta.log_time, visibility=visibility_of(taker, subscription))
         if taker.prefetch and state.has(levels.PREFETCH):
             flight.started = RangeSet()  # The messages that have reached a handler.
         delivery = state.shared.next_delivery

@@ -1,21 +1,21 @@
 """Predicts the replies of the simplest DELIVER and ACK commands, without changing anything.
 
 A leader may respond with these before it applies the entry (`raftq.broker.queue.prediction`). A wrong one would give a
-consumer messages that were not delivered to it, so keep them in step with `deliver` and `settle`, and return None
-in any doubt.
+consumer messages that were not delivered to it, so they return None in any doubt.
 """
 
 from collections.abc import Sequence
 from itertools import islice
 
-from raftq.base.ids import Micros, QueueId
+from raftq.base.ids import Micros
 from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES
 from raftq.broker.queue.commands import Ack, CommandSender, Deliver, DeliverRequest
-from raftq.broker.queue.consuming.deliver import in_rotation
+from raftq.broker.queue.consuming.deliver import Rotation, advance_rotation, in_rotation, visibility_of
 from raftq.broker.queue.consuming.delivery_lookup import find_delivery
 from raftq.broker.queue.consuming.numbering import is_new_command
 from raftq.broker.queue.ordering.priorities import PriorityQueue
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
+from raftq.broker.queue.producing.publish import Arrivals
 from raftq.broker.queue.replies import Delivered, Delivery, Range, Settled, TakerResult
 from raftq.broker.queue.state.expiry_slack import has_gathered_expiries
 from raftq.broker.queue.state.group import QueueGroupState
@@ -23,9 +23,6 @@ from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.sweeps import DONE
 from raftq.log.machine import Meta
-
-Arrivals = dict[Partition, tuple[int, int]]
-"""What an entry publishes before its DELIVER: the number of messages, and a bound on the size of each."""
 
 
 def predict_ack(state: QueueGroupState, command: Ack) -> Settled | None:
@@ -52,11 +49,11 @@ def predict_deliver(
     earlier = list(acks)
     number = state.shared.next_delivery
     # These stand in for the changes that the earlier requests will make to the state.
-    rotation: dict[tuple[QueueId, str], int] = {}  # The partition at which the next receive starts.
+    rotation: Rotation = {}
     taken: dict[Subscription, int] = {}
     results = []
     for taker in command.takers:
-        by = CommandSender(taker.session, taker.attachment, taker.number, taker.wanted)
+        by = taker.by
         if not is_new_command(state, by, earlier):
             return None
         earlier.append(by)
@@ -69,12 +66,11 @@ def predict_deliver(
         if not picked:
             return None
         first_partition, _ = picked[0]
-        rotation[key] = first_partition.number + 1
+        advance_rotation(state, taker, first_partition, rotation)
         deliveries = []
         for partition, found in picked:
-            visibility = taker.visibility_us or partition.subscriptions[taker.subscription].config.visibility_timeout_us
             where = (partition.queue, partition.number, taker.subscription)
-            deadline = Micros(meta.log_time + visibility)
+            deadline = Micros(meta.log_time + visibility_of(taker, partition.subscriptions[taker.subscription]))
             deliveries.append(Delivery(number, *where, deadline, (found,)))
             number += 1
         results.append(TakerResult(taker.session, taker.number, tuple(deliveries)))
@@ -97,8 +93,8 @@ def _predict_pick(
             return None
         if subscription.has_marks or (subscription.seek is not None and _has_overtaken(subscription)):
             return None  # An ack may make its message ready again.
-        arrived, size_bound = arrivals.get(partition, (0, 0))
-        new = _new_range(subscription, partition.next_offset, arrived)
+        run = arrivals.get(partition)
+        new = _new_range(subscription, partition.next_offset, run.stop - run.start if run else 0)
         if new is None:
             return None
         before = taken.get(subscription, 0)
@@ -107,7 +103,7 @@ def _predict_pick(
         count = min(messages, new_stop - start)
         if not count:
             continue
-        message_bytes -= count * max(size_bound, partition.sizes.size_bound)
+        message_bytes -= count * max(run.size_bound if run else 0, partition.sizes.size_bound)
         # The first message of a receive may exceed the byte limit.
         fits = message_bytes > 0 or taker.max_messages == 1
         if not fits or subscription.in_flight_messages + before >= MAX_IN_FLIGHT_MESSAGES:

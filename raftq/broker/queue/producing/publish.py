@@ -4,14 +4,18 @@ It reads the batch's header and columns, but never its bodies. It reads the mess
 filters, and if the stamp says that it has returned dead letters. The command's own header is its stamp: the
 partition and offsets that admission assigned.
 
+A `PublishRun` gives batches their offsets and replies, and stores them. `publish` makes a run of any one batch,
+`publish_plain` one of many simple batches, and `predict_publish` one that it never stores.
+
 `check_batch` runs at admission. A batch with an option that its queue does not support (priorities, dedup ids)
 is rejected there, never stored without it.
 """
 
 from collections.abc import Sequence
-from itertools import islice, repeat
-from struct import Struct
+from itertools import islice
 from typing import Final
+
+import msgspec
 
 from raftq.base import levels
 from raftq.base.batch import (
@@ -23,28 +27,99 @@ from raftq.base.batch import (
     column,
     columns_bytes,
     encode_stamp,
+    header_struct,
     read_header,
     read_stamp,
 )
-from raftq.base.ids import Offset
+from raftq.base.ids import Offset, ProducerId, QueueId
+from raftq.base.ids import Partition as PartitionNumber
 from raftq.broker.queue.config import REJECT, QueueConfig
 from raftq.broker.queue.consuming import eviction, fairness
-from raftq.broker.queue.consuming.predictions import Arrivals
 from raftq.broker.queue.effects import Effect, Result
 from raftq.broker.queue.producing import delivery_options, filtering, header_options, overflow
 from raftq.broker.queue.replies import Published
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.key_scans import continue_scans
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.producers import Producer
 from raftq.broker.queue.structures.message_bytes import THINNED_MARKS
 from raftq.errors import MessageTooLarge, RaftqError
 from raftq.log.machine import Applied, Commands, Meta
 
 _LENGTHS = ("body_length", "key_length", "header_length")
 
-_FIELDS: Final = Struct("<5xBHIIIIQI4xQ8xqqq36xB3xQ")
-"""The batch header fields that `publish_plain` reads."""
+
+class _ShortHeader(msgspec.Struct, gc=False):
+    """The fields of `Header` that a run needs. With all of them, a run would cost a third more."""
+
+    codec: int
+    flags: int
+    count: int
+    payload_bytes: int
+    queue: QueueId
+    partition: PartitionNumber
+    producer: ProducerId
+    epoch: int
+    sequence: int
+    max_time: int
+    delay: int
+    ttl: int
+    priority: int
+    checksum: int
+
+
+_SHORT_HEADER: Final = header_struct(*_ShortHeader.__struct_fields__)
+
+
+class PublishRun:
+    """Consecutive batches for the end of one partition. Only `store` changes any state."""
+
+    __slots__ = ("batches", "partition", "start", "stop")
+
+    def __init__(self, partition: Partition) -> None:
+        self.partition = partition
+        self.start = self.stop = Offset(partition.sizes.end_offset)
+        self.batches: list[Header | _ShortHeader] = []
+
+    def is_next(self, batch: Header | _ShortHeader, stamp_header: bytes) -> bool:
+        """Whether the batch has the usual stamp for the run's end. Encoding that is cheaper than decoding it."""
+        partition = self.partition
+        if batch.queue != partition.queue or batch.partition != partition.number:
+            return False
+        return stamp_header == encode_stamp(batch.queue, batch.partition, self.stop, batch.count, partition.arrival)
+
+    def add(self, batch: Header | _ShortHeader) -> Published:
+        """Give the batch the next offsets, and return its reply."""
+        offset = self.stop
+        self.stop += batch.count  # type: ignore[assignment]  # `Offset(...)` would be a call.
+        self.batches.append(batch)
+        return tuple.__new__(Published, (offset, batch.count, False, ()))  # Saves a Python call.
+
+    @property
+    def size_bound(self) -> int:
+        """What `MessageBytes.size_bound` is at most for these messages."""
+        return max([batch.payload_bytes // batch.count + 1 for batch in self.batches])
+
+    def store(self, state: QueueGroupState, meta: Meta, counts: Sequence[int], sizes: Sequence[int]) -> None:
+        """Add the messages to the backlog, and each batch to its producer. The caller has called `state.touch`."""
+        partition, producers = self.partition, self.partition.producers
+        index, now = meta.index, meta.log_time
+        if partition.backlog.publish(counts, sizes):
+            _thin(state, partition, [batch.count for batch in self.batches])
+        offset: int = self.start
+        for batch in self.batches:
+            if batch.producer:
+                producer = producers.get(batch.producer)
+                if producer is None:
+                    producer = state.open_producer(partition, batch.producer, batch.epoch, now, unnamed=not batch.epoch)
+                if producers.captures:  # A snapshot or a digest is reading them.
+                    producers.touch(producer)
+                assigned = [batch.sequence, batch.count, offset, index, batch.checksum]
+                producer.published(assigned, batch.epoch, now, batch.max_time)
+            offset += batch.count
+
+
+Arrivals = dict[Partition, PublishRun]
+"""What an entry is predicted to have published so far."""
 
 
 def check_batch(header: Header, body: Buffer, config: QueueConfig) -> RaftqError | None:
@@ -94,31 +169,25 @@ def publish(state: QueueGroupState, meta: Meta, stamp_header: bytes, body: Buffe
     Raises: RaftqError for a malformed batch, which admission would not have accepted.
     """
     header = read_header(body)
-    queue, number, count = header.queue, header.partition, header.count
-    partition = state.partitions.get((queue, number))
-    base_offset = Offset(partition.sizes.end_offset if partition else 0)
-    has_markers = False
-    # The state determines the usual stamp, and encoding it is cheaper than decoding it.
-    if partition is None or stamp_header != encode_stamp(queue, number, base_offset, count, partition.arrival):
+    partition = state.partitions.get((header.queue, header.partition))
+    if partition is None:
         stamp = read_stamp(stamp_header)
-        assert partition is not None, f"{stamp} was admitted to an unknown partition"
+        raise AssertionError(f"{stamp} was admitted to an unknown partition")
+    run = PublishRun(partition)
+    base_offset, count = run.start, header.count
+    has_markers = False
+    if not run.is_next(header, stamp_header):
+        stamp = read_stamp(stamp_header)
         assert stamp.base_offset == base_offset, f"{stamp} does not continue {base_offset}"
-        assert stamp[:4] == (queue, number, base_offset, count), f"{stamp} is of another batch"
+        assert stamp[:4] == (header.queue, header.partition, base_offset, count), f"{stamp} is of another batch"
         has_markers = stamp.has_markers
+    reply = run.add(header)
     state.touch(partition)  # Precedes every change, for snapshots in progress.
     config, now = partition.config, meta.log_time
     if not partition.is_plain:  # Its options affect the order or the time of deliveries.
         _choose_ready_queues(partition, header, body)
     excess = eviction.excess(partition) if config.overflow != REJECT else eviction.NO_EXCESS
-    if partition.backlog.publish(*message_sizes(header, body, config)):
-        _thin(state, partition, (count,))
-    if header.producer:
-        producer = partition.producers.get(header.producer)
-        if producer is None:
-            producer = state.open_producer(partition, header.producer, header.epoch, now, unnamed=not header.epoch)
-        batch = (header.sequence, count, base_offset, meta.index, header.checksum)
-        partition.producers.touch(producer)
-        producer.published(batch, header.epoch, now, header.max_time)
+    run.store(state, meta, *message_sizes(header, body, config))
     effects: tuple[Effect, ...] = partition.available  # These wake waiting receives.
     repeated: tuple[tuple[int, int], ...] = ()
     is_filtered = partition.filters.matcher is not None
@@ -142,7 +211,7 @@ def publish(state: QueueGroupState, meta: Meta, stamp_header: bytes, body: Buffe
         filtering.tidy(partition, base_offset)
     if partition.traits.scan_budget is not None:  # A scan sorts new messages into per-key FIFOs.
         continue_scans(partition)  # So that a small send needs no tick.
-    return Applied(Published(base_offset, count, False, repeated), effects)
+    return Applied(reply._replace(repeated=repeated) if repeated else reply, effects)
 
 
 def predict_publish(state: QueueGroupState, stamp_header: bytes, body: Buffer, arrivals: Arrivals) -> Published | None:
@@ -151,21 +220,15 @@ def predict_publish(state: QueueGroupState, stamp_header: bytes, body: Buffer, a
     Of the delivery options, the batch may have only one priority for all its messages. Each of the others
     can keep a message from becoming ready.
     """
-    (
-        codec, flags, count, payload_bytes, queue, number, _, _, _, _, delay, ttl, _, _,
-    ) = _FIELDS.unpack_from(body)  # fmt: skip
-    partition = state.partitions.get((queue, number))
+    batch = _ShortHeader(*_SHORT_HEADER.unpack_from(body))
+    partition = state.partitions.get((batch.queue, batch.partition))
     if partition is None or not (partition.takes_runs and partition.config.is_predictable):
         return None
-    arrived, size_bound = arrivals.get(partition, (0, 0))
-    offset = Offset(partition.next_offset + arrived)
-    if (
-        codec or flags >= DUE or delay or ttl
-        or stamp_header != encode_stamp(queue, number, offset, count, partition.arrival)
-    ):  # fmt: skip
+    run = arrivals.get(partition) or PublishRun(partition)
+    if batch.codec or batch.flags >= DUE or batch.delay or batch.ttl or not run.is_next(batch, stamp_header):
         return None
-    arrivals[partition] = (arrived + count, max(size_bound, payload_bytes // count + 1))
-    return Published(offset, count, False)
+    arrivals[partition] = run
+    return run.add(batch)
 
 
 def _choose_ready_queues(partition: Partition, header: Header, body: Buffer) -> None:
@@ -193,58 +256,45 @@ def publish_plain(
     equivalent to `publish` for each, at a third of the cost. There are no replies if the first does not
     qualify.
     """
-    partition = None
-    first = offset = 0
-    found: list[tuple[Producer, int, int, tuple[int, int, int, int, int]]] = []
+    run: PublishRun | None = None
+    replies: list[Published] = []
+    counts: list[int] = []
     sizes: list[int] = []
     options: list[header_options.BatchOptions] = []
     options_max = 0
-    for header, body in islice(commands, start, None):
+    for stamp_header, body in islice(commands, start, None):
         if len(body) < HEADER_BYTES:
             break
-        (
-            codec, flags, count, payload_bytes, queue, number, producer_id, epoch, sequence, max_time,
-            delay, ttl, priority, checksum,
-        ) = _FIELDS.unpack_from(body)  # fmt: skip
-        if partition is None:
-            partition = state.partitions.get((queue, number))
+        batch = _ShortHeader(*_SHORT_HEADER.unpack_from(body))
+        if run is None:
+            partition = state.partitions.get((batch.queue, batch.partition))
             if partition is None or not partition.takes_runs:
                 break
-            first = offset = partition.next_offset
-        producer = partition.producers.get(producer_id)
-        if (
-            producer is None or codec or flags >= DUE
-            or queue != partition.queue or number != partition.number
-            or header != encode_stamp(queue, number, Offset(offset), count, partition.arrival)
-        ):  # fmt: skip
+            run = PublishRun(partition)
+        partition = run.partition
+        if batch.codec or batch.flags >= DUE or batch.producer not in partition.producers:
             break
-        if delay or ttl or priority or not partition.is_plain:
+        if not run.is_next(batch, stamp_header):
+            break
+        if batch.delay or batch.ttl or batch.priority or not partition.is_plain:
             if not options:
                 options_max = header_options.batches_before_cleanup(state, partition)
             if len(options) == options_max:
                 break
-            options.append((offset, count, delay, ttl, priority))
-        found.append((producer, epoch, max_time, (sequence, count, offset, meta.index, checksum)))
-        sizes.append(payload_bytes - columns_bytes(flags, count))
-        offset += count
-    if partition is None or not found:
+            options.append((run.stop, batch.count, batch.delay, batch.ttl, batch.priority))
+        replies.append(run.add(batch))
+        counts.append(batch.count)
+        sizes.append(batch.payload_bytes - columns_bytes(batch.flags, batch.count))
+    if run is None or not replies:
         return [], ()
+    partition = run.partition
     state.touch(partition)
-    if partition.producers.captures:  # A snapshot or a digest is reading them.
-        for producer, *_ in found:
-            partition.producers.touch(producer)
-    for producer, epoch, max_time, batch in found:
-        producer.published(batch, epoch, meta.log_time, max_time)
-    counts = [batch[1] for _, _, _, batch in found]
-    if partition.backlog.publish(counts, sizes):
-        _thin(state, partition, counts)
+    run.store(state, meta, counts, sizes)
     if options:
         header_options.apply_together(state, partition, options, meta.log_time)
     for subscription in partition.subscriptions.values():
         if options:
-            partition.enqueue(subscription, first, offset)
+            partition.enqueue(subscription, run.start, run.stop)
         else:
-            subscription.ready_queue.publish(first, offset)
-    # Build the replies without a Python call for each.
-    rows = [(batch[2], batch[1], False, ()) for _, _, _, batch in found]
-    return list(map(tuple.__new__, repeat(Published), rows)), partition.available
+            subscription.ready_queue.publish(run.start, run.stop)
+    return replies, partition.available

@@ -81,16 +81,17 @@ class Producer:
         self.window = array("Q")
         """The newest batches, `_FIELDS` numbers each: 40 bytes a batch."""
 
-    def published(self, batch: tuple[int, int, int, int, int], epoch: int, now: int, max_time: int) -> None:
+    def published(self, batch: list[int], epoch: int, now: int, max_time: int) -> None:
         """Record a stored batch. `batch` has the fields of `AssignedBatch`."""
         self.epoch = epoch
         self.used = now
         if self.max_time is not None and max_time > self.max_time:
             self.max_time = max_time
-        self.next_sequence = batch[0] + batch[1]
-        self.last_offset = batch[2] + batch[1] - 1
+        sequence, messages, base_offset, _, _ = batch
+        self.next_sequence = sequence + messages
+        self.last_offset = base_offset + messages - 1
         window = self.window
-        window.extend(batch)
+        window.fromlist(batch)
         if len(window) > _WINDOW:
             del window[:_FIELDS]
 
