@@ -52,6 +52,9 @@ then proves that the primary has not gone back. Both modules `backup/uptime.py` 
 NO_FILTERED_START: Final = "with a filter must start at 'latest'"
 """The words with which 0.9.0 refuses any other start."""
 
+NO_SINGLE_CURSOR: Final = "has no field 'cursor'"
+"""The words with which a node of 0.9.0 refuses to list only one cursor, to a client or to another node."""
+
 DESCRIBES_SHARED_NODE: Final = False
 """A shared node of 0.9.0 does not tell its security settings, so a process that joins it tries its client port."""
 

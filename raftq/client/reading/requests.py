@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
+from raftq.base import last_release
 from raftq.base.ids import GroupId, Offset, Partition
 from raftq.base.jumps import Jumps
 from raftq.base.limits import OFFSET_MAX
@@ -33,7 +34,7 @@ from raftq.client.transport.paging import fetch_pages
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
-from raftq.errors import Busy, QueueNotFound
+from raftq.errors import Busy, InvalidArgument, QueueNotFound
 
 Result = TypeVar("Result")
 
@@ -321,22 +322,16 @@ class QueueReads:
 
     # --- Cursors -----------------------------------------------------------------------------
 
-    async def cursors(self) -> dict[str, StoredCursor]:
-        """Return the queue's cursors by name. The offsets of one cursor may be spread over several pages."""
-        cursors: dict[str, StoredCursor] = {}
-        pages = await fetch_pages(self._pinned, ops.CURSORS(name=self.info.name))
-        reading_all = {name for page in pages for name in page.get("reading_all", ())}
-        for page in pages:
-            for name, positions in page["cursors"].items():
-                cursor = cursors.setdefault(name, StoredCursor(offsets={}, reads_all=name in reading_all))
-                for partition, offset, *_ in positions:
-                    cursor.offsets[partition] = offset
-        return cursors
-
     async def cursor(self, name: str) -> StoredCursor:
         """Return the cursor, which has no offsets if it does not exist."""
-        cursors = await self.cursors()
-        return cursors.get(name, StoredCursor(offsets={}, reads_all=False))
+        try:
+            pages = await fetch_pages(self._pinned, ops.CURSORS(name=self.info.name, cursor=name))
+        except InvalidArgument as error:
+            if last_release.NO_SINGLE_CURSOR not in str(error):
+                raise
+            pages = await fetch_pages(self._pinned, ops.CURSORS(name=self.info.name))
+        offsets = {partition: offset for page in pages for partition, offset, *_ in page["cursors"].get(name, ())}
+        return StoredCursor(offsets, reads_all=any(name in page.get("reading_all", ()) for page in pages))
 
     async def commit(self, cursor: str, partition: Partition, offset: int, *, reads_all: bool = False) -> None:
         """Store an offset in a cursor.

@@ -191,6 +191,10 @@ CursorRow = Annotated[tuple[int, str, int], "partition, cursor, offset"]
 LagRow = Annotated[tuple[int, str, int], "partition, cursor, lag"]
 
 
+class GetGroupCursors(InGroup):
+    cursor: NotRequired[str]
+
+
 class GroupCursors(TypedDict):
     cursors: list[CursorRow]
     reading_all: NotRequired[list[str]]
@@ -198,7 +202,7 @@ class GroupCursors(TypedDict):
     cannot_withhold: NotRequired[bool]
 
 
-GROUP_CURSORS = Operation("group_cursors", InGroup, GroupCursors, "node", "group leader", linearizable=True)
+GROUP_CURSORS = Operation("group_cursors", GetGroupCursors, GroupCursors, "node", "group leader", linearizable=True)
 """One group's part of `cursors`."""
 
 

@@ -970,6 +970,7 @@ class OfNotes(TypedDict):
 
 
 class GetCursors(KnownQueue, OfNotes):
+    cursor: NotRequired[CursorName]
     after: NotRequired[PageStart | None]
 
 
@@ -983,7 +984,8 @@ class Cursors(TypedDict):
 CURSORS = Operation("cursors", GetCursors, Cursors, "receive", "all group leaders")
 """The committed positions of readers, by cursor. Paged by partition. `id` and `partitions` are as in
 `offsets_at`. The page with partition 0 has `reading_all`, the cursors that were committed with `reads_all`.
-`lags` has the unread messages in partitions with removed offsets, where they do not follow from a position."""
+`lags` has the unread messages in partitions with removed offsets, where they do not follow from a position.
+`cursor` limits the reply to that cursor; nodes of 0.9.0 refuse it."""
 
 
 class CommitCursor(KnownQueue, OfNotes):

@@ -567,7 +567,8 @@ def set_cursor(state: QueueGroupState, _: Meta, command: SetCursor) -> Result[Cu
         return Applied(no_partition(command.queue, command.partition))
     state.touch(partition)
     if command.offset is None:
-        partition.cursors.pop(command.cursor, None)
+        if command.cursor in partition.cursors:
+            del partition.cursors[command.cursor]
     elif command.cursor in partition.cursors or len(partition.cursors) < MAX_CURSORS:
         # A delayed command must not move the cursor backward.
         current = partition.cursors.get(command.cursor, 0)

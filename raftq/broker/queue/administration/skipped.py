@@ -47,7 +47,7 @@ def range_of(cursor: str) -> tuple[int, int] | None:
 
 def markers(partition: Partition) -> list[tuple[int, int]]:
     """The ranges that have a marker, ascending."""
-    return sorted(filter(None, map(range_of, partition.cursors)))
+    return sorted(filter(None, map(range_of, partition.cursors.starting_with(SKIPPED_CURSOR_PREFIX))))
 
 
 def skipped(partition: Partition) -> RangeSet:

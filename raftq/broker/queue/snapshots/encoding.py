@@ -36,6 +36,7 @@ from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, read_item
 from raftq.broker.queue.snapshots.reader import SliceReader
 from raftq.broker.queue.state import empties, portable
 from raftq.broker.queue.state.backlog import Backlog
+from raftq.broker.queue.state.cursors import Cursors
 from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.state.filters import PartitionFilters
 from raftq.broker.queue.state.group import QueueGroupState, SharedState, StateItem
@@ -402,7 +403,7 @@ def _read_partition(values: Any) -> Generator[None, None, Partition]:
         partition.bounds.annulled = RangeSet()
         yield from partition.bounds.annulled.restore(*annulled)
         yield from partition.dedup.restore(dedup)
-    partition.cursors = dict(cursors)
+    partition.cursors = Cursors(cursors)
     for encoded in subscriptions:
         partition.add((yield from _read_subscription(partition, encoded)))
     partition.bounds.needed_from = needed_from

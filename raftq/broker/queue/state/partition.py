@@ -35,6 +35,7 @@ from raftq.broker.queue.ordering.ready_queue import FifoQueue, ReadyQueue
 from raftq.broker.queue.ordering.traits import MessageTraits
 from raftq.broker.queue.state import empties
 from raftq.broker.queue.state.backlog import Backlog
+from raftq.broker.queue.state.cursors import Cursors
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.filters import NO_FILTERS, PartitionFilters
 from raftq.broker.queue.state.in_seek import is_in_seek
@@ -148,7 +149,7 @@ class Partition:
         self.in_flight_limited: tuple[Available, ...] = ()
         """Those of them whose subscription has a `max_in_flight`."""
         self.filters = NO_FILTERS
-        self.cursors: dict[str, int] = {}
+        self.cursors = Cursors()
         """The offsets of readers' cursors, by name."""
         self.holds: dict[str, tuple[int, str]] = {}
         """By name, the offset from which a mirror keeps stored messages, and its target."""

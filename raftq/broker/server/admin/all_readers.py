@@ -27,18 +27,14 @@ _NEARLY_FULL: Final = MAX_CURSORS - 16
 """At this many cursors, a new one replaces one of raftq's own, which must not lock readers out."""
 
 
-def reading_all(queue_name: str, cursors: Collection[str]) -> list[str]:
-    """Return those of partition 0's cursors that belong to readers of all partitions.
+def is_reading_all(queue_name: str, cursor: str, cursors: Collection[str]) -> bool:
+    """Whether this one of partition 0's cursors belongs to a reader of all partitions.
 
     Without room for every marker, any may. Leaving one out would let a trim take what its reader has yet to read.
     """
     if len(cursors) < _NEARLY_FULL:
-        return _marked(cursors)
-    return [name for name in cursors if not is_internal_cursor(queue=queue_name, cursor=name)]
-
-
-def _marked(cursors: Collection[str]) -> list[str]:
-    return [name for name in cursors if _marker(name) in cursors]
+        return _marker(cursor) in cursors
+    return not is_internal_cursor(queue=queue_name, cursor=cursor)
 
 
 async def cursors_of_all_readers(cluster: NodeCalls, queue: Queue) -> list[str]:
@@ -89,7 +85,7 @@ async def _make_room(call: ServerCall, command: SetCursor, cursors: Collection[s
     That is a marker whose cursor is gone, or else a federation's note of a
     subscription, which only helps while a cluster is down. A marker in use protects messages, so it goes last.
     """
-    readers = _marked(cursors)
+    readers = [name for name in cursors if _marker(name) in cursors]
     in_use = set(map(_marker, readers))
     orphans = [each for each in cursors if each.startswith(READS_ALL_CURSOR_PREFIX) and each not in in_use]
     notes = [each for each in cursors if each.startswith(SUBSCRIBED_CURSOR_PREFIX)]
@@ -105,8 +101,9 @@ def _marker(cursor: str) -> str:
     return READS_ALL_CURSOR_PREFIX + xxh3_128_hexdigest(cursor.encode())
 
 
-def _cursors(call: ServerCall, command: SetCursor) -> dict[str, int]:
-    return call.machine.cursors(command.queue, command.partition)
+def _cursors(call: ServerCall, command: SetCursor) -> Collection[str]:
+    partition = call.machine.partition_state(command.queue, command.partition)
+    return () if partition is None else partition.cursors
 
 
 async def _set(call: ServerCall, command: SetCursor, name: str, offset: int | None) -> None:

@@ -8,12 +8,12 @@ A command for one partition follows that partition, because its sender's metadat
 move. A read of several is refused with Busy instead, so that the caller plans it again.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
 from raftq.base.ids import Micros, Partition, QueueId
 from raftq.base.limits import MAX_RECONFIGURED_MESSAGES
-from raftq.base.reserved_names import node_only_prefix
+from raftq.base.reserved_names import is_internal_cursor, node_only_prefix
 from raftq.base.wire import operations as ops
 from raftq.base.wire.cbor import MAX_ITEMS
 from raftq.broker.metadata.replies import Unfinished
@@ -24,14 +24,14 @@ from raftq.broker.queue.commands.sweep import PURGE, STARTS, Sweep
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.repeats import is_repeat
 from raftq.broker.queue.replies import Purged, Redriven, Swept
-from raftq.broker.server.admin.all_readers import apply_with_marker, concerns_markers, cursor_command, reading_all
+from raftq.broker.server.admin.all_readers import apply_with_marker, concerns_markers, cursor_command, is_reading_all
 from raftq.broker.server.dead_letters.read import dead_letter_reply
 from raftq.broker.server.handlers.read import offset_at
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.locks import KeyedLocks
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.hosted import check_available, check_count, check_readable, hosted
-from raftq.broker.server.stats.lag import cursor_lags
+from raftq.broker.server.stats.lag import unread
 from raftq.broker.server.subscriptions.cancels import with_matches
 from raftq.errors import Busy, InvalidArgument, ProtocolError
 
@@ -154,29 +154,33 @@ async def _group_offsets_at(call: ServerCall, fields: ops.AtTime) -> ops.GroupOf
 
 
 @serves(ops.GROUP_CURSORS)
-async def _group_cursors(call: ServerCall, fields: ops.InGroup) -> ops.GroupCursors:
+async def _group_cursors(call: ServerCall, fields: ops.GetGroupCursors) -> ops.GroupCursors:
     check_readable(call.machine, fields["queue"], fields["partitions"])
-    reply: ops.GroupCursors = {
-        "cursors": [
-            (number, cursor, offset)
-            for number in fields["partitions"]
-            for cursor, offset in call.machine.cursors(fields["queue"], Partition(number)).items()
-            if not node_only_prefix(cursor)
-        ]
-    }
-    name = call.context.metadata.name_of(fields["queue"]) or ""
-    # A cursor and its lag take eight values, and a larger response could not be decoded.
-    has_room = len(reply["cursors"]) < MAX_ITEMS // 10
+    queue_name = call.context.metadata.name_of(fields["queue"]) or ""
+    reply = ops.GroupCursors(cursors=[])
+    lags = []
     for partition in hosted(call.machine, fields["queue"], fields["partitions"]):
+        cursors = partition.cursors
+        names = _listed(cursors, only=fields.get("cursor"))
+        reply["cursors"] += [(partition.number, name, cursors[name]) for name in names]
+        if partition.number == 0:
+            reply["reading_all"] = [name for name in names if is_reading_all(queue_name, name, cursors)]
         # Hiding a log's expired messages may need a marker cursor, and all cursors are taken.
         if not can_withhold_expired(partition):
             reply["cannot_withhold"] = True
-        if has_room and partition.bounds.removed and partition.config.is_log:
-            for cursor, lag in cursor_lags(call.group, partition, name).items():
-                reply.setdefault("lags", []).append((partition.number, cursor, lag.messages))
-    if 0 in fields["partitions"]:
-        reply["reading_all"] = reading_all(name, call.machine.cursors(fields["queue"], Partition(0)))
+        if partition.bounds.removed and partition.config.is_log:
+            readers = [name for name in names if not is_internal_cursor(queue=queue_name, cursor=name)]
+            lags += [(partition, name) for name in readers]
+    # A cursor and its lag take eight values, and a larger response could not be decoded.
+    if lags and len(reply["cursors"]) < MAX_ITEMS // 10:
+        reply["lags"] = [(each.number, name, unread(each, each.cursors[name]).messages) for each, name in lags]
     return reply
+
+
+def _listed(cursors: Collection[str], *, only: str | None) -> list[str]:
+    """The cursors that a client may see. With `only`, the others cost nothing: a reader asks at each commit."""
+    names = cursors if only is None else [only]
+    return [name for name in names if name in cursors and not node_only_prefix(name)]
 
 
 def _check_partition_count(machine: QueueMachine, fields: ops.Propose) -> None:

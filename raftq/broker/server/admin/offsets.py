@@ -222,7 +222,10 @@ async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
         found["next"] = last if last + 1 < len(queue.groups) else None
         for part in parts:
             part["partitions"] = [each for each in part["partitions"] if after < each <= last]
-    replies = await call.cluster.gather([ops.GROUP_CURSORS(**p) for p in parts if p["partitions"]])
+    requests = [ops.GROUP_CURSORS(**part) for part in parts if part["partitions"]]
+    if only := fields.get("cursor"):
+        requests = [ops.Call(request, cursor=only) for request in requests]
+    replies = await call.cluster.gather(requests)
     for partition, cursor, offset in sorted(row for reply in replies for row in reply["cursors"]):
         found["cursors"].setdefault(cursor, []).append([partition, offset])
     # A federation's notes are marker cursors, which record that all its clusters have a subscription.

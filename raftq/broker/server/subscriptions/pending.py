@@ -52,7 +52,7 @@ def orphaned_markers(partition: Partition) -> list[str]:
     """
     markers = [
         name
-        for name in partition.cursors
+        for name in partition.cursors.starting_with(PENDING_CURSOR_PREFIX)
         # Readers have hidden cursors of their own, whose names begin with the same prefix.
         if name.startswith(PENDING_CURSOR_PREFIX) and not name.startswith(READS_ALL_CURSOR_PREFIX)
     ]
