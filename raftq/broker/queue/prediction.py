@@ -16,8 +16,9 @@ from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.consuming.numbering import is_new_command
 from raftq.broker.queue.consuming.predictions import predict_ack, predict_deliver
 from raftq.broker.queue.consuming.transactions import committed
-from raftq.broker.queue.producing.publish import Arrivals, predict_publish
+from raftq.broker.queue.producing.publish import PublishRun, predict_publish
 from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.partition import Partition
 from raftq.errors import RaftqError
 from raftq.log.machine import Commands, Meta
 
@@ -32,7 +33,7 @@ def predict(state: QueueGroupState, meta: Meta, commands: Commands) -> list[obje
         assert isinstance(commit, Commit)
         return None if commit.items else [committed(meta.index, commit.stamps), None]
     replies: list[object] = [None] * len(commands)
-    arrivals: Arrivals = {}  # What the entry has published so far, by partition.
+    arrivals: dict[Partition, PublishRun] = {}  # What the entry has published so far, by partition.
     acks: list[int] = []
     for position, (header, body) in enumerate(commands):
         if header[0] == PUBLISH:

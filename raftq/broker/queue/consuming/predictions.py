@@ -4,8 +4,9 @@ A leader may respond with these before it applies the entry (`raftq.broker.queue
 consumer messages that were not delivered to it, so they return None in any doubt.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice
+from typing import Protocol
 
 from raftq.base.ids import Micros
 from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES
@@ -15,7 +16,6 @@ from raftq.broker.queue.consuming.delivery_lookup import find_delivery
 from raftq.broker.queue.consuming.numbering import is_new_command
 from raftq.broker.queue.ordering.priorities import PriorityQueue
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
-from raftq.broker.queue.producing.publish import Arrivals
 from raftq.broker.queue.replies import Delivered, Delivery, Range, Settled, TakerResult
 from raftq.broker.queue.state.expiry_slack import has_gathered_expiries
 from raftq.broker.queue.state.group import QueueGroupState
@@ -23,6 +23,19 @@ from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.sweeps import DONE
 from raftq.log.machine import Meta
+
+
+class _Arriving(Protocol):
+    """The messages that an entry publishes to a partition before its DELIVER."""
+
+    @property
+    def messages(self) -> int: ...
+
+    @property
+    def size_bound(self) -> int: ...
+
+
+Arrivals = Mapping[Partition, _Arriving]
 
 
 def predict_ack(state: QueueGroupState, command: Ack) -> Settled | None:
@@ -94,7 +107,7 @@ def _predict_pick(
         if subscription.has_marks or (subscription.seek is not None and _has_overtaken(subscription)):
             return None  # An ack may make its message ready again.
         run = arrivals.get(partition)
-        new = _new_range(subscription, partition.next_offset, run.stop - run.start if run else 0)
+        new = _new_range(subscription, partition.next_offset, run.messages if run else 0)
         if new is None:
             return None
         before = taken.get(subscription, 0)

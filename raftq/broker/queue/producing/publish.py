@@ -95,8 +95,12 @@ class PublishRun:
         return tuple.__new__(Published, (offset, batch.count, False, ()))  # Saves a Python call.
 
     @property
+    def messages(self) -> int:
+        return self.stop - self.start
+
+    @property
     def size_bound(self) -> int:
-        """What `MessageBytes.size_bound` is at most for these messages."""
+        """A bound on the size that `MessageBytes` will record for each of the messages."""
         return max([batch.payload_bytes // batch.count + 1 for batch in self.batches])
 
     def store(self, state: QueueGroupState, meta: Meta, counts: Sequence[int], sizes: Sequence[int]) -> None:
@@ -116,10 +120,6 @@ class PublishRun:
                 assigned = [batch.sequence, batch.count, offset, index, batch.checksum]
                 producer.published(assigned, batch.epoch, now, batch.max_time)
             offset += batch.count
-
-
-Arrivals = dict[Partition, PublishRun]
-"""What an entry is predicted to have published so far."""
 
 
 def check_batch(header: Header, body: Buffer, config: QueueConfig) -> RaftqError | None:
@@ -214,7 +214,9 @@ def publish(state: QueueGroupState, meta: Meta, stamp_header: bytes, body: Buffe
     return Applied(reply._replace(repeated=repeated) if repeated else reply, effects)
 
 
-def predict_publish(state: QueueGroupState, stamp_header: bytes, body: Buffer, arrivals: Arrivals) -> Published | None:
+def predict_publish(
+    state: QueueGroupState, stamp_header: bytes, body: Buffer, arrivals: dict[Partition, PublishRun]
+) -> Published | None:
     """The reply of `publish` after `arrivals`, to which it adds the batch; None unless it is certain.
 
     Of the delivery options, the batch may have only one priority for all its messages. Each of the others
