@@ -87,6 +87,7 @@ class MachineBroker:
             is_fenced=self.is_fenced(key),
             is_sealed=partition.sealed,
             missing_target=partition.missing_target,
+            log_start=partition.bounds.log_start,
             floor=partition.bounds.floor,
             trimmed=partition.bounds.trimmed,
         )
@@ -109,30 +110,37 @@ class MachineBroker:
 
     def add_facts(self, books: PartitionBooks, offsets: RangeSet) -> None:
         partition = self._partition(books.key)
-        timers = partition.timers
         facts = books.facts
         if not offsets:
             return
         span = (next(iter(offsets))[0], offsets.end)
-        for due, start, stop in timers.scheduled.overlapping(*span):
+        for due, start, stop in partition.timers.scheduled.overlapping(*span):
             for part in offsets.covered(start, stop):
                 facts.dues.put(*part, due)
-        ends = list(timers.lifetimes.overlapping(*span))
-        for arrival, start, stop in timers.arrivals.overlapping(*span) if timers.retention_us else ():
-            ends.append((arrival + timers.retention_us, start, stop))
-        ends += [(EXPIRED_ALREADY, *part) for part in partition.bounds.annulled.covered(*span)]
-        for expiry, start, stop in ends:
+        for start, stop, expiry in self.expiries(books.key, *span):
             for part in offsets.covered(start, stop):
                 for low, high, known in facts.expiries.pieces(*part, NEVER):
                     if expiry < known:
                         facts.expiries.put(low, high, expiry)
         keys = partition.traits.keys if uses_keys(books.config) else None
         for start, stop in offsets:
-            for part in partition.bounds.removed.covered(start, stop):
-                facts.removed.include(*part)
+            # Only the second set has a deleted message that a trim has passed.
+            for removed in partition.bounds.removed, partition.bounds.deleted_in_use:
+                for part in removed.covered(start, stop):
+                    facts.removed.include(*part)
             if keys is not None:
                 for offset, key_hash in enumerate(keys.values(start, stop), start):
                     facts.keys.setdefault(offset, key_hash)
+
+    def expiries(self, key: PartitionKey, start: int, stop: int) -> Iterator[tuple[int, int, int]]:
+        partition = self._partition(key)
+        timers = partition.timers
+        for expiry, low, high in timers.lifetimes.overlapping(start, stop):
+            yield low, high, expiry
+        for arrival, low, high in timers.arrivals.overlapping(start, stop) if timers.retention_us else ():
+            yield low, high, arrival + timers.retention_us
+        for low, high in partition.bounds.annulled.covered(start, stop):
+            yield low, high, EXPIRED_ALREADY
 
     def sizes(self, key: PartitionKey, start: int, stop: int) -> Iterator[SizedRun]:
         partition = self._partition(key)
@@ -251,6 +259,9 @@ def _account(subscription: Subscription, partition: Partition) -> Account:
     for delivery, flight, span in subscription.in_flight.overlapping(0, end):
         account.hold(account.flights.get(delivery) or _flight(subscription, delivery, flight), span.start, span.stop)
         attempted.append(span)
+        for removed in partition.bounds.removed.covered(span.start, span.stop):
+            for part in subscription.spared.missing(*removed):
+                account.removed_in_flight.include(*part)
     for request, (first, stop, _) in subscription.lease_requests.items():
         for delivery in account.flights.keys() & range(first, stop):
             account.flights[delivery].request = request

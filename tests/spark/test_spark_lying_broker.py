@@ -41,15 +41,17 @@ def test_the_manual_lists_the_bugs_and_the_scores():
     page = (Path(__file__).parents[2] / "docs/reference/audit.md").read_text("utf-8")
     section = page.partition("### Planted bugs")[2].partition("\n#")[0]
     assert [line for line in section.splitlines() if line.startswith("| `")] == [
-        f"| `{bug.name}` | {bug.breaks.value} | {bug.chosen_by.name.lower()} "
-        f"| {'missed' if bug.was_missed_at_first else 'caught'} |"
+        f"| `{bug.name}` | {bug.breaks.value} | {bug.chosen_by.name.lower().replace('_', ', ')} "
+        f"| {'missed' if bug.was_missed_at_first else 'caught'} | {'missed' if bug.is_beyond_the_audit else 'caught'} |"
         for bug in BUGS
     ]
-    blind = [bug for bug in BUGS if bug.chosen_by is Chooser.BLIND]
-    caught_at_first = sum(not bug.was_missed_at_first for bug in blind)
-    assert f"caught {caught_at_first} of {len(blind)} blind bugs" in section
-    # `test_a_lying_broker_fails` demands that of every bug.
-    assert f"catches {len(BUGS)} of {len(BUGS)}." in section
+    for chooser in Chooser.BLIND, Chooser.BLIND_LATER:
+        blind = [bug for bug in BUGS if bug.chosen_by is chooser]
+        caught_at_first = sum(not bug.was_missed_at_first for bug in blind)
+        assert f"{caught_at_first} of {len(blind)} blind bugs" in section
+    # `test_a_lying_broker_fails` confirms this score.
+    caught = sum(not bug.is_beyond_the_audit for bug in BUGS)
+    assert f"catches {caught} of {len(BUGS)}." in section
 
 
 @each_bug
@@ -74,5 +76,8 @@ def test_a_lying_broker_fails(bug, package_copy, tmp_path, seed_offset):
     assert audit.stdout, audit.stderr
     report = json.loads(audit.stdout)
     print(f"\n{bug.name}: {report['verdict']}, with {report['violations']} violations")
+    if bug.is_beyond_the_audit:
+        assert report["verdict"] == "passed", "the audit has learned to catch it, so update the table and the manual"
+        return
     assert report["verdict"] == "failed", f"the audit missed a breach of: {bug.breaks.value}"
     assert audit.returncode == 1

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from raftq.base import levels
-from raftq.base.endings import FILTERED, FOREIGN, LOST, SETTLED_BEFORE
+from raftq.base.endings import FILTERED, FOREIGN, KEY_DELETED, LOST, SETTLED_BEFORE
 from raftq.broker.queue.commands import layout, sweep
 from raftq.broker.queue.commands.core import EARLIEST, LATEST
 from raftq.broker.queue.commands.leases import LeaseChange
@@ -19,7 +19,7 @@ from raftq.past.accounting import chosen, seeks
 from raftq.past.accounting.books import EXPIRED_ALREADY, Account, Broker, Order, PartitionBooks, StoredFilter
 from raftq.past.accounting.range_map import RangeMap
 from raftq.past.accounting.sizes import uses_sizes
-from raftq.past.accounting.step import BALANCE, RULES, Step, Violation
+from raftq.past.accounting.step import BALANCE, RULES, Duty, Step, Violation
 
 
 def _is_refused(step: Step) -> bool:
@@ -73,8 +73,7 @@ def _subscribe(step: Step, books: PartitionBooks, broker: Broker) -> None:
     if start is None:
         return
     if command.start == EARLIEST:
-        lowest = next(iter(books.live()), (books.next_offset,))[0]
-        is_as_asked = start <= max(lowest, books.floor)
+        is_as_asked = start <= books.earliest()
     else:
         is_as_asked = start == (books.next_offset if command.start == LATEST else command.start)
     if not is_as_asked:
@@ -132,8 +131,29 @@ def _set_missing_target(step: Step, books: PartitionBooks, _: Broker) -> None:
 
 def _remove(step: Step, books: PartitionBooks, _: Broker) -> None:
     for start, stop in () if _is_refused(step) else step.command.ranges:
-        for part in union(books.not_live(start, stop)).missing(start, stop):
+        live = list(union(books.not_live(start, stop)).missing(start, stop))
+        for account in books.accounts.values():
+            for part in live:
+                _expect_removed(step, books, account, *part)
+        for part in live:
             books.facts.removed.include(*part)
+
+
+def _expect_removed(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:
+    """Note the messages that a removal must end: at once, or when they return from their delivery.
+
+    It ignores what retention has passed, and what was removed before, unless it deletes the key of a redriven message.
+    """
+    is_deletion = step.command.reason == KEY_DELETED
+    first = max(start, books.trimmed if is_deletion else books.floor)
+    if first >= stop or not account.waiting.overlaps(first, stop):
+        return
+    redriven = account.redriven.covered(first, stop) if is_deletion else ()
+    ending = union((*books.facts.removed.missing(first, stop), *redriven))
+    for low, high, _ in account.held.within(first, stop):
+        for part in ending.take(low, high):
+            account.removed_in_flight.include(*part)
+    step.duties.append(Duty(BALANCE, books, account, ending, "were removed, but still wait"))
 
 
 def _only_permits(_step: Step, _books: PartitionBooks, _broker: Broker) -> None:

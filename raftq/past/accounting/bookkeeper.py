@@ -116,6 +116,8 @@ class Bookkeeper:
             self._check(step, books, account, change, broker)
         if step.retimed or step.lease_timeouts:
             deadlines.check_retimed(step, broker)
+        if step.ahead_of_tick:
+            deliveries.check_timers(step, broker)
         for audit, books, account, ranges, text in step.duties:
             for part in (part for each in ranges for part in account.waiting.covered(*each)):
                 step.report(audit, books, account, *part, text)

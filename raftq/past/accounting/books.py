@@ -103,6 +103,8 @@ class Account:
     held: RangeMap[Flight] = field(default_factory=RangeMap)
     flights: dict[int, Flight] = field(default_factory=dict)
     """The deliveries in `held`, by id."""
+    removed_in_flight: RangeSet = field(default_factory=RangeSet)
+    """The messages in `held` that a removal has ended, and that must not wait again."""
     delivery_counts: RangeMap[int] = field(default_factory=RangeMap)
     failures: RangeMap[int] = field(default_factory=RangeMap)
     retries: RangeMap[int] = field(default_factory=RangeMap)
@@ -147,6 +149,8 @@ class Account:
     def unhold(self, start: int, stop: int) -> list[tuple[int, int, Flight]]:
         """Take messages out of their deliveries, and return those that were in one."""
         taken = self.held.take(start, stop)
+        if self.removed_in_flight:
+            self.removed_in_flight.take(start, stop)
         for low, high, flight in taken:
             flight.offsets.take(low, high)
             if not flight.offsets:
@@ -212,6 +216,8 @@ class PartitionBooks:
     """Whether its queue is being deleted."""
     missing_target: str = ""
     """The name of a dead-letter queue that does not exist."""
+    log_start: int | None = None
+    """The offset from which it is a log, and keeps finished messages; None if it is no log."""
     floor: int = 0
     """A log's retention has passed the offsets below this."""
     trimmed: int = 0
@@ -237,6 +243,10 @@ class PartitionBooks:
         self.config = config
         _, number = self.key
         self.limits = InFlightLimits.of(config, number)
+        if not config.is_log:
+            self.log_start = None
+        elif self.log_start is None:
+            self.log_start = self.next_offset
         if not uses_sizes(config):
             self.sizes = BacklogSizes()
         if not uses_keys(config):
@@ -257,6 +267,12 @@ class PartitionBooks:
             return self.jumps[0].stop
         first_end = self.jumps[0].start if self.jumps else self.next_offset
         return first_end - first_end % GENERATION_OFFSETS
+
+    def earliest(self) -> int:
+        """The first offset that a subscription still has or a log keeps, unless the retention has passed it."""
+        first_live, _ = next(iter(self.live()), (self.next_offset, 0))
+        first_kept = first_live if self.log_start is None else min(first_live, self.log_start)
+        return max(first_kept, self.floor)
 
     def config_of(self, account: Account) -> QueueConfig:
         """The options as they apply to this subscription."""
@@ -437,6 +453,10 @@ class Broker(Protocol):
 
     def add_facts(self, books: PartitionBooks, offsets: RangeSet) -> None:
         """Add to `books.facts` what the state has about these messages."""
+        ...
+
+    def expiries(self, key: PartitionKey, start: int, stop: int) -> Iterable[tuple[int, int, int]]:
+        """The runs (start, stop, expiry time) that reach into a range. They may overlap."""
         ...
 
     def sizes(self, key: PartitionKey, start: int, stop: int) -> Iterable[SizedRun]:

@@ -3,26 +3,32 @@
 Rules:
 
 1. A delivered message waits in the subscription, is in no other delivery, is due, and has not been expired by a tick.
+   If its time has run out since the last tick, the state machine must have a timer that is due for it.
 2. It keeps the order of its key (`key_order`), the queue is not paused, and no limit in flight is exceeded.
 3. `blame` says which messages have failed when an attempt ends.
 4. At the delivery limit, the same command dead-letters the message. After an SQS lease, the next receive does that
    in place of a delivery.
 5. A retry waits for the nack's delay, or else for the queue's backoff.
 6. With order by key, a nack also returns the later messages of the key in its delivery, or they would overtake.
+7. A message that was removed in flight does not wait again.
 """
+
+from typing import Final
 
 from raftq.base.endings import REJECTED
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.core import Nack
 from raftq.broker.queue.config import BY_KEY
 from raftq.broker.queue.journal import MessageChange
-from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.past.accounting import blame, chosen, deadlines, receives, seeks
-from raftq.past.accounting.books import Account, PartitionBooks
+from raftq.past.accounting.books import Account, Broker, PartitionBooks
 from raftq.past.accounting.flights import Flight
 from raftq.past.accounting.key_order import blocker
 from raftq.past.accounting.limits import backoff_bounds, is_exhausted, share
 from raftq.past.accounting.step import BALANCE, DELIVERIES, RULES, Duty, Step
+
+_EXPIRED: Final = "were delivered after they had expired"
 
 
 def deliver(step: Step, books: PartitionBooks, account: Account, change: MessageChange, ticked: int) -> None:
@@ -84,9 +90,21 @@ def _check_times(step: Step, books: PartitionBooks, account: Account, start: int
                 text = f"were delivered {due - step.now} microseconds before they were due"
                 step.report(RULES, books, account, low, high, text)
     for low, high, expiry in facts.expiries.within(start, stop) if facts.expiries.count else ():
-        for expired in facts.spared.missing(low, high) if expiry <= ticked else ():
+        for expired in facts.spared.missing(low, high) if expiry <= step.now else ():
             for part in account.redriven.missing(*expired):
-                step.report(RULES, books, account, *part, "were delivered after they had expired")
+                if expiry <= ticked:
+                    step.report(RULES, books, account, *part, _EXPIRED)
+                else:
+                    step.ahead_of_tick.append((books, account, *part))
+
+
+def check_timers(step: Step, broker: Broker) -> None:
+    """A receive may come between an expiry and its tick. But the leader sends no tick for a timer that is too late."""
+    for books, account, start, stop in step.ahead_of_tick:
+        timers = broker.expiries(books.key, start, stop)
+        due = union((low, high) for low, high, expiry in timers if expiry <= step.now)
+        for part in due.missing(start, stop):
+            step.report(RULES, books, account, *part, _EXPIRED)
 
 
 def _check_options(step: Step, books: PartitionBooks, account: Account, start: int, stop: int) -> None:
@@ -127,6 +145,9 @@ def end_attempt(step: Step, books: PartitionBooks, account: Account, change: Mes
     for start, stop, flight in account.held.within(change.start, change.stop):
         part = change._replace(start=start, stop=stop)
         failed = blame.failed(step, books, account, flight, part)
+        if account.removed_in_flight:
+            removed = list(account.removed_in_flight.covered(start, stop))
+            step.duties.append(Duty(BALANCE, books, account, removed, "were removed in flight, but wait again"))
         account.unhold(start, stop)
         if nack is not None and not nack.reject and books.config.ordering == BY_KEY:
             for key, offset in books.keyed(start, stop):

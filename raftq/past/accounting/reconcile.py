@@ -35,6 +35,7 @@ def disagreements(
             continue
         differences += [(name, each) for each in _of_account(account, found, now)]
         differences += [(name, each) for each in _of_redrives(books, account, found, now)]
+        differences.append((name, (BALANCE, _not_removed(books, account, found), "were removed, but can come back")))
         if (count := queued(name)) != found.waiting.count():
             text = f"{found.waiting.count()} messages have not ended, but it has {count} to deliver"
             yield Violation(BALANCE, *books.key, name, None, text)
@@ -100,6 +101,7 @@ def _settings_that_differ(books: PartitionBooks, state: PartitionBooks) -> list[
     agrees = {
         "options": books.config == state.config and policies(books) == policies(state),
         "offsets": books.next_offset == state.next_offset and books.floor >= state.floor,
+        "retained messages": books.log_start == state.log_start,
         "jumps": books.jumps == state.jumps,
         "trims": books.trimmed >= state.trimmed,
         "subscriptions or filters": subscriptions(books) == subscriptions(state),
@@ -173,6 +175,13 @@ def _of_redrives(books: PartitionBooks, ours: Account, theirs: Account, now: int
     yield RULES, spared, "are spared without a redrive"
     unspared = [part for each in _lacking(ours.redriven, theirs.redriven) for part in theirs.waiting.covered(*each)]
     yield RULES, books.kept_by_redrive(ours, unspared, now), "were redriven, but are not spared"
+
+
+def _not_removed(books: PartitionBooks, ours: Account, theirs: Account) -> _Ranges:
+    """The messages in flight whose removal the state lacks. It may forget that of a trimmed one."""
+    lacking = union(_lacking(ours.removed_in_flight, theirs.removed_in_flight))
+    lacking.forget_below(books.trimmed)
+    return lacking
 
 
 def _lacking(offsets: RangeSet, other: RangeSet) -> _Ranges:

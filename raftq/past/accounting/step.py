@@ -72,6 +72,8 @@ class Step:
     """By offset, the confirmed timeouts that no lease has taken yet."""
     retimed: dict[Flight, tuple[PartitionBooks, Account]] = field(default_factory=dict)
     """The deliveries whose deadline the command may move."""
+    ahead_of_tick: list[tuple[PartitionBooks, Account, int, int]] = field(default_factory=list)
+    """The ranges that were delivered after their expiry time, but before the next tick."""
     first_lease: int = 0
     nacked: dict[tuple[PartitionBooks, Account, int, int], int] = field(default_factory=dict)
     """With order by key, the lowest offset that a nack has returned, by subscription, delivery and key."""

@@ -36,11 +36,15 @@ SUBSCRIPTIONS = ("default", "default", "billing", "billing", "audit")
 class RandomRun:
     """A world and what its clients believe to hold; `step` does one thing."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, *, rule=None, **options):
+        """With a `rule` of `levels`, the group has that feature level from the start."""
         self.random = Random(seed)
-        self.world = CheckedQueue(
-            partitions=PARTITIONS, delivery_limit=2, visibility_timeout=20, max_messages=200,
-            dedup_window=50, **KINDS[seed % len(KINDS)],
+        self.world = CheckedQueue(partitions=PARTITIONS, configure=False)
+        if rule is not None:
+            self.world.activate(rule)
+        self.world.configure(
+            delivery_limit=2, visibility_timeout=20, max_messages=200,
+            dedup_window=50, **KINDS[seed % len(KINDS)], **options,
         )  # fmt: skip
         self.clients = [Client(self.world) for _ in range(3)]
         self.held = []

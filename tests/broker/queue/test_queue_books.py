@@ -8,15 +8,17 @@ from queue_world import QUEUE, SECOND, CheckedQueue, Client
 from support.books import apply_commands, audited
 
 from raftq.base import levels
+from raftq.base.endings import KEY_DELETED, SUPERSEDED
 from raftq.base.filters import Matcher
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration import operations, trimming
+from raftq.broker.queue.administration import operations, removal, trimming
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
 from raftq.broker.queue.commands.losses import DiscardLost, encode_discard_lost
 from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.commands.removal import encode_remove_messages
 from raftq.broker.queue.commands.retention import encode_age_out
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.consuming import requeueing
@@ -25,6 +27,7 @@ from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.producing import delivery_options
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.offset_bounds import OffsetBounds
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.throttle import Throttle
 from raftq.log.machine import RetentionBound
@@ -106,6 +109,60 @@ def test_random_evictions_by_size_and_cancels_are_valid(seeds):
     assert {"overflow", "cancelled"} <= reasons
 
 
+class RunWithRemovals(RandomRun):
+    """Its log removes recent messages, ages out and gains subscriptions, while some receives precede a due tick."""
+
+    def __init__(self, seed):
+        super().__init__(seed, rule=levels.REMOVAL, retain="log", index_keys=True, keep_last=1)
+
+    def wishes(self, count):
+        # With `index_keys`, a partition refuses the keys of another.
+        return super().wishes(count) | {"keys": None}
+
+    def step(self):
+        super().step()
+        self.random.choice([self.remove, self.remove, self.age, self.subscribe, self.receive_late, self.operate])()
+
+    def retain(self):
+        self.world.update(keep_last=None)  # Otherwise it could not stop being a log.
+        super().retain()
+        if self.world.config.is_log:
+            self.world.update(keep_last=1)
+
+    def remove(self):
+        partition = self.world.machine.partition_state(QUEUE, self.random.randrange(PARTITIONS))
+        recent = range(partition.next_offset)[-20:]
+        ranges = [(offset, offset + 1) for offset in recent if self.random.random() < 0.1]
+        reason = self.random.choice([KEY_DELETED, SUPERSEDED])
+        self.world.apply(encode_remove_messages(QUEUE, partition.number, 0, reason, 1, 0, 0, ranges))
+
+    def age(self):
+        partition = self.world.machine.partition_state(QUEUE, self.random.randrange(PARTITIONS))
+        bound = max(partition.next_offset - self.random.randrange(30), 0)
+        self.world.apply(encode_age_out([RetentionBound(QUEUE, partition.number, bound)]))
+
+    def receive_late(self):
+        self.world.now += self.random.randrange(5) * SECOND
+        self.receive()
+
+
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 100), marks=pytest.mark.soak)], ids=str)
+def test_random_removals_add_up_while_the_level_rises(seeds):
+    reasons = set()
+    for seed in seeds:
+        run = RunWithRemovals(seed)
+        rises = {run.random.randrange(60): 9, run.random.randrange(60, 120): FEATURE_LEVEL}
+        for step in range(180):
+            if step in rises:
+                run.world.apply(encode_activate_level(rises[step]))
+            run.step()
+        findings, balances = audit(run.world)
+        assert findings == [], seed
+        assert audit(run.world, every=23) == ([], balances), seed
+        reasons.update(reason for each in balances for reason in each.discarded)
+    assert {KEY_DELETED, SUPERSEDED} <= reasons
+
+
 def shop():
     """Orders that end in most of the ways that there are."""
     world = world_with(delivery_limit=2, dedup_window=60, on_expiry="discard")
@@ -176,6 +233,39 @@ def expiring():
     client.nack(client.take(1))
     world.tick(2)
     client.receive()
+    return world
+
+
+def received_before_the_tick():
+    world = world_with(message_ttl=5)
+    world.publish(1)
+    world.now += 6 * SECOND
+    client = Client(world)
+    client.ack(client.take())
+    return world
+
+
+def deleted_in_flight():
+    world = world_with(retain="log", index_keys=True)
+    world.publish(2, keys=[b"ada"] * 2)
+    Client(world).take(1)
+    world.apply(encode_remove_messages(QUEUE, 0, 0, KEY_DELETED, ranges=[(0, 2)]))
+    return world
+
+
+def deleted_and_timed_out():
+    world = deleted_in_flight()
+    world.tick(31)
+    return world
+
+
+def consumed_log():
+    world = world_with()
+    world.update(retain="log")
+    world.publish(2)
+    client = Client(world)
+    client.ack(client.take(1))
+    world.subscribe("billing")
     return world
 
 
@@ -311,6 +401,17 @@ BUGS = {
     "which is the limit, but still wait": (shop, Partition, "delivery_limit", lambda *_: 3),
     "were not due to expire": (expiring, delivery_options, "_expiries", expiries_after(1)),
     "have a wrong expiry time": (expiring, delivery_options, "_expiries", expiries_after(99)),
+    "after they had expired": (received_before_the_tick, delivery_options, "_expiries", expiries_after(99)),
+    "were removed, but still wait": (deleted_in_flight, removal, "_discard_waiting", lambda *_: None),
+    "were removed, but can come back": (deleted_in_flight, Partition, "note_removed", lambda *_: None),
+    "removed in flight, but wait": (
+        deleted_and_timed_out,
+        requeueing,
+        "_unless_ended",
+        lambda _p, _s, span, *_: [span],
+    ),
+    "was to start at earliest": (consumed_log, OffsetBounds, "earliest", 1),
+    "other retained messages": (consumed_log, OffsetBounds, "begin_log", lambda _: None),
     "before they were due": (shop, delivery_options, "_dues", lambda *_: []),
     "microseconds before they were due": (expiring, requeueing, "_backoff", lambda *_: SECOND),
     "another delivery had offset 0": (keyed, OutstandingKeys, "has", lambda *_: False),

@@ -8,7 +8,7 @@ from lying_broker import scenarios
 
 
 class Rule(Enum):
-    """The rule of the audit that a bug breaks. It is noted before the audit first sees the bug."""
+    """The rule that a bug breaks. It is noted before the audit first sees the bug."""
 
     BALANCE = "the balance"
     KEY_ORDER = "order by key"
@@ -17,10 +17,13 @@ class Rule(Enum):
     IN_FLIGHT_LIMITS = "limits in flight"
     BLAME = "blame"
     DEADLINES = "deadlines"
+    PRIORITIES = "priorities"
+    CONDITIONS = "conditions of appends"
 
 
 class Chooser(Enum):
     BLIND = "someone who had not read the audit's checks"
+    BLIND_LATER = "someone who had not read them, once the audit caught all the others"
     INFORMED = "someone who knew them"
 
 
@@ -44,6 +47,8 @@ class Bug(NamedTuple):
     runs_in_ci: bool = False
     was_missed_at_first: bool = False
     """Whether the audit passed the bug when it first saw it. A later fix does not change this."""
+    is_beyond_the_audit: bool = False
+    """Whether the audit still passes it. The manual must then state that limit."""
 
 
 BUGS = (
@@ -418,5 +423,233 @@ BUGS = (
         promised=0,
         broken=1,
         was_missed_at_first=True,
+    ),
+    Bug(
+        name="highest_priority_is_capped",
+        file="broker/queue/producing/delivery_options.py",
+        right="top = partition.config.priorities - 1",
+        wrong="top = partition.config.priorities - 2",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.PRIORITIES,
+        scenario=scenarios.send_the_two_highest_priorities,
+        promised=["urgent", "normal"],
+        broken=["normal", "urgent"],
+        was_missed_at_first=True,
+        is_beyond_the_audit=True,
+    ),
+    Bug(
+        name="nack_leaves_the_rest_of_its_key",
+        file="broker/queue/consuming/settle.py",
+        right="if taken and not command.reject:",
+        wrong="if taken and command.delay and not command.reject:",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.KEY_ORDER,
+        scenario=scenarios.nack_the_first_of_a_key_in_a_batch,
+        promised=["first", "second"],
+        broken=["second", "first"],
+    ),
+    Bug(
+        name="delay_of_the_queue_wins",
+        file="broker/queue/producing/delivery_options.py",
+        right="delay = header.delay or config.delay_us",
+        wrong="delay = config.delay_us or header.delay",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.DUE_TIMES,
+        scenario=scenarios.delay_beyond_the_delay_of_the_queue,
+        promised=[[], ["later"]],
+        broken=[["later"], []],
+    ),
+    Bug(
+        name="longer_time_to_live_wins",
+        file="broker/queue/producing/delivery_options.py",
+        right="clock.now + min(lifetimes) if",
+        wrong="clock.now + max(lifetimes) if",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.receive_between_two_times_to_live,
+        promised=[],
+        broken=["stale"],
+        was_missed_at_first=True,
+    ),
+    Bug(
+        name="expiry_forgets_messages_in_flight",
+        file="broker/queue/administration/expiry.py",
+        right="        partition.annul(start, stop)\n",
+        wrong="",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.nack_after_the_time_to_live,
+        promised=[],
+        broken=["stale"],
+    ),
+    Bug(
+        name="every_purge_forgets_dedup_ids",
+        file="broker/queue/administration/operations.py",
+        right="if partition.config.is_sqs_fifo and len(partition.subscriptions) == 1:",
+        wrong="if len(partition.subscriptions) == 1:",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.repeat_an_id_after_a_purge,
+        promised=["original"],
+        broken=["original", "duplicate"],
+    ),
+    Bug(
+        name="uncounted_nack_counts",
+        file="broker/queue/consuming/requeueing.py",
+        right="failures += ending.counts",
+        wrong="failures += 1",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.DELIVERY_LIMITS,
+        scenario=scenarios.fail_after_an_uncounted_nack,
+        promised=3,
+        broken=2,
+    ),
+    Bug(
+        name="backoff_does_not_double",
+        file="broker/queue/consuming/requeueing.py",
+        right="config.backoff_us << min(span.failures - 1, 40)",
+        wrong="config.backoff_us << min(span.failures - 1, 1)",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.DUE_TIMES,
+        scenario=scenarios.fail_four_times_with_a_backoff,
+        promised=[],
+        broken=["retried"],
+    ),
+    Bug(
+        name="clean_close_is_a_crash",
+        file="broker/queue/consuming/session_commands.py",
+        right="    if not requeueing.goodbye:\n",
+        wrong="    if not requeueing.goodbye or flight.started is None:\n",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BLAME,
+        scenario=scenarios.receive_what_survives,
+        promised=["oldest", "second", "third"],
+        broken=["second", "third"],
+        lost_consumer=scenarios.close_with_three,
+    ),
+    Bug(
+        name="extension_shortens_a_delivery",
+        file="broker/queue/consuming/settle.py",
+        right="if held and found and meta.log_time + command.visibility > held.flight.deadline:",
+        wrong="if held and found:",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.DEADLINES,
+        scenario=scenarios.extend_one_message_by_less_than_is_left,
+        promised=[],
+        broken=["slow"],
+    ),
+    Bug(
+        name="redrive_ignores_its_reason",
+        file="broker/queue/administration/sweeps.py",
+        right="dead.chosen(progress.reason, ranges, 0)",
+        wrong='dead.chosen("", ranges, 0)',
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.redrive_one_of_two_reasons,
+        promised=["failed"],
+        broken=["rejected", "failed"],
+    ),
+    Bug(
+        name="expiry_needs_a_dead_letter_queue",
+        file="broker/queue/consuming/requeueing.py",
+        right="if partition.config.on_expiry == DISCARD:",
+        wrong="if partition.config.on_expiry == DISCARD or not partition.config.dead_letter_queue:",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.expire_without_a_dead_letter_queue,
+        promised=["expired"],
+        broken=[],
+    ),
+    Bug(
+        name="matcher_keeps_the_old_filter",
+        file="broker/queue/administration/filter_changes.py",
+        right="    partition.filters.follow(partition.subscriptions.values())\n",
+        wrong="",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.send_after_a_change_of_the_filter,
+        promised=["refunded"],
+        broken=["paid"],
+    ),
+    Bug(
+        name="earliest_skips_consumed_messages",
+        file="broker/queue/administration/operations.py",
+        right="        start = first\n",
+        wrong="        start = min((each.lowest_needed() for each in partition.subscriptions.values()), default=0)\n",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.subscribe_to_a_consumed_log,
+        promised=["consumed", "waiting"],
+        broken=["waiting"],
+        was_missed_at_first=True,
+    ),
+    Bug(
+        name="conflict_needs_both_conditions",
+        file="broker/queue/producing/conditions.py",
+        right="if not is_at_end or versions != expected:",
+        wrong="if not is_at_end and versions != expected:",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.CONDITIONS,
+        scenario=scenarios.commit_twice_at_one_version,
+        promised=["winner"],
+        broken=["winner", "loser"],
+        was_missed_at_first=True,
+        is_beyond_the_audit=True,
+    ),
+    Bug(
+        name="age_ends_messages_in_flight",
+        file="broker/queue/administration/trimming.py",
+        right="_raise_floor(partition, bound, trimmed=partition.bounds.trimmed)",
+        wrong="_raise_floor(partition, bound, trimmed=bound)",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.nack_after_the_retention,
+        promised=["old"],
+        broken=[],
+    ),
+    Bug(
+        name="cancel_stops_at_one_subscription",
+        file="broker/queue/administration/cancelling.py",
+        right="            has_discarded = True\n",
+        wrong="            has_discarded = True\n        if has_discarded:\n            break\n",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.cancel_in_two_subscriptions,
+        promised=[[], []],
+        broken=[[], ["cancelled"]],
+    ),
+    Bug(
+        name="deleted_key_is_redelivered",
+        file="broker/queue/consuming/requeueing.py",
+        right="    if partition.bounds.removed:\n",
+        wrong="    if partition.bounds.removed and partition.config.keep_last:\n",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.nack_a_message_of_a_deleted_key,
+        promised=[],
+        broken=["personal"],
+        was_missed_at_first=True,
+    ),
+    Bug(
+        name="seek_misses_the_last_delivery",
+        file="broker/queue/administration/seeking.py",
+        right="target, state.shared.next_delivery)",
+        wrong="target, state.shared.next_delivery - 1)",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.BALANCE,
+        scenario=scenarios.ack_after_a_seek,
+        promised=["done", "held"],
+        broken=["done"],
+    ),
+    Bug(
+        name="new_subscription_is_not_paused",
+        file="broker/queue/state/partition.py",
+        right="        subscription.limit(self.limits_for(subscription))\n        if subscription.filter",
+        wrong="        if subscription.filter",
+        chosen_by=Chooser.BLIND_LATER,
+        breaks=Rule.IN_FLIGHT_LIMITS,
+        scenario=scenarios.subscribe_to_a_paused_queue,
+        promised=[],
+        broken=["held back"],
     ),
 )

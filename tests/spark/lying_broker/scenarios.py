@@ -4,8 +4,11 @@ They run in virtual time, so waiting is free. The cluster is new, and has one no
 """
 
 import asyncio
+from contextlib import suppress
 
 from support.server_moves import move
+
+from raftq import Conflict, StaleReceipt
 
 QUEUE = "orders"
 SNAPSHOT_ENTRIES = 16
@@ -307,3 +310,178 @@ async def set_the_timeout_of_a_lease_late(client):
     await asyncio.sleep(4)
     await client.set_lease_timeouts(QUEUE, [(lease.handle, 7)])
     return len(await client.lease(QUEUE, wait=6))
+
+
+async def send_the_two_highest_priorities(client):
+    await client.create_queue(QUEUE, priorities=3)
+    await client.send_many(QUEUE, [b"normal", b"urgent"], priority=[1, 2])
+    return bodies(await take(client, 1)) + await drain(client)
+
+
+async def nack_the_first_of_a_key_in_a_batch(client):
+    """Return the bodies in the order in which their acks succeed."""
+    await client.create_queue(QUEUE, ordering="key", backoff=1)
+    await client.send_many(QUEUE, [b"first", b"second"], keys=b"account")
+    first, second = await take(client)
+    await client.nack(first)
+    handled = []
+    with suppress(StaleReceipt):
+        await client.ack(second)
+        handled += bodies([second])
+    return handled + await drain(client, wait=5)
+
+
+async def delay_beyond_the_delay_of_the_queue(client):
+    """Return what arrives in the first half of the delay, and what arrives later."""
+    await client.create_queue(QUEUE, delay=2)
+    await client.send(QUEUE, b"later", delay=20)
+    return [await drain(client, wait=10), await drain(client, wait=15)]
+
+
+async def receive_between_two_times_to_live(client):
+    await client.create_queue(QUEUE, message_ttl=3_600)
+    await client.send(QUEUE, b"stale", ttl=5)
+    await asyncio.sleep(10)
+    return await drain(client)
+
+
+async def nack_after_the_time_to_live(client):
+    await client.create_queue(QUEUE)
+    await client.send(QUEUE, b"stale", ttl=5)
+    messages = await take(client)
+    await asyncio.sleep(10)
+    await client.nack(messages)
+    return await drain(client, wait=5)
+
+
+async def repeat_an_id_after_a_purge(client):
+    await client.create_queue(QUEUE, dedup_window=60)
+    await client.send(QUEUE, b"original", dedup_id="payment-7")
+    received = await drain(client)
+    await client.purge_queue(QUEUE)
+    await client.send(QUEUE, b"duplicate", dedup_id="payment-7")
+    return received + await drain(client)
+
+
+async def fail_after_an_uncounted_nack(client):
+    """Count the failures that it takes to make a dead letter."""
+    await client.create_queue(QUEUE, delivery_limit=3, backoff=None)
+    await client.send(QUEUE, b"poison")
+    await client.nack(await take(client), count=False)
+    return await nack_until_dead(client)
+
+
+async def fail_four_times_with_a_backoff(client):
+    """Return what arrives within three times the first backoff. The fourth is at least four times as long."""
+    await client.create_queue(QUEUE, backoff=2, delivery_limit=10)
+    await client.send(QUEUE, b"retried")
+    for _ in range(4):
+        await client.nack(await take(client, wait=10))
+    return await drain(client, wait=6)
+
+
+def close_with_three(world, ledger):
+    async def hold(client):
+        await client.create_queue(QUEUE, delivery_limit=1, visibility_timeout=20)
+        await client.send_many(QUEUE, [b"oldest", b"second", b"third"])
+        await take(client)
+
+    world.carry_out(hold, ledger=ledger)
+
+
+async def extend_one_message_by_less_than_is_left(client):
+    """Return what is delivered again within the original timeout."""
+    await client.create_queue(QUEUE, visibility_timeout=30, backoff=0)
+    await client.send_many(QUEUE, [b"quick", b"slow"])
+    quick, _ = await take(client)
+    await quick.extend(2)
+    await client.ack(quick)
+    return bodies(await take(client, wait=10))
+
+
+async def redrive_one_of_two_reasons(client):
+    await client.create_queue(QUEUE, delivery_limit=1)
+    await client.send_many(QUEUE, [b"rejected", b"failed"])
+    rejected, failed = await take(client)
+    await client.nack(rejected, reject=True)
+    await client.nack(failed)
+    await client.redrive(QUEUE, reason="delivery_limit")
+    return await drain(client)
+
+
+async def expire_without_a_dead_letter_queue(client):
+    """Return what a redrive delivers."""
+    await client.create_queue(QUEUE, message_ttl=5, on_expiry="dead_letter")
+    await client.send(QUEUE, b"expired")
+    await asyncio.sleep(10)
+    await client.redrive(QUEUE)
+    return await drain(client)
+
+
+async def send_after_a_change_of_the_filter(client):
+    await client.create_queue(QUEUE)
+    await client.subscribe(QUEUE, "billing", filter={"type": "paid"})
+    await client.update_subscription(QUEUE, "billing", filter={"type": "refunded"})
+    for kind in ("paid", "refunded"):
+        await client.send(QUEUE, kind.encode(), headers={"type": kind})
+    return await drain(client, subscription="billing")
+
+
+async def subscribe_to_a_consumed_log(client):
+    await client.create_queue(QUEUE, retain="log")
+    await client.send_many(QUEUE, [b"consumed", b"waiting"])
+    await client.ack(await take(client, 1))
+    await client.subscribe(QUEUE, "billing", start="earliest")
+    return await drain(client, subscription="billing")
+
+
+async def commit_twice_at_one_version(client):
+    await client.create_queue(QUEUE, retain="log", index_keys=True)
+    for body in (b"winner", b"loser"):
+        with suppress(Conflict):
+            async with client.transaction() as transaction:
+                await transaction.append(QUEUE, [body], keys=b"seat", expected_versions={b"seat": None})
+    return await drain(client)
+
+
+async def nack_after_the_retention(client):
+    await client.create_queue(QUEUE, retain_seconds=5, visibility_timeout=300)
+    await client.send(QUEUE, b"old")
+    messages = await take(client)
+    await asyncio.sleep(60)
+    await client.nack(messages)
+    return await drain(client, wait=5)
+
+
+async def cancel_in_two_subscriptions(client):
+    await client.create_queue(QUEUE)
+    await client.subscribe(QUEUE, "billing")
+    await client.cancel(QUEUE, await client.send(QUEUE, b"cancelled", delay=5))
+    return [await drain(client, wait=10), await drain(client, subscription="billing")]
+
+
+async def nack_a_message_of_a_deleted_key(client):
+    await client.create_queue(QUEUE, retain="log", index_keys=True)
+    await client.send(QUEUE, b"personal", key=b"ada")
+    messages = await take(client)
+    await client.delete_key(QUEUE, b"ada")
+    await client.nack(messages)
+    return await drain(client, wait=5)
+
+
+async def ack_after_a_seek(client):
+    await client.create_queue(QUEUE, retain="log")
+    await client.send_many(QUEUE, [b"done", b"held"])
+    await client.ack(await take(client, 1))
+    held = await take(client)
+    await client.seek(QUEUE, "default", to="earliest")
+    await client.ack(held)
+    return await drain(client)
+
+
+async def subscribe_to_a_paused_queue(client):
+    await client.create_queue(QUEUE)
+    await client.pause_queue(QUEUE)
+    await client.subscribe(QUEUE, "billing")
+    await client.send(QUEUE, b"held back")
+    return await drain(client, subscription="billing")
