@@ -124,10 +124,11 @@ class MachineBroker:
                         facts.expiries.put(low, high, expiry)
         keys = partition.traits.keys if uses_keys(books.config) else None
         for start, stop in offsets:
-            # Only the second set has a deleted message that a trim has passed.
-            for removed in partition.bounds.removed, partition.bounds.deleted_in_use:
-                for part in removed.covered(start, stop):
-                    facts.removed.include(*part)
+            for part in partition.bounds.removed.covered(start, stop):
+                facts.removed.include(*part)
+            # A deleted message that a trim has passed is recorded only here.
+            for part in partition.bounds.deleted_in_use.covered(start, stop):
+                facts.removed.include(*part)
             if keys is not None:
                 for offset, key_hash in enumerate(keys.values(start, stop), start):
                     facts.keys.setdefault(offset, key_hash)
