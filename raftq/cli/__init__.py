@@ -44,7 +44,8 @@ def main() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, (signal.SIGTERM, signal.SIGINT))
     gc.disable()  # Imports leave little garbage. Freezing them also spares the collection at exit.
     # Imported here, after the signal handlers are installed.
-    from raftq.cli.main import preload, run  # noqa: PLC0415
+    from raftq.cli.main import run  # noqa: PLC0415
+    from raftq.cli.registry import preload  # noqa: PLC0415
 
     preload(sys.argv[1:])
     gc.freeze()

@@ -14,7 +14,7 @@ from raftq.base.journal import is_journal
 from raftq.base.redaction import redact
 from raftq.cli.framework.conversion import CommandGroup
 from raftq.cli.framework.output import print_error, print_failure, wants_json
-from raftq.cli.registry import COMMANDS, HELP_SECTIONS, LazyCommands, load
+from raftq.cli.registry import COMMANDS, HELP_SECTIONS, LazyCommands
 from raftq.errors import RaftqError
 
 FAILED = 1
@@ -50,10 +50,7 @@ class RootGroup(CommandGroup):
 
     def __init__(self, **settings: Any) -> None:
         super().__init__(**settings)
-        self.commands: Any = LazyCommands()
-
-    def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
-        return list(self.commands)
+        self.commands: Any = LazyCommands(COMMANDS)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """List the commands by their summaries, without loading them."""
@@ -132,12 +129,6 @@ def program(
 ) -> None:
     """Declares --version, which its callback handles."""
     assert not version, "printed already"
-
-
-def preload(arguments: list[str]) -> None:
-    """Import the command that `arguments` name, if any. No option can precede it."""
-    if arguments and arguments[0] in COMMANDS:
-        load(arguments[0])
 
 
 def run() -> NoReturn:

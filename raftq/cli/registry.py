@@ -1,9 +1,9 @@
-"""The table of top-level commands, from which `main` loads the one that runs.
+"""The tables of commands, from which `main` loads the one that runs.
 
 Importing only that command keeps the start fast.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
@@ -13,11 +13,77 @@ import typer
 class CommandEntry(NamedTuple):
     """A command, or a group of commands."""
 
-    target: str
-    """MODULE:NAME below `raftq.cli`, of a function or an `App`."""
-    summary: str
+    target: str | Mapping[str, str]
+    """MODULE:NAME below `raftq.cli`, of a function or an `App`. A group that spans modules has one for each of its
+    commands, in the order of its help."""
+    summary: str = ""
     """The first paragraph of its help, which `raftq --help` lists without importing it."""
 
+
+_QUEUE: Final = {
+    "at": "queues.past:at",
+    "history": "queues.past:history",
+    "pause": "queues.deliveries:pause",
+    "resume": "queues.deliveries:resume",
+    "consumers": "queues.consumers:consumers",
+    "keys": "queues.deliveries:keys",
+    "move": "queues.moves:move",
+    "moves": "queues.moves:moves",
+    "promote": "queues.standby:promote",
+    "create": "queues.commands:create",
+    "update": "queues.update:update",
+    "list": "queues.commands:list_queues",
+    "describe": "queues.commands:describe",
+    "why": "queues.commands:why",
+    "delete": "queues.commands:delete",
+    "purge": "queues.commands:purge",
+    "trim": "queues.commands:trim",
+    "delete-key": "queues.commands:delete_key",
+    "subscribe": "queues.subscriptions:subscribe",
+    "update-subscription": "queues.update_subscription:update_subscription",
+    "seek": "queues.seek:seek",
+    "unsubscribe": "queues.subscriptions:unsubscribe",
+    "status": "queues.message_status:status",
+    "cancel": "queues.subscriptions:cancel",
+    "skip": "queues.chosen_messages:skip",
+    "redeliver": "queues.chosen_messages:redeliver",
+    "cursors": "queues.subscriptions:cursors",
+}
+_JOB: Final = {
+    "show": "messages.job_show:show",
+    "list": "messages.job_list:list_jobs",
+    "schedules": "messages.job_schedules:schedules",
+    "run": "messages.job_run:run",
+    "retry": "messages.job_changes:retry",
+    "cancel": "messages.job_changes:cancel",
+    "abort": "messages.job_abort:abort",
+}
+_DEAD: Final = {
+    "list": "messages.dead:list_dead_letters",
+    "peek": "messages.dead:peek",
+    "redrive": "messages.dead:redrive",
+    "return": "messages.dead_forwarded:return_letters",
+    "purge": "messages.dead:purge",
+}
+_CLUSTER: Final = {
+    "check": "cluster.check:check",
+    "recover": "cluster.recover:recover",
+    "abandon": "cluster.abandon:abandon",
+    "relocate": "cluster.relocate:relocate",
+    "restored": "cluster.restored:restored",
+    "rebalance": "cluster.scaling:rebalance",
+    "drain": "cluster.scaling:drain",
+    "remove": "cluster.scaling:remove",
+    "transfer": "cluster.scaling:transfer",
+    "what-if": "cluster.scaling:what_if",
+    "configure": "cluster.scaling:configure",
+    "wait-to-stop": "cluster.stopping:wait_to_stop",
+    "raise-level": "cluster.feature_level:raise_level",
+    "log-leases": "cluster.log_leases:log_leases",
+    "end-log-lease": "cluster.log_leases:end_log_lease",
+    "status": "cluster.commands:status",
+    "replace": "cluster.commands:replace",
+}
 
 COMMANDS: Final = {
     "dev": CommandEntry("servers.dev:dev", "Run a cluster on this machine for development. Ctrl-C stops it."),
@@ -66,13 +132,11 @@ COMMANDS: Final = {
     "demo": CommandEntry(
         "demo.command:demo", "Send real files through a local cluster, kill a leader halfway, and verify the result."
     ),
-    "queue": CommandEntry("queues.commands:app", "Create, inspect, update, pause, move, promote and delete queues."),
-    "job": CommandEntry(
-        "messages.jobs:app", "Show, list, run, retry, cancel and abort the jobs of raftq.jobs and Django."
-    ),
-    "dead": CommandEntry("messages.dead:app", "Inspect, redrive and purge dead letters."),
+    "queue": CommandEntry(_QUEUE, "Create, inspect, update, pause, move, promote and delete queues."),
+    "job": CommandEntry(_JOB, "Show, list, run, retry, cancel and abort the jobs of raftq.jobs and Django."),
+    "dead": CommandEntry(_DEAD, "Inspect, redrive and purge dead letters."),
     "cluster": CommandEntry(
-        "cluster.commands:app",
+        _CLUSTER,
         "Show status and risks; rebalance; drain, remove or replace a node; recover from quorum loss.",
     ),
     "federation": CommandEntry("replication.federation:app", "Use several clusters behind one name."),
@@ -96,37 +160,52 @@ HELP_SECTIONS: Final = {
 """The headings of `raftq --help`, and the commands below each."""
 
 
-def load(name: str) -> Any:
-    """Import a command's function or `App`."""
-    module, _, attribute = COMMANDS[name].target.partition(":")
+def preload(arguments: Sequence[str]) -> None:
+    """Import the command that `arguments` name, if any. No option can precede it."""
+    if not arguments or arguments[0] not in COMMANDS:
+        return
+    target = COMMANDS[arguments[0]].target
+    if isinstance(target, str):
+        _load(target)
+    elif len(arguments) > 1 and arguments[1] in target:
+        _load(target[arguments[1]])
+
+
+def _load(target: str) -> Any:
+    module, _, attribute = target.partition(":")
     return getattr(import_module(f"raftq.cli.{module}"), attribute)
 
 
 class LazyCommands(Mapping[str, Any]):
-    """The built commands by name. Each is built when it is first looked up."""
+    """The built commands of a group by name. Each is imported and built when it is first looked up."""
 
-    def __init__(self) -> None:
+    def __init__(self, entries: Mapping[str, CommandEntry]) -> None:
+        self._entries = entries
         self._built: dict[str, Any] = {}
 
     def __iter__(self) -> Iterator[str]:
-        return iter(COMMANDS)
+        return iter(self._entries)
 
     def __len__(self) -> int:
-        return len(COMMANDS)
+        return len(self._entries)
 
     def __getitem__(self, name: str) -> Any:
         if name not in self._built:
-            self._built[name] = _build(name, load(name))
+            self._built[name] = _build(name, self._entries[name])
         return self._built[name]
 
 
-def _build(name: str, target: Any) -> Any:
+def _build(name: str, entry: CommandEntry) -> Any:
     # `raftq --help` builds no command, and so does not need the shared options.
     from raftq.cli.framework.declared import App  # noqa: PLC0415
 
+    declared = _load(entry.target) if isinstance(entry.target, str) else App(help=entry.summary)
     parent = App()
-    if isinstance(target, typer.Typer):
-        parent.add_typer(target, name=name)
+    if isinstance(declared, typer.Typer):
+        parent.add_typer(declared, name=name)
     else:
-        parent.command(name)(target)
-    return typer.main.get_group(parent).commands[name]
+        parent.command(name)(declared)
+    built: Any = typer.main.get_group(parent).commands[name]
+    if not isinstance(entry.target, str):
+        built.commands = LazyCommands({each: CommandEntry(target) for each, target in entry.target.items()})
+    return built

@@ -1,4 +1,4 @@
-"""`raftq cluster status` and `raftq cluster replace`. This module also registers the other cluster commands."""
+"""`raftq cluster status` and `raftq cluster replace`."""
 
 import asyncio
 from typing import Annotated, Final
@@ -9,17 +9,8 @@ from raftq.base.ids import METADATA_GROUP
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
-from raftq.cli.cluster import scaling
-from raftq.cli.cluster.abandon import abandon
-from raftq.cli.cluster.check import check
-from raftq.cli.cluster.feature_level import feature_level_line, raise_level
-from raftq.cli.cluster.log_leases import end_log_lease, log_leases
-from raftq.cli.cluster.recover import recover
-from raftq.cli.cluster.relocate import relocate
-from raftq.cli.cluster.restored import restored
-from raftq.cli.cluster.stopping import wait_to_stop
+from raftq.cli.cluster.feature_level import feature_level_line
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.declared import App
 from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_error, print_json, print_text
 from raftq.cli.framework.tables import print_table
@@ -27,25 +18,11 @@ from raftq.cli.queues.moves import show_moves
 from raftq.client.client import AsyncClient
 from raftq.errors import ConnectionFailed, NoQuorum, Timeout
 
-app = App(help="Show status and risks; rebalance; drain, remove or replace a node; recover from quorum loss.")
-app.command()(check)
-app.command()(recover)
-app.command()(abandon)
-app.command()(relocate)
-app.command()(restored)
-for _command in scaling.COMMANDS:
-    app.command()(_command)
-app.command()(wait_to_stop)
-app.command()(raise_level)
-app.command()(log_leases)
-app.command()(end_log_lease)
-
 _RATES: Final = ("published", "delivered", "settled")
 _STATUS_RETRIES = 8
 _STATUS_RETRY_SECONDS = 0.25
 
 
-@app.command()
 def status(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """Show nodes, their load, groups and leaders, as the responding node sees them.
 
@@ -180,7 +157,6 @@ def _show_status(found: ops.Status) -> None:
     )
 
 
-@app.command()
 def replace(
     node: Annotated[str, typer.Argument(help="Name of the lost node.")],
     servers: ServerOptions = DEFAULT_SERVERS,

@@ -194,9 +194,6 @@ def configure(
     )
 
 
-COMMANDS = (rebalance, drain, remove, transfer, what_if, configure)
-
-
 class _ClusterChange:
     """Starts a change, prints its plan and follows its progress."""
 

@@ -20,6 +20,10 @@ _DIGITS_MAX = 18
 class CommandGroup(TyperGroup):
     """A group of commands whose --help needs no conversion."""
 
+    def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
+        """The names, without building the commands."""
+        return list(self.commands)
+
     def get_help_option(self, ctx: Any) -> Any:
         return default_to_false(super().get_help_option(ctx))
 

@@ -11,7 +11,6 @@ from raftq.base.endings import REJECTED
 from raftq.base.text.parsing import normalize_choice
 from raftq.base.text.plurals import counted
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.declared import App
 from raftq.cli.framework.message_names import NAMES_HELP, MessageArgument, find_messages, message_or_offset, read_names
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
@@ -24,7 +23,7 @@ from raftq.cli.framework.options import (
 )
 from raftq.cli.framework.output import bytes_fields, headers_map, iso, print_json, print_note, print_result, print_text
 from raftq.cli.framework.tables import print_table
-from raftq.cli.messages.dead_forwarded import ForwardingAdvice, find_forwarding, return_letters
+from raftq.cli.messages.dead_forwarded import ForwardingAdvice, find_forwarding
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import DeadLetter, Redriven
@@ -38,8 +37,6 @@ from raftq.jobs.calls.reading import ATTEMPTS_SPENT, call_in, listed_task, with_
 from raftq.jobs.calls.resolving import find_message
 from raftq.jobs.calls.seen import arguments_text, cause_of_letter, job_id_of
 
-app = App(help="Inspect, redrive and purge dead letters.")
-
 ReasonOption = Annotated[
     str | None,
     typer.Option(
@@ -51,7 +48,6 @@ ReasonOption = Annotated[
 PartitionOption = Annotated[int | None, typer.Option("--partition", "-p", min=0, help="Only this partition.")]
 
 
-@app.command("list")
 def list_dead_letters(
     name: QueueArgument,
     subscription: AnySubscriptionOption = None,
@@ -127,7 +123,6 @@ async def _readable_subscriptions(client: AsyncClient, queue: str) -> list[str]:
     return permitted or names[:1]
 
 
-@app.command()
 def peek(
     name: QueueArgument,
     message: MessageArgument = None,
@@ -181,7 +176,6 @@ def peek(
             _show(shown)
 
 
-@app.command()
 def redrive(
     name: QueueArgument,
     positions: Annotated[
@@ -244,10 +238,6 @@ def redrive(
         forwarding.show()
 
 
-app.command("return")(return_letters)
-
-
-@app.command()
 def purge(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,

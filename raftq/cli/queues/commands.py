@@ -1,4 +1,4 @@
-"""`raftq queue`: create, inspect, update and delete queues."""
+"""`raftq queue`: create, inspect and delete queues."""
 
 from collections.abc import Mapping
 from dataclasses import asdict
@@ -6,7 +6,6 @@ from typing import Annotated, Any
 
 import typer
 
-from raftq.base.env.ambient import wall_seconds
 from raftq.base.filters.text import filter_as_json, filter_as_text
 from raftq.base.limits import MAX_INDEXED_KEYS
 from raftq.base.queue_options import DEFAULTS, FILTERS_KEY
@@ -16,9 +15,8 @@ from raftq.base.text.durations import rounded_duration
 from raftq.base.text.parsing import exact_duration, exact_size
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
-from raftq.checks.update_losses import Losses, update_losses
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.declared import App, takes
+from raftq.cli.framework.declared import takes
 from raftq.cli.framework.options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
@@ -33,27 +31,16 @@ from raftq.cli.framework.options import (
 from raftq.cli.framework.output import (
     iso,
     print_json,
-    print_note,
     print_result,
     print_text,
     printing_client_warnings,
 )
 from raftq.cli.framework.tables import print_table
 from raftq.cli.queues import (
-    chosen_messages,
-    consumers,
     deletion,
-    deliveries,
     depths,
-    message_status,
-    moves,
-    past,
-    seek,
-    standby,
-    subscriptions,
-    update_subscription,
 )
-from raftq.cli.queues.queue_options import CREATE_FLAGS, UPDATE_FLAGS, given, policy_as_text
+from raftq.cli.queues.queue_options import CREATE_FLAGS, given, policy_as_text
 from raftq.client.client import AsyncClient
 from raftq.client.results import (
     Lag,
@@ -62,21 +49,9 @@ from raftq.client.results import (
     QueueDescription,
     QueueSummary,
 )
-from raftq.errors import InvalidArgument, QueueExists, QueueNotEmpty
-
-app = App(help="Create, inspect, update, pause, move, promote and delete queues.")
-app.command("at")(past.at)
-app.command("history")(past.history)
-app.command()(deliveries.pause)
-app.command()(deliveries.resume)
-app.command()(consumers.consumers)
-app.command()(deliveries.keys)
-app.command()(moves.move)
-app.command()(moves.moves)
-app.command()(standby.promote)
+from raftq.errors import QueueExists, QueueNotEmpty
 
 
-@app.command()
 @takes(CREATE_FLAGS)  # Declares these flags in place of `**options`.
 def create(
     name: QueueArgument, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False, **options: Any
@@ -102,62 +77,9 @@ def create(
             f"or change it with `{queue_command('update', name)}`",
             reason=error.reason,
         ) from error
-    _show_summary(made, "declared" if options.get("exist_ok") else "created", as_json=as_json)
+    show_summary(made, "declared" if options.get("exist_ok") else "created", as_json=as_json)
 
 
-@app.command()
-@takes(UPDATE_FLAGS)
-def update(
-    name: QueueArgument,
-    yes: YesOption = False,
-    servers: ServerOptions = DEFAULT_SERVERS,
-    as_json: JsonOption = False,
-    **options: Any,
-) -> None:
-    """Change the given options of a queue and keep the others.
-
-    It asks before a change that can delete messages, such as a shorter retention, or that is final, such as more
-    partitions. Without a terminal, or with --json, such a change needs --yes.
-
-    ```
-    raftq queue update orders --visibility-timeout 2m
-    raftq queue update orders --max-in-flight 50 --delivery-rate 0
-    raftq queue update orders --label team=shop --remove-label owner
-    ```
-    """
-    changes = given(options)
-    if not changes:
-        raise typer.BadParameter("no option to change was given; see raftq queue update --help")
-
-    async def plan(client: AsyncClient) -> tuple[int, Losses]:
-        queue = await client.get_queue(name)
-        return queue.id, await update_losses(client, queue, changes, wall_seconds())
-
-    queue_id, asked = (0, Losses()) if yes else with_client(servers, plan)
-    if asked.sentences:
-        _confirm_update(name, asked.sentences, as_json=as_json)
-
-    async def work(client: AsyncClient) -> QueueSummary:
-        if asked.sentences:
-            present_id, losses = await plan(client)
-            if present_id != queue_id:
-                raise InvalidArgument(f"queue {name!r} was deleted and created again meanwhile; nothing was changed")
-            losses.require_accepted(messages=asked.messages, basis=asked.basis)
-        return await client.update_queue(name, **changes)
-
-    _show_summary(with_client(servers, work), "updated", as_json=as_json)
-
-
-def _confirm_update(name: str, losses: tuple[str, ...], *, as_json: bool) -> None:
-    if as_json or not deletion.can_ask():
-        raise InvalidArgument(f"queue {name!r} was not changed. {' '.join(losses)} Confirm with --yes")
-    for each in losses:
-        print_note(each)
-    if not typer.confirm(f"Update {name}?", err=True):
-        raise InvalidArgument("not confirmed; nothing was changed")
-
-
-@app.command("list")
 def list_queues(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False) -> None:
     """List queues with their depths and lags. With --json, one line per queue.
 
@@ -194,7 +116,6 @@ def list_queues(servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = 
         print_text("there are no queues; create one: raftq queue create NAME")
 
 
-@app.command()
 def describe(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
@@ -216,8 +137,7 @@ def describe(
         print_text(ops.unfinished_restore(found.name, found.restoring_from))
     if found.is_standby:  # A copy of another cluster's queue, for disaster recovery.
         print_text(
-            f"{found.name} is a {standby.state_text(found.standby_lag)}; "
-            "it serves no client until `raftq queue promote`"
+            f"{found.name} is a {_standby_state(found.standby_lag)}; it serves no client until `raftq queue promote`"
         )
     if found.config.get("paused"):
         print_text(f"{found.name} is paused; to deliver again: {queue_command('resume', found.name)}")
@@ -319,10 +239,15 @@ def _listed(queue: QueueSummary, depth: depths.QueueDepth) -> dict[str, object]:
 
 
 def _state(queue: QueueSummary) -> str:
-    state = standby.state_text(queue.standby_lag) if queue.state == "standby" else queue.state
+    state = _standby_state(queue.standby_lag) if queue.state == "standby" else queue.state
     if not queue.config.get("paused"):
         return state
     return "paused" if state == "active" else f"{state}, paused"
+
+
+def _standby_state(lag_seconds: float | None) -> str:
+    lag = "first copy in progress" if lag_seconds is None else f"lag {lag_seconds:.1f} s"
+    return f"standby ({lag})"
 
 
 def _delivery(config: Mapping[str, object]) -> str:
@@ -345,7 +270,6 @@ def _setting(name: str, value: object) -> str:
     return f"{name} = {value}"
 
 
-@app.command()
 def why(
     name: QueueArgument,
     subscription: AnySubscriptionOption = None,
@@ -371,7 +295,6 @@ def why(
         print_text(f"{reason.code}: {reason.text}")
 
 
-@app.command()
 def delete(
     name: QueueArgument,
     force: Annotated[
@@ -412,7 +335,6 @@ def delete(
     print_result(as_json, f"deleted {name}", name=name, deleted=True)
 
 
-@app.command()
 def purge(
     name: QueueArgument,
     subscription: SubscriptionOption = DEFAULT_SUBSCRIPTION,
@@ -430,7 +352,6 @@ def purge(
     print_result(as_json, text, name=name, subscription=subscription, purged=purged)
 
 
-@app.command()
 def trim(
     name: QueueArgument,
     before: Annotated[int, typer.Option(min=0, help="The first offset to keep.")],
@@ -456,7 +377,6 @@ def trim(
     print_result(as_json, text, name=name, partition=trimmed, before=before)
 
 
-@app.command("delete-key")
 def delete_key(
     name: QueueArgument,
     key: Annotated[str, typer.Argument(help="The key, as text.")],
@@ -576,18 +496,6 @@ def _counts_map(counts: Any) -> Mapping[str, int]:
     return {name: getattr(counts, name) for name in names}
 
 
-def _show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
+def show_summary(queue: QueueSummary, verb: str, *, as_json: bool) -> None:
     text = f"{verb} {queue.name}: {counted(queue.partitions, 'partition')}, {_state(queue)}"
     print_result(as_json, text, **summary_map(queue))
-
-
-# Registered last, so that the help lists them last.
-app.command()(subscriptions.subscribe)
-app.command()(update_subscription.update_subscription)
-app.command()(seek.seek)
-app.command()(subscriptions.unsubscribe)
-app.command()(message_status.status)
-app.command()(subscriptions.cancel)
-app.command()(chosen_messages.skip)
-app.command()(chosen_messages.redeliver)
-app.command()(subscriptions.cursors)

@@ -128,11 +128,6 @@ def _older_copies_note(rows: "list[StandbyStatus]") -> str | None:
     return None
 
 
-def state_text(lag_seconds: float | None) -> str:
-    lag = "first copy in progress" if lag_seconds is None else f"lag {lag_seconds:.1f} s"
-    return f"standby ({lag})"
-
-
 async def follow(job: "StandbyMirror", patterns: str, *, once: bool, as_json: bool) -> None:
     """Run the mirror and report on it, until it ends or is stopped."""
     stopping, progress = asyncio.Event(), job.progress
