@@ -6,8 +6,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.exposition import choose_encoder
 from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 from starlette.requests import Request
@@ -92,8 +93,12 @@ class GatewayMetrics:
         self._dropped_lines.inc(dropped - self._counted_lines)
         self._counted_lines = dropped
 
-    async def scrape(self, not_ready: Callable[[], Awaitable[list[str]]], _request: Request) -> Response:
-        """Serve the metrics. It probes the cluster, because nothing else may be asking for readiness."""
+    async def scrape(self, not_ready: Callable[[], Awaitable[list[str]]], request: Request) -> Response:
+        """Serve the metrics in the format that the request accepts.
+
+        It probes the cluster, because nothing else may be asking for readiness.
+        """
         self._readiness.is_ready = not await not_ready()
         self._count_dropped_lines()
-        return Response(generate_latest(self.registry), media_type=CONTENT_TYPE_LATEST)
+        encode, content_type = choose_encoder(",".join(request.headers.getlist("accept")))
+        return Response(encode(self.registry), media_type=content_type, headers={"Vary": "Accept"})

@@ -12,10 +12,13 @@ from http.client import HTTPResponse
 from urllib.request import urlopen
 
 import pytest
-from gateway_support import Site, bodies, create, receive, send, until
+from gateway_support import Site, bodies, create, http, receive, send, until
+from prometheus_client import parser as text_parser
+from prometheus_client.openmetrics import parser as openmetrics_parser
 
 import raftq
 from raftq.base.env.tls import certificates
+from raftq.base.observability.admin_port import METRICS_TYPE
 from raftq.gateway import protocol, usage
 from raftq.gateway.settings import read_key_file
 from raftq.gateway.sqs.publishing import SqsPublisher
@@ -199,6 +202,27 @@ def test_an_abandoned_long_poll_takes_no_message(site, endpoint):
         until(lambda: not native.describe_queue("polled").outlook.waiting_consumers, seconds=10)
     send(sqs, url, "x")
     assert bodies(receive(sqs, url)) == ["x"]
+
+
+@pytest.mark.parametrize(
+    ("accept", "content_type"),
+    [
+        (None, METRICS_TYPE),
+        ("*/*", METRICS_TYPE),
+        ("text/plain;version=0.0.4", METRICS_TYPE),
+        ("text/plain;version=nonsense, ;;,application/openmetrics-text;version=", None),
+        ("application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5", "application/openmetrics-text"),
+    ],
+)
+def test_metrics_have_the_format_that_was_asked_for(site, accept, content_type):
+    endpoint = site.gateway()
+    create(site.sqs(endpoint), "formats")
+    reply = http("GET", f"{endpoint}/metrics", headers={"Accept": accept} if accept else {})
+    served = reply.headers["Content-Type"]
+    assert content_type is None or served.startswith(content_type)
+    parser = openmetrics_parser if "openmetrics" in served else text_parser
+    families = {family.name for family in parser.text_string_to_metric_families(reply.text)}
+    assert {"raftq_gateway_ready", "raftq_gateway_requests", "raftq_gateway_request_seconds"} <= families
 
 
 def test_metrics_and_usage_records(site, tmp_path, monkeypatch):
