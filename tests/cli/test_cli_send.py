@@ -1,14 +1,20 @@
 """`raftq send` against a real node: all input is sent or named, and a failure can be resumed."""
 
+import base64
+import io
 import json
 import logging
 import re
 import time
+from contextlib import nullcontext
 from itertools import count
 from pathlib import Path
 
 import pytest
 
+from raftq.base.limits import MIB
+from raftq.cli.messages import send_input
+from raftq.cli.messages.send_json import parse_message
 from raftq.embedded import Node
 
 NUMBERS = count()
@@ -199,6 +205,66 @@ def test_exactly_the_lines_before_an_oversized_line_are_stored(queue, library, a
     name, send = queue(partitions=3, max_message_bytes=20)
     said = assert_resumes(library, name, send, plain, b"x" * 21, *arguments)
     assert f"line {BAD}: a message of 21 bytes is too large" in said
+
+
+def test_a_json_line_that_cannot_fit_the_queue_is_refused_unparsed(queue, library, monkeypatch):
+    def parse_short(line, number):
+        assert len(line) < MIB
+        return parse_message(line, number)
+
+    monkeypatch.setattr(send_input, "parse_message", parse_short)
+    name, send = queue(partitions=3)
+    said = assert_resumes(library, name, send, keyed, b'{"body": [%s{}]}' % (b"{}," * MIB), "--from-json")
+    assert re.search(f"line {BAD} .*too large.* {MIB} bytes", said)
+
+
+@pytest.mark.parametrize("limit", [MIB, 4 * MIB])
+@pytest.mark.parametrize("form", ["escaped", "base64"])
+def test_the_longest_json_line_of_a_message_that_fits_is_sent(queue, library, limit, form):
+    name, send = queue(max_message_bytes=limit)
+    body = bytes(limit)
+    fields = {"body": body.decode()} if form == "escaped" else {"body_base64": base64.b64encode(body).decode()}
+    result = send(json_lines(fields | {"headers": {"h": "\0" * 60_000}}), "--from-json")
+    assert result.exit_code == 0, result.stderr
+    assert [message.body == body for message in stored(library, name)] == [True]
+
+
+class EndlessLine:
+    """A stream without a line feed, which counts what is read."""
+
+    def __init__(self, start, repeated):
+        self._start = start
+        self._repeated = repeated
+        self.read_bytes = 0
+
+    def fileno(self):
+        raise io.UnsupportedOperation
+
+    def read1(self, size):
+        chunk = self._repeated * (size // len(self._repeated)) if self.read_bytes else self._start
+        self.read_bytes += len(chunk)
+        assert self.read_bytes < 200 * MIB, "it reads without a limit"
+        return chunk
+
+
+@pytest.mark.parametrize(
+    ("arguments", "start", "repeated", "read_mib_max"),
+    [
+        (("--file", "-"), b"x", b"x", 17),
+        ((), b"x", b"x", 17),
+        (("--raw",), b"x", b"\\", 17),
+        ((), "x".encode("utf-16"), "x".encode("utf-16-le"), 33),
+        (("--from-json",), b'{"body": [', b"1,", 23),
+        (("--from-json",), b'{"body": "', b"\\\\", 108),
+    ],
+    ids=["file", "lines", "raw", "utf-16", "json", "json escapes"],
+)
+def test_reading_stops_at_the_size_limit(queue, monkeypatch, arguments, start, repeated, read_mib_max):
+    stream = EndlessLine(start, repeated)
+    monkeypatch.setattr("raftq.cli.messages.send._open", lambda _file: nullcontext(stream))
+    _, send = queue()
+    assert send(None, *arguments).stderr.startswith("MessageTooLarge")
+    assert stream.read_bytes <= read_mib_max * MIB
 
 
 @pytest.mark.parametrize("read_bytes", [7, 4_096])

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftq.base.env.clock import RealClock
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.text.units import parse_recent_timestamp
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.declared import optional, takes
@@ -129,31 +130,39 @@ def send(
         queue, first_line=first_line if is_lines else None, as_json=as_json, has_ids=dedup_id is not None
     )
 
-    async def work(client: AsyncClient, chunks: AsyncIterator[InputChunk]) -> None:
+    def read(client: AsyncClient, stream: Any) -> AsyncIterator[InputChunk]:
+        if from_json:
+            return read_messages(stream, partial(_max_message_bytes, client, queue), first_line=first_line)
+        if is_lines:
+            return read_lines(stream, raw=raw, first_line=first_line, is_message=bool if skip_empty else None)
+        return _whole_messages(bodies, stream, skip_empty=skip_empty)
+
+    async def work(client: AsyncClient, stream: Any) -> None:
         is_numbered = is_lines or len(bodies or ()) > 1
         sender = InputSender(client, progress, shared, dedup_id=dedup_id, is_numbered=is_numbered)
         if as_json or from_json:
             await sender.producer()
         end = 1
-        async for chunk in chunks:
+        async for chunk in read(client, stream):
             await sender.send(chunk)
             end = chunk.end  # The first line after it.
         if first_line > 1 and first_line >= end:
             text = f"--start-line {first_line} is past the end of the input (lines: {end - 1})"
             print_warning(text, as_json=as_json)
 
-    with nullcontext() if bodies else _open(file) as stream, progress.reporting():
-        if from_json:
-            given = read_messages(stream, first_line=first_line)
-        elif is_lines:
-            is_message = bool if skip_empty else None
-            given = read_lines(stream, raw=raw, first_line=first_line, is_message=is_message)
-        else:
-            given = _whole_messages(bodies, stream, skip_empty=skip_empty)
-        with printing_client_warnings(as_json=as_json):
-            with_client(servers, partial(work, chunks=given))
+    with (
+        nullcontext() if bodies else _open(file) as stream,
+        progress.reporting(),
+        printing_client_warnings(as_json=as_json),
+    ):
+        with_client(servers, partial(work, stream=stream))
     if options["delay"] or options["at"]:
         progress.print_cancel_hint()
+
+
+async def _max_message_bytes(client: AsyncClient, queue: str) -> int:
+    config = (await client.get_queue(queue)).config
+    return int(config.get("max_message_bytes") or DEFAULT_MESSAGE_BYTES)
 
 
 def _check_input(bodies: list[str] | None, file: Path | None, *, lines: bool, from_json: bool, raw: bool) -> None:

@@ -6,19 +6,21 @@ import os
 import re
 import stat
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from itertools import compress
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, Self, cast
 
-from raftq.base.limits import MAX_BATCH_BYTES, MAX_MESSAGE_BYTES
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES, MAX_MESSAGE_BYTES, MIB
 from raftq.base.text.parsing import encoding_of
 from raftq.cli.messages.send_json import parse_message
-from raftq.errors import InvalidArgument, MessageTooLarge
+from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
 
 READ_BYTES = 256 * 1024
 """The size of one read, which bounds memory for input of any length."""
 
-JSON_LINE_BYTES: Final = 6 * MAX_BATCH_BYTES
+_OTHER_FIELDS_BYTES: Final = MIB
+"""What a JSON line may have besides its body: a key, headers, options, and what `dead peek` adds."""
+_ESCAPE_EXTRA_BYTES: Final = 5
 """JSON escapes a control character in six bytes."""
 
 _MARK_BYTES_MAX: Final = 4
@@ -40,6 +42,27 @@ class InputChunk(NamedTuple):
     numbers: Sequence[int]
     ordinal: int
     end: int
+
+
+class LineLimit(NamedTuple):
+    """A line may have `plain_bytes`, and more for each of its first `escapes_max` JSON escapes."""
+
+    plain_bytes: int
+    escapes_max: int = 0
+
+    @classmethod
+    def of_json(cls, body_bytes: int) -> Self:
+        """The limit past which no line can hold a body of at most this size, even in base64."""
+        return cls(body_bytes * 4 // 3 + _OTHER_FIELDS_BYTES, body_bytes + _OTHER_FIELDS_BYTES)
+
+    def bytes_with(self, escapes: int) -> int:
+        return self.plain_bytes + _ESCAPE_EXTRA_BYTES * min(escapes, self.escapes_max)
+
+    def admits(self, line: bytes) -> bool:
+        return len(line) <= self.plain_bytes or len(line) <= self.bytes_with(line.count(b"\\"))
+
+
+_BODY_LIMIT: Final = LineLimit(MAX_MESSAGE_BYTES)
 
 
 async def read_whole(stream: Any) -> bytes:
@@ -64,7 +87,7 @@ async def read_lines(
     raw: bool = False,
     first_line: int = 1,
     is_message: Callable[[bytes], object] | None = None,
-    limit: int = MAX_MESSAGE_BYTES,
+    limit: LineLimit = _BODY_LIMIT,
 ) -> AsyncIterator[InputChunk]:
     """Yield lines as they arrive, from `first_line` on, without those that `is_message` rejects.
 
@@ -82,43 +105,66 @@ async def read_lines(
         ordinal += len(lines)
 
 
-async def read_messages(stream: Any, *, first_line: int = 1) -> AsyncIterator[InputChunk]:
-    """Like `read_lines`, for messages as JSON. Blank lines are skipped."""
+async def read_messages(
+    stream: Any, look_up_limit: Callable[[], Awaitable[int]], *, first_line: int = 1
+) -> AsyncIterator[InputChunk]:
+    """Like `read_lines`, for messages as JSON. Blank lines are skipped.
+
+    Parsing takes many times a line's size in memory, so one that cannot fit the queue is refused before that.
+    `look_up_limit` returns the queue's present `max_message_bytes`, and is called only for a long line.
+    """
+    limit = LineLimit.of_json(DEFAULT_MESSAGE_BYTES)
 
     def has_text(line: bytes) -> bytes:
         return line.removeprefix(codecs.BOM_UTF8).strip()
 
-    lines = read_lines(stream, first_line=first_line, is_message=has_text, limit=JSON_LINE_BYTES)
+    async def check_size(line: bytes, number: int) -> None:
+        nonlocal limit
+        body_bytes = await look_up_limit()
+        limit = LineLimit.of_json(body_bytes)
+        if not limit.admits(line):
+            raise MessageTooLarge(
+                f"line {number} has {len(line)} bytes, which is too large for a message of at most {body_bytes} "
+                "bytes (the queue's max_message_bytes)"
+            )
+
+    lines = read_lines(stream, first_line=first_line, is_message=has_text, limit=LineLimit.of_json(MAX_MESSAGE_BYTES))
     async for chunk in lines:
         messages = []
         for line, number in zip(chunk.messages, chunk.numbers, strict=True):
             try:
+                if not limit.admits(line):
+                    await check_size(line, number)
                 messages.append(parse_message(line, number))
-            except InvalidArgument:
+            except RaftqError:
                 yield InputChunk(messages, chunk.numbers[: len(messages)], chunk.ordinal, number)
                 raise
         yield chunk._replace(messages=messages)
 
 
-async def _split(stream: Any, *, raw: bool, first_line: int, limit: int) -> AsyncIterator[list[bytes]]:
+async def _split(stream: Any, *, raw: bool, first_line: int, limit: LineLimit) -> AsyncIterator[list[bytes]]:
     """Split a stream into lines, which end in LF or CRLF, or in CR if the input has no LF at all.
 
     With `raw` only LF ends a line, and nothing is converted.
     """
     rest, count = bytearray(), 0
+    escapes = 0  # In `rest`.
     try:
         async for chunk in _chunks(stream) if raw else _as_utf8(_chunks(stream)):
             *lines, tail = chunk.split(b"\n")
             if lines:
                 lines[0] = bytes(rest) + lines[0]
                 rest.clear()
+                escapes = 0
                 count += len(lines)
                 yield lines if raw else [line.removesuffix(b"\r") for line in lines]
             rest += tail
-            if len(rest) > limit + len(b"\r"):
+            escapes += tail.count(b"\\")
+            bytes_max = limit.bytes_with(escapes)
+            if len(rest) > bytes_max + len(b"\r"):
                 may_be_many = not (count or raw) and b"\r" in rest
                 if count + 1 >= first_line or may_be_many:
-                    raise MessageTooLarge(f"line {count + 1} has no line feed within {limit} bytes")
+                    raise MessageTooLarge(f"line {count + 1} has no line feed within {bytes_max} bytes")
                 del rest[READ_BYTES:]  # The line is skipped anyway.
     except InvalidArgument as error:
         raise InvalidArgument(f"line {count + 1}: {error}") from error
