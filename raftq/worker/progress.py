@@ -1,6 +1,6 @@
 """Rate-limits the writes of the progress that a running task reports.
 
-An attempt's first report is stored at once, then one a second, and the last before the job is settled.
+An attempt's first report is stored after a moment, then one a second, and the last before the job is settled.
 """
 
 import asyncio
@@ -15,6 +15,8 @@ from raftq.errors import RaftqError, StaleReceipt
 from raftq.worker.control import JobControl, Report
 
 WRITE_SECONDS: Final = 1.0
+FIRST_WRITE_SECONDS: Final = 0.1
+"""A job that ends sooner needs only the write of its last report, and does not wait for an earlier one."""
 
 
 class ProgressStore(Protocol):
@@ -72,6 +74,8 @@ class ProgressWriter:
                 promise.set_exception(StaleReceipt("the job's worker has stopped"))
 
     async def _write_paced(self) -> None:
+        if self._stored is None:
+            await asyncio.sleep(FIRST_WRITE_SECONDS)
         async with self._lock:
             while not self._is_closed and self._control.take() is not self._stored:
                 await self._try_to_write(has_ended=False)

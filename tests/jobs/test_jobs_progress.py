@@ -78,6 +78,22 @@ def test_a_deploy_stores_the_last_report_and_a_loop_shares_writes(jobs, client, 
     assert client.queue_stats(prefix + "raftq-progress")[0].published <= 2
 
 
+def test_a_quick_job_stores_only_its_last_report(jobs, client, prefix, monkeypatch):
+    monkeypatch.setattr("raftq.worker.progress.FIRST_WRITE_SECONDS", 600)
+
+    @jobs.task(name="task")
+    def task():
+        current().report(1, of=2)
+        current().report(2, of=2)
+
+    enqueued = [task.enqueue() for _ in range(10)]
+    with working(jobs):
+        for job in enqueued:
+            job.result(60)
+    assert [job.progress() for job in enqueued] == [Progress(2, 2)] * 10
+    assert sum(each.next_offset for each in client.describe_queue(prefix + "raftq-progress").partitions) == 10
+
+
 def test_a_job_that_uses_neither_costs_no_request(jobs, monkeypatch):
     """Both logs exist, and the jobs are retried too."""
     requests, finished = Counter(), []
