@@ -88,9 +88,10 @@ _MODULES = {
     "jobs.flows.flow": "Flow",
     "jobs.job": "Job",
     "jobs.task": "AsyncTask Task",
-    "jobs.testing": "Recorded RecordedCall",
     "worker.control": "Aborted Superseded",
 }
+_TESTING = {"jobs.testing": "Recorded RecordedCall"}
+"""Only tests need these, so they load by themselves."""
 
 if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt name.
 
@@ -99,7 +100,8 @@ if not TYPE_CHECKING:  # A type checker that saw this would accept any misspelt 
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         require_own_client(__name__)
-        for path, names in _MODULES.items():
+        modules = _TESTING if name in _TESTING["jobs.testing"].split() else _MODULES
+        for path, names in modules.items():
             module = import_module(f"raftq.{path}")
             globals().update({each: getattr(module, each) for each in names.split()})
         return globals()[name]

@@ -1,6 +1,6 @@
 """The public `Jobs`: an application's tasks, its connection and its workers.
 
-Most processes only enqueue, so the code of a worker or a check is imported when one is created.
+Most processes only enqueue, so the code of a worker, a check or the testing mode is imported when one starts.
 """
 
 import os
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, Protocol, T
 from uuid import UUID
 from weakref import WeakSet
 
+import raftq.jobs
 import raftq.worker
 from raftq.base.connection_variables import KEYS_VARIABLE, URL_VARIABLE
 from raftq.base.env.offload import offload
@@ -43,13 +44,13 @@ from raftq.jobs.flows.flow import Flow
 from raftq.jobs.job import Job, JobBackend
 from raftq.jobs.on_failure import check_signatures
 from raftq.jobs.task import AsyncTask, Task, read_on_failure
-from raftq.jobs.testing import Recorded, RecordingBackend
 from raftq.jobs.worker_plan import Reduction, WorkerPlan
 from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.loading import is_async
 
 if TYPE_CHECKING:
     from raftq.jobs.handler import JobHandler
+    from raftq.jobs.testing import RecordingBackend
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -496,12 +497,14 @@ class Jobs:
         raise InvalidArgument("with processes, the `Jobs` object must be assigned at the top level of a module")
 
     @contextmanager
-    def testing(self) -> Iterator[Recorded]:
+    def testing(self) -> "Iterator[raftq.jobs.Recorded]":
         """Record each `enqueue` of the block, in every thread, and run none until `drain`.
 
         It needs no cluster. The application's middleware runs. Schedules, time limits, `on_start` and
         `on_stop` do not apply.
         """
+        from raftq.jobs.testing import RecordingBackend  # noqa: PLC0415
+
         outer, recording = (self._recording, RecordingBackend(self._settings, self._tasks, self._hooks))
         self._recording = recording
         try:

@@ -14,15 +14,15 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+import raftq.worker
 from raftq import MessageStatus
 from raftq.base.endings import REJECTED
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.errors import InvalidArgument, InvalidCall
-from raftq.jobs.calls.format import PRIORITY_MAX, Call, argument_names, encode, scoped_dedup_id
+from raftq.jobs.calls.format import EXPIRES, PRIORITY_MAX, Call, argument_names, encode, scoped_dedup_id
 from raftq.jobs.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE
 from raftq.jobs.core.arguments import CallVerdict, judge_call, misfit_before_call
-from raftq.jobs.core.attempts import EXPIRES
 from raftq.jobs.core.binding import result_hint
 from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.settings import RESULTS_LOG, Settings
@@ -33,7 +33,6 @@ from raftq.jobs.core.wanted import QueueUse, new_queue
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.value_free import with_value_free
-from raftq.worker import Schedule
 from raftq.worker.loading import signature_of
 
 _NAME_LENGTH_MAX: Final = 200
@@ -177,7 +176,7 @@ class TaskDefinition(DeclaredTask):
         call = Call(task=self.name, priority=self.priority, options=self.call_options)
         if problem := misfit_before_call(self, call, may_lack_arguments=False):
             raise InvalidArgument(f"a schedule passes no arguments, but {problem}")
-        schedule = Schedule(
+        schedule = raftq.worker.Schedule(
             self.name,
             queue=settings.queue(self.queue_name),
             body=encode(call),

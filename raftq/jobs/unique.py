@@ -52,9 +52,9 @@ from raftq.jobs.calls.aborts import abort_log
 from raftq.jobs.calls.format import MalformedTask, decode, encode, scoped_dedup_id
 from raftq.jobs.calls.seen import MessageLocation
 from raftq.jobs.core.log_access import may_read
-from raftq.jobs.core.monitor import application_with
 from raftq.jobs.core.queues import OutgoingCall, TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.settings import application_with
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry
 from raftq.jobs.tokens import TokenHistory, TokenLog, UniqueToken, new_token
 from raftq.worker.grants import CheckedGrants, NeededGrant

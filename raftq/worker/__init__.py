@@ -65,6 +65,7 @@ Ending, whatever a handler is doing:
     watchdog     a small process that kills what cannot end by itself
 """
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -72,17 +73,20 @@ from raftq.base.installation import require_own_client
 
 require_own_client(__name__)
 
-from raftq.worker.schedule import Schedule  # noqa: E402 - it imports the client.
+_MODULES = {"Schedule": "raftq.worker.schedule", "Worker": "raftq.worker.worker"}
 
 if TYPE_CHECKING:
+    from raftq.worker.schedule import Schedule
     from raftq.worker.worker import Worker
 else:
 
     def __getattr__(name: str) -> object:
         """Import on first use, so that a process that only enqueues jobs loads no worker."""
-        if name == "Worker":
-            return import_module(f"{__name__}.worker").Worker
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if _MODULES[name] not in sys.modules:
+            require_own_client(__name__)
+        return getattr(import_module(_MODULES[name]), name)
 
 
 __all__ = ["Schedule", "Worker"]

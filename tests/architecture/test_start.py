@@ -17,6 +17,7 @@ TOOLS = "raftq.cli raftq.gateway raftq.sim raftq.spark raftq.bench raftq.copies.
 LIBRARIES = "structlog prometheus_client h11 typer rich scramp pydantic opentelemetry"
 SERVER = "raftq.broker raftq.log cryptography"
 WORKER = "raftq.worker.worker raftq.worker.dispatch raftq.jobs.handler raftq.jobs.checking.gather"
+UNUSED_BY_SENDERS = "raftq.jobs.testing raftq.jobs.core.monitor raftq.worker.jobs raftq.worker.schedule cronsim"
 TASKS = "raftq.jobs raftq.jobs.calls raftq.worker"
 
 FORBID_IMPORTS = """
@@ -80,7 +81,7 @@ def imported_late(started, tmp_path, monkeypatch):
     ("name", "own_modules_max", "other_modules_max", "unneeded"),
     [
         ("a client", 265, 125, f"{SERVER} {TASKS}"),
-        ("`Jobs`", 400, 145, f"{SERVER} {WORKER}"),
+        ("`Jobs`", 390, 140, f"{SERVER} {WORKER} {UNUSED_BY_SENDERS}"),
         ("an embedded node", 1050, 175, TASKS),
     ],
     ids=["client", "jobs", "node"],
@@ -135,6 +136,8 @@ import raftq.worker
 assert "Worker" in dir(raftq.worker) and not hasattr(raftq.worker, "Wroker")
 from raftq.worker import *
 from raftq.jobs import Jobs
+assert Schedule is raftq.Schedule is raftq.worker.schedule.Schedule
+assert typing.get_args(typing.get_type_hints(Jobs.testing)["return"]) == (raftq.jobs.Recorded,)
 assert typing.get_type_hints(Jobs.worker)["return"] is Worker is raftq.worker.worker.Worker
 """
     assert "raftq.worker.worker" in started(program).modules

@@ -200,9 +200,9 @@ class FakeClient:
         self._asked("purge_queue", name, subscription=subscription)
         return 12
 
-    async def dead_letters(self, name, **options):
+    async def _each_dead_letter(self, name, **options):
         self._asked("dead_letters", name, **options)
-        return [LETTER]
+        yield LETTER
 
     async def redrive(self, name, **options):
         self._asked("redrive", name, **options)

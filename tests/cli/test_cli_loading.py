@@ -1,10 +1,14 @@
-"""A command imports only what it runs, and a node imports all of that before it serves."""
+"""A command imports only what it runs, and a server imports all of that before it serves."""
 
 import json
 import signal
 import subprocess
 import sys
+from contextlib import closing
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
 
+import pytest
 import typer
 
 import raftq
@@ -53,12 +57,63 @@ def test_a_development_cluster_loads_no_gateway():
     assert not loaded(modules_of([*COMMAND, "dev", "--help"]), OPTIONAL, "raftq.gateway")
 
 
-def test_a_send_loads_only_the_client(tmp_path):
-    with Node(data=tmp_path) as node, node.client() as client:
+@pytest.fixture(scope="module")
+def url(tmp_path_factory):
+    with Node(data=tmp_path_factory.mktemp("node")) as node, node.client() as client:
         node.ready()
         client.create_queue("jobs")
-        arguments = ["send", "jobs", "a", "-H", "kind=new", "--delay", "1s", "--url", node.url]
-        modules = modules_of([*COMMAND, *arguments])
+        yield node.url
+
+
+@pytest.mark.parametrize(
+    ("command", "own_modules_max"),
+    [
+        ("queue list", 280),
+        ("queue describe jobs", 280),
+        ("queue subscribe jobs billing", 315),
+        ("cluster status", 280),
+        ("dead list jobs", 325),
+    ],
+)
+def test_a_command_of_a_group_loads_none_of_the_others(url, command, own_modules_max):
+    modules = modules_of([*COMMAND, *command.split(), "--url", url])
+    assert not loaded(modules, OPTIONAL, SERVER, "raftq.past raftq.log raftq.broker")
+    assert len([name for name in modules if name.startswith("raftq")]) <= own_modules_max
+
+
+def test_a_table_in_a_pipe_needs_no_console(url):
+    assert not loaded(modules_of([*COMMAND, "queue", "list", "--url", url]), "rich.console")
+
+
+def test_a_gateway_loads_none_of_its_own_modules_while_it_serves(url):
+    def fetch(path, target=None, **fields):
+        headers = {"X-Amz-Target": f"AmazonSQS.{target}", "Content-Type": "application/x-amz-json-1.0"}
+        with closing(HTTPConnection(urlsplit(endpoint).netloc, timeout=60)) as connection:
+            if target:
+                connection.request("POST", path, json.dumps(fields), headers)
+            else:
+                connection.request("GET", path, headers={"Accept": "application/openmetrics-text"})
+            return connection.getresponse().status
+
+    arguments = ["gateway", "--url", url, "--listen", "127.0.0.1:0", "--json"]
+    with subprocess.Popen([*COMMAND, *arguments], stdout=subprocess.PIPE) as gateway:
+        try:
+            endpoint = json.loads(gateway.stdout.readline())["endpoint"]
+            gateway.send_signal(signal.SIGUSR1)
+            at_start = json.loads(gateway.stdout.readline())
+            queue = f"{endpoint}/000000000000/jobs"
+            assert fetch("/", "SendMessage", QueueUrl=queue, MessageBody="a") == 200
+            assert fetch("/", "ReceiveMessage", QueueUrl=queue) == 200
+            for path in "/metrics", "/ui", "/ui/jobs", "/ui/cluster", "/ui/queues/jobs/dead":
+                assert fetch(path) == 200, path
+        finally:
+            gateway.terminate()
+        at_exit = json.loads(gateway.stdout.read().splitlines()[-1])
+    assert [name for name in at_exit if name.startswith("raftq") and name not in at_start] == []
+
+
+def test_a_send_loads_only_the_client(url):
+    modules = modules_of([*COMMAND, "send", "jobs", "a", "-H", "kind=new", "--delay", "1s", "--url", url])
     assert "raftq.client.client" in modules
     assert not loaded(modules, OPTIONAL, SERVER, RICH)
 

@@ -221,13 +221,11 @@ def test_dead_letters(client, objects, run):
     ],
 )
 def test_dead_tasks_are_named(client, objects, run, monkeypatch, body, task):
-    stored = client.dead_letters
+    async def each_dead_letter(*_args, **_options):
+        yield dataclasses.replace(cli_fakes.LETTER, body=body)
+        yield cli_fakes.LETTER
 
-    async def dead_letters(*args, **options):
-        [letter] = await stored(*args, **options)
-        return [dataclasses.replace(letter, body=body), letter]
-
-    monkeypatch.setattr(client, "dead_letters", dead_letters)
+    monkeypatch.setattr(client, "_each_dead_letter", each_dead_letter)
     assert [each.get("task") for each in objects("dead", "list", "orders")] == [task, None]
     shown = run("dead", "list", "orders").stdout
     assert task in shown if task else "task" not in shown

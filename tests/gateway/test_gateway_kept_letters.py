@@ -7,7 +7,8 @@ from gateway_world import run
 
 from raftq.base.labels import OwnLabels
 from raftq.errors import InvalidArgument, NoQuorum, QueueExists, QueueFull
-from raftq.jobs.calls.forwarded import DeadLetterOrigin, SubscriptionReturn
+from raftq.jobs.calls.forwarded import SubscriptionReturn
+from raftq.jobs.calls.seen import DeadLetterOrigin
 
 BOTH = {"type": ["paid", "refund"]}
 PAID = {"type": "paid"}

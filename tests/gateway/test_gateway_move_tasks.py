@@ -17,7 +17,8 @@ from raftq.base.task_groups import cancel_all
 from raftq.client.encryption import Keyring
 from raftq.errors import NoQuorum
 from raftq.gateway.sqs import moves
-from raftq.jobs.calls.forwarded import DeadLetterOrigin, SubscriptionReturn
+from raftq.jobs.calls.forwarded import SubscriptionReturn
+from raftq.jobs.calls.seen import DeadLetterOrigin
 
 pytestmark = pytest.mark.simulation
 

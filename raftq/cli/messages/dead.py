@@ -1,9 +1,10 @@
 """`raftq dead`: list, inspect, redrive and purge dead letters."""
 
 from collections import Counter
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Annotated, Any
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
@@ -22,20 +23,22 @@ from raftq.cli.framework.options import (
     SubscriptionOption,
 )
 from raftq.cli.framework.output import bytes_fields, headers_map, iso, print_json, print_note, print_result, print_text
+from raftq.cli.framework.suggestions import suggested
 from raftq.cli.framework.tables import print_table
-from raftq.cli.messages.dead_forwarded import ForwardingAdvice, find_forwarding
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import DeadLetter, Redriven
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.calls.finding import JobFinder
 from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows, flows_of_dead
-from raftq.jobs.calls.forwarded import DeadLetterOrigin
-from raftq.jobs.calls.member_errors import with_member_errors
+from raftq.jobs.calls.member_errors import MemberErrors
 from raftq.jobs.calls.names import NamedPosition
 from raftq.jobs.calls.reading import ATTEMPTS_SPENT, call_in, listed_task, with_all_arguments
 from raftq.jobs.calls.resolving import find_message
-from raftq.jobs.calls.seen import arguments_text, cause_of_letter, job_id_of
+from raftq.jobs.calls.seen import DeadLetterOrigin, arguments_text, cause_of_letter, job_id_of
+
+_TABLE_FIELDS: Final = ("subscription", "partition", "offset", "task", "reason", "cause", "delivery_count", "error")
+"""What `list` keeps of a dead letter until it knows the widths of its table."""
 
 ReasonOption = Annotated[
     str | None,
@@ -46,6 +49,37 @@ ReasonOption = Annotated[
     ),
 ]
 PartitionOption = Annotated[int | None, typer.Option("--partition", "-p", min=0, help="Only this partition.")]
+
+
+class ForwardingAdvice(NamedTuple):
+    """Where a subscription's dead letters go, and the command that returns them."""
+
+    dead_letter_queue: str
+    return_command: str
+
+    def show(self) -> None:
+        print_text(
+            f"dead letters are forwarded to the queue {self.dead_letter_queue}; "
+            "to return those of this subscription, run:"
+        )
+        print_text(f"  {self.return_command}")
+
+
+async def find_forwarding(
+    client: AsyncClient, servers: ServerOptions, origin: DeadLetterOrigin
+) -> ForwardingAdvice | None:
+    """Return where the queue forwards its dead letters, or None if it has no dead-letter queue.
+
+    A failed lookup also returns None, because advice must not fail a command that has done its work.
+    """
+    try:
+        holder = (await client.get_queue(origin.queue)).config.get("dead_letter_queue")
+    except RaftqError:
+        return None
+    words = ["-s", origin.subscription]
+    if origin.reason:
+        words += ["--reason", origin.reason]
+    return ForwardingAdvice(holder, suggested(servers, "dead return", origin.queue, options=words)) if holder else None
 
 
 def list_dead_letters(
@@ -64,26 +98,31 @@ def list_dead_letters(
     raftq dead list orders -s billing --reason delivery_limit --json
     ```
     """
+    rows: list[dict[str, Any]] = []
 
-    async def read(client: AsyncClient) -> tuple[list[dict[str, Any]], ForwardingAdvice | None]:
+    async def read(client: AsyncClient) -> ForwardingAdvice | None:
         names = await _readable_subscriptions(client, name) if subscription is None else [subscription]
-        rows: list[dict[str, Any]] = []
+        count = 0
         for each in names:
-            if limit and len(rows) >= limit:
+            if limit and count >= limit:
                 break
-            most = limit - len(rows) if limit else None
-            found = await client.dead_letters(name, subscription=each, reason=reason, limit=most, partition=partition)
-            for letter in await with_member_errors(client, name, found):
-                rows.append(_dead_letter_map(letter, with_body=False) | {"subscription": each})
+            most = limit - count if limit else None
+            async for letter in _letters(
+                client, name, subscription=each, reason=reason, limit=most, partition=partition
+            ):
+                count += 1
+                row = _dead_letter_map(letter, with_body=False) | {"subscription": each}
+                if as_json:
+                    print_json(row)
+                else:
+                    rows.append({field: row[field] for field in _TABLE_FIELDS if field in row})
         if rows or as_json:
-            return rows, None
+            return None
         origin = DeadLetterOrigin(name, names[0] if len(names) == 1 else "SUBSCRIPTION", reason)
-        return rows, await find_forwarding(client, servers, origin)
+        return await find_forwarding(client, servers, origin)
 
-    rows, forwarding = with_client(servers, read)
+    forwarding = with_client(servers, read)
     if as_json:
-        for row in rows:
-            print_json(row)
         return
     if not rows:
         print_text(f"{name} has no dead letters")
@@ -104,6 +143,13 @@ def list_dead_letters(
     print_text(", ".join(f"{name}: {count}" for name, count in sorted(reasons.items())))
     if spent:
         print_text(f"{len(spent)} of the rejected had reached their task's own delivery_limit")
+
+
+async def _letters(client: AsyncClient, queue: str, **selection: Any) -> AsyncIterator[DeadLetter]:
+    """Yield the dead letters one at a time. Together, their bodies may not fit in memory."""
+    errors = MemberErrors.of_flows(client, queue)
+    async for letter in client._each_dead_letter(queue, **selection):  # noqa: SLF001
+        yield await errors.added_to_letter(letter)
 
 
 async def _readable_subscriptions(client: AsyncClient, queue: str) -> list[str]:
@@ -149,11 +195,12 @@ def peek(
     named = None if text is None else read_names([text], partition)[0]
     is_exact = message is not None or not isinstance(named, NamedPosition | None)
 
-    async def read(client: AsyncClient) -> list[dict[str, Any]]:
+    async def show(client: AsyncClient) -> None:
         number, first = partition, 0
         if named is not None:
             number, first, *_ = await find_message(client, name, named)
-        letters = await client.dead_letters(
+        letters = _letters(
+            client,
             name,
             subscription=subscription,
             reason=reason,
@@ -161,19 +208,21 @@ def peek(
             partition=number,
             after_offset=first - 1 if first else None,
         )
-        if is_exact and [each.offset for each in letters] != [first]:
-            raise InvalidArgument(f"queue {name!r} has no such dead letter at {number}/{first}")
         finder = JobFinder(client)
-        return [
-            _dead_letter_map(letter, with_body=True) | await _job_fields(client, finder, letter)
-            for letter in await with_member_errors(client, name, letters)
-        ]
+        has_shown = False
+        async for letter in letters:
+            if is_exact and letter.offset != first:
+                continue
+            fields = _dead_letter_map(letter, with_body=True) | await _job_fields(client, finder, letter)
+            if as_json:
+                print_json(fields)
+            else:
+                _show(fields)
+            has_shown = True
+        if is_exact and not has_shown:
+            raise InvalidArgument(f"queue {name!r} has no such dead letter at {number}/{first}")
 
-    for shown in with_client(servers, read):
-        if as_json:
-            print_json(shown)
-        else:
-            _show(shown)
+    with_client(servers, show)
 
 
 def redrive(

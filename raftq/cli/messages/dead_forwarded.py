@@ -1,10 +1,9 @@
 """`raftq dead return`: send forwarded dead letters back from a dead-letter queue to their subscription.
 
-The other `raftq dead` commands use `find_forwarding` to point the user to this command. In the code, `holder` is
-the name of the dead-letter queue.
+In the code, `holder` is the name of the dead-letter queue.
 """
 
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
 import typer
 
@@ -27,41 +26,11 @@ from raftq.cli.framework.suggestions import suggested
 from raftq.cli.messages.flow_advice import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import QueueDescription
-from raftq.errors import AccessDenied, InvalidArgument, QueueNotEmpty, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, QueueNotEmpty
 from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows
-from raftq.jobs.calls.forwarded import DeadLetterOrigin, SubscriptionReturn, grants_to_return
+from raftq.jobs.calls.forwarded import SubscriptionReturn, grants_to_return
+from raftq.jobs.calls.seen import DeadLetterOrigin
 from raftq.worker.grants import NeededGrant, require_grants
-
-
-class ForwardingAdvice(NamedTuple):
-    """Where a subscription's dead letters go, and the command that returns them."""
-
-    dead_letter_queue: str
-    return_command: str
-
-    def show(self) -> None:
-        print_text(
-            f"dead letters are forwarded to the queue {self.dead_letter_queue}; "
-            "to return those of this subscription, run:"
-        )
-        print_text(f"  {self.return_command}")
-
-
-async def find_forwarding(
-    client: AsyncClient, servers: ServerOptions, origin: DeadLetterOrigin
-) -> ForwardingAdvice | None:
-    """Return where the queue forwards its dead letters, or None if it has no dead-letter queue.
-
-    A failed lookup also returns None, because advice must not fail a command that has done its work.
-    """
-    try:
-        holder = (await client.get_queue(origin.queue)).config.get("dead_letter_queue")
-    except RaftqError:
-        return None
-    words = ["-s", origin.subscription]
-    if origin.reason:
-        words += ["--reason", origin.reason]
-    return ForwardingAdvice(holder, suggested(servers, "dead return", origin.queue, options=words)) if holder else None
 
 
 def return_letters(

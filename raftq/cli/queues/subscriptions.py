@@ -28,7 +28,7 @@ from raftq.client.administration.filter_changes import changed_filter
 from raftq.client.client import AsyncClient
 from raftq.client.results import SubscriptionCounts
 from raftq.errors import InvalidArgument, QueueNotEmpty, RaftqError
-from raftq.jobs.calls.job_actions import refuse_plans
+from raftq.jobs.calls.flow_queues import refuse_plans
 
 SubscriptionArgument = Annotated[str, typer.Argument(metavar="SUBSCRIPTION", help="The subscription's name.")]
 

@@ -4,7 +4,7 @@
 """
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Unpack, cast
@@ -779,9 +779,25 @@ class Administration(ChosenMessages):
             InvalidArgument: An argument is invalid.
             QueueNotFound: The queue does not exist.
         """
+        letters = self._each_dead_letter(
+            name, subscription=subscription, reason=reason, limit=limit, partition=partition, after_offset=after_offset
+        )
+        return [letter async for letter in letters]
+
+    async def _each_dead_letter(
+        self,
+        name: str,
+        *,
+        subscription: str,
+        reason: str | None,
+        limit: int | None,
+        partition: int | None,
+        after_offset: int | None = None,
+    ) -> AsyncIterator[DeadLetter]:
+        """Yield what `dead_letters` returns. Each is decoded in its turn, because a small page may be compressed."""
         if limit is not None and (not isinstance(limit, int) or limit < 1):
             raise InvalidArgument(f"limit must be at least 1, or None for all, not {limit!r:.100}")
-        letters: list[DeadLetter] = []
+        count = 0
         info, open_body = await self._router.queue(name, self._seconds, refresh=True), None
         if after_offset is not None and partition is None:
             partition = only_partition(name, len(info.groups))
@@ -790,7 +806,7 @@ class Administration(ChosenMessages):
         open_error = partial(self._router.keyring.open_error, name)
         # Dead letters that do not fit one response are requested in the next.
         positions: list[Any] = [(partition, after_offset)]
-        while positions and len(letters) != limit:
+        while positions and count != limit:
             number, after = positions.pop(0)
             request = ops.DEAD_LETTERS(
                 name=name,
@@ -798,12 +814,13 @@ class Administration(ChosenMessages):
                 reason=reason,
                 partition=number,
                 after_offset=after,
-                limit=LETTERS_MAX if limit is None else min(limit - len(letters), LETTERS_MAX),
+                limit=LETTERS_MAX if limit is None else min(limit - count, LETTERS_MAX),
             )
             reply = await self._call(request.without_nulls())
-            letters += [decode_letter(name, letter, open_body, open_error) for letter in reply["letters"]]
+            for letter in reply["letters"]:
+                yield decode_letter(name, letter, open_body, open_error)
+            count += len(reply["letters"])
             positions = reply["more"] + positions
-        return letters
 
     async def redrive(
         self,

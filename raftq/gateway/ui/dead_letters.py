@@ -19,8 +19,8 @@ from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
 from raftq.jobs.calls.flows.advice import flows_of_dead
-from raftq.jobs.calls.forwarded import DeadLetterOrigin
-from raftq.jobs.calls.member_errors import with_member_errors
+from raftq.jobs.calls.member_errors import MemberErrors
+from raftq.jobs.calls.seen import DeadLetterOrigin
 
 
 async def page(visit: Visit, params: Params) -> Context:
@@ -49,8 +49,9 @@ async def page(visit: Visit, params: Params) -> Context:
             await make_room(len(found[0].body))
             offset = found[-1].offset
     size = _page_length(letters)
+    errors = MemberErrors.of_flows(client, name)
     return context | {
-        "letters": await with_member_errors(client, name, letters[:size]),
+        "letters": [await errors.added_to_letter(each) for each in letters[:size]],
         "has_more": len(letters) > size,
         "forwarded_to": None if context["lost_target"] else description.config.get("dead_letter_queue"),
         "redriven": integer(params, "redriven"),

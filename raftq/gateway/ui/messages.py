@@ -34,7 +34,7 @@ from raftq.gateway.ui.forms import integer
 from raftq.gateway.ui.job_lookup import found_in_time
 from raftq.gateway.ui.rendering import queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.jobs.calls.job_actions import refuse_plans
+from raftq.jobs.calls.flow_queues import refuse_plans
 from raftq.jobs.calls.names import NamedPosition, SqsId, parse_name
 from raftq.jobs.calls.resolving import find_message, recent_position
 

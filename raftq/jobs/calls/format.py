@@ -16,6 +16,9 @@ from raftq.base.reserved_names import SCHEDULE_HEADER
 from raftq.client.internal.messages import BaseMessage
 from raftq.jobs.calls import legacy
 
+EXPIRES: Final = "expires"
+"""The key of a call's `options` that has its time to live, in seconds."""
+
 FLOW_TASK: Final = "raftq.flow"
 """The task in the message of a flow."""
 PRIORITY_MAX: Final = 100

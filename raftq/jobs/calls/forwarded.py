@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftq import AsyncClient, PartitionDescription
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
@@ -28,6 +28,7 @@ from raftq.errors import InvalidArgument
 from raftq.jobs.calls.names import sqs_id_at
 from raftq.jobs.calls.reading import flows_in
 from raftq.jobs.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, NamedQueue, Sent
+from raftq.jobs.calls.seen import DeadLetterOrigin
 from raftq.worker.grants import NeededGrant
 
 _RETURNED_TOGETHER: Final = 100
@@ -137,18 +138,6 @@ class KeyOrder:
             else:
                 free.append(each)
         return free, behind
-
-
-class DeadLetterOrigin(NamedTuple):
-    """Selects the dead letters that died in one subscription, for one reason or for any."""
-
-    queue: str
-    subscription: str
-    reason: str | None = None
-
-    def has(self, letter: BaseMessage) -> bool:
-        wanted = ((name, value) for name, value in self._asdict().items() if value)
-        return all(letter.headers.get(DEAD_HEADER_PREFIX + name) == value for name, value in wanted)
 
 
 @dataclass(slots=True)

@@ -19,8 +19,7 @@ from raftq import AsyncClient
 from raftq.base.partial_effects import after_effect
 from raftq.base.text.plurals import counted
 from raftq.client.internal.message_walk import MessageWalker
-from raftq.errors import AccessDenied, InvalidArgument
-from raftq.jobs.calls.flow_queues import holds_flows
+from raftq.errors import AccessDenied
 from raftq.jobs.calls.flows.overview import has_begun, holds_plan
 from raftq.jobs.calls.flows.retry import FlowRetry, grants_to_retry, plan_retry, prepare_retry
 from raftq.jobs.calls.forwarded import check_removal, open_return, return_from_log
@@ -36,17 +35,6 @@ ACTS_ON: Final[dict[Action, tuple[str, ...]]] = {"retry": ("dead",), "cancel": W
 _DOING: Final = {"retry": "retrying these jobs", "cancel": "cancelling these jobs"}
 _CHANGED_TOGETHER: Final = 1_000
 _FLOW_HAS_BEGUN: Final = "the flow has begun, and its jobs would go on; abort it instead"
-
-
-def refuse_plans(queue: str) -> None:
-    """Refuse a queue of flows (rule 4), for tools that cancel any message and cannot tell if a flow has begun.
-
-    Raises: InvalidArgument.
-    """
-    if holds_flows(queue):
-        raise InvalidArgument(
-            f"the queue {queue!r} holds flows, whose jobs would go on; stop one with `raftq job abort ID`"
-        )
 
 
 @dataclass(slots=True)

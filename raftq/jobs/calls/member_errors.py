@@ -58,6 +58,12 @@ class MemberErrors:
             start = named.end()
         return text + flow_error[start:]
 
+    async def added_to_letter(self, letter: DeadLetter) -> DeadLetter:
+        """Return a dead letter. If it is a flow, its error gets those of its members."""
+        if not holds_flows(letter.queue):
+            return letter
+        return replace(letter, error=await self.added_to(letter.error))
+
     async def error_of(self, text: str) -> str:
         """Return the error of the job with this id, or ""."""
         try:
@@ -103,11 +109,3 @@ class MemberErrors:
         death = MessageStatus("dead", delivery_count=status.delivery_count if status.error else 0)
         record = job_state(death, [each for each in records if each.id == str(job)]).record
         return "" if record is None else record.error
-
-
-async def with_member_errors(client: BaseClient[Any], queue: str, letters: list[DeadLetter]) -> list[DeadLetter]:
-    """Return a queue's dead letters. If they are flows, their errors get those of their members."""
-    if not holds_flows(queue):
-        return letters
-    errors = MemberErrors.of_flows(client, queue)
-    return [replace(each, error=await errors.added_to(each.error)) for each in letters]

@@ -146,6 +146,18 @@ def in_own_queue(call: Call, held: WalkedMessage) -> SeenJob:
     return SeenJob(call, held, MessageLocation(message.queue, message.partition, message.offset), held.detail)
 
 
+class DeadLetterOrigin(NamedTuple):
+    """Selects the dead letters that died in one subscription, for one reason or for any."""
+
+    queue: str
+    subscription: str
+    reason: str | None = None
+
+    def has(self, letter: BaseMessage) -> bool:
+        wanted = ((name, value) for name, value in self._asdict().items() if value)
+        return all(letter.headers.get(DEAD_HEADER_PREFIX + name) == value for name, value in wanted)
+
+
 def origin_of(message: BaseMessage) -> MessageLocation | None:
     """Return where a forwarded dead letter says that it died. Any sender can write these headers."""
     if not (headers := message.headers):

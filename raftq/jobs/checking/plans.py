@@ -26,7 +26,7 @@ from raftq.jobs.calls.ids import JobId
 from raftq.jobs.checking.backlog import Backlog, IncompatibleJobs
 from raftq.jobs.checking.deployment import Deployment, Incompatibility
 from raftq.jobs.core.findings import Finding
-from raftq.jobs.core.monitor import application_with
+from raftq.jobs.core.settings import application_with
 
 _JOURNALS_AT_ONCE: Final = 16
 _NEWER: Final = Incompatibility("unchecked", "jobs", "its plan needs a later release of raftq")

@@ -14,13 +14,10 @@ from raftq.base.limits import SECOND
 from raftq.base.text.display import escape
 from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.client.internal.messages import BaseMessage, NackOptions
-from raftq.jobs.calls.format import Call, MalformedTask, decode, is_tick
+from raftq.jobs.calls.format import EXPIRES, Call, MalformedTask, decode, is_tick
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.worker.jobs import JobOptions, Postponed
 from raftq.worker.logs import log
-
-EXPIRES: Final = "expires"
-"""The key of a call's `options` that has its time to live, in seconds."""
 
 _UNKNOWN_DELAY_MAX: Final = 30.0
 

@@ -11,17 +11,13 @@ from raftq.base.task_groups import together
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.requests import BaseClient
 from raftq.jobs.calls.aborts import abort_log
-from raftq.jobs.calls.job_logs import ApplicationInfo, JobRef
+from raftq.jobs.calls.job_logs import JobRef
 from raftq.jobs.calls.progress import first_job, progress_log
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.log_tail import RecordRenewer
 from raftq.jobs.core.progress_store import AttemptProgress, CheckedProgressLog
-from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.settings import Settings, application_with
 from raftq.worker.monitoring import AbortNack
-
-
-def application_with(settings: Settings) -> ApplicationInfo:
-    return ApplicationInfo(settings.queue_prefix, settings.encrypts_logs, settings.queues_with_keys)
 
 
 class ApplicationMonitor:

@@ -19,6 +19,7 @@ from raftq.base.wire.control import check_queue_name
 from raftq.client.internal.settings import ClientOptions, read_queue_options
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.flows.plan import PLAN_BYTES_MAX
+from raftq.jobs.calls.job_logs import ApplicationInfo
 
 RESULTS_LOG: Final = "raftq-results"
 FEDERATED_QUEUE_OPTIONS: Final = ("clusters", "prefer")
@@ -186,6 +187,10 @@ class Settings:
         """The names in `encryption_keys` that have the application's prefix."""
         names = (name for name in self._keys if isinstance(name, str) and name != "*")
         return sorted(name for name in names if name.startswith(self.queue_prefix))
+
+
+def application_with(settings: Settings) -> ApplicationInfo:
+    return ApplicationInfo(settings.queue_prefix, settings.encrypts_logs, settings.queues_with_keys)
 
 
 def with_keys(given: Mapping[str, Any]) -> dict[str, Any]:

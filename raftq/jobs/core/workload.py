@@ -6,12 +6,12 @@ The worker's startup and the pre-deploy check (`--check`) compare this descripti
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+import raftq.worker
 from raftq import QueueSummary
 from raftq.base.limits import SECOND
 from raftq.jobs.core.queues import TaskQueues, is_ordered_by_key, level_in
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.wanted import QueueUse
-from raftq.worker import Schedule
 
 
 class TaskSchedule(NamedTuple):
@@ -20,7 +20,7 @@ class TaskSchedule(NamedTuple):
     task_name: str
     queue_name: str
     priority: int
-    schedule: Schedule
+    schedule: "raftq.worker.Schedule"
 
     def require_fit(self, queue: QueueSummary, *, queues: TaskQueues) -> None:
         """Refuse a scheduled run if `enqueue` would refuse the same call. Raises: InvalidArgument."""

@@ -38,10 +38,9 @@ from raftq.jobs.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG, RESULTS_LOG
 from raftq.jobs.calls.queue_lookup import may_exist
 from raftq.jobs.calls.seen import job_id_of
 from raftq.jobs.core.deaths import DeathWatch, error_of
-from raftq.jobs.core.monitor import application_with
 from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.settings import Settings, application_with
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.flows.cleanup import JournalCleanup
 from raftq.jobs.flows.leases import FlowLease, FlowLeases, WorkerFull
