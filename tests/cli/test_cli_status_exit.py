@@ -6,6 +6,7 @@ from support.server_world import ServerCluster
 from typer.testing import CliRunner
 
 from raftq.cli.cluster import commands as cluster
+from raftq.cli.main import app
 
 
 def test_the_exit_status_follows_the_majority(monkeypatch):
@@ -13,7 +14,7 @@ def test_the_exit_status_follows_the_majority(monkeypatch):
         world.run(2)
         found = world.connect("n1").control(do="status")
         monkeypatch.setattr(cluster, "with_client", lambda *_: found)
-        return CliRunner().invoke(cluster.app, ["status", *options], catch_exceptions=False)
+        return CliRunner().invoke(app, ["cluster", "status", *options], catch_exceptions=False)
 
     with ServerCluster(groups=1, start=False) as world:
         world.start("n1")
