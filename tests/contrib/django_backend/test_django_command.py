@@ -149,13 +149,14 @@ def test_the_guide(tmp_path, raftq_cluster):
     subprocess.run(migrate, cwd=tmp_path, env=os.environ | env, check=True)
     view = "import django; django.setup()\n" + (tmp_path / "in a view").read_text()
     subprocess.run([sys.executable, "-c", view], cwd=tmp_path, env=os.environ | env, check=True)
-    output = tmp_path / "output"
+    output, log = tmp_path / "output", tmp_path / "log"  # In one file, a log line could split a `print`.
     with (
-        output.open("w") as file,
-        running("django", "raftq_worker", env=env, cwd=tmp_path, stdout=file, stderr=file) as worker,
+        output.open("w") as stdout,
+        log.open("w") as stderr,
+        running("django", "raftq_worker", env=env, cwd=tmp_path, stdout=stdout, stderr=stderr) as worker,
     ):
         until(lambda: "receipt for order 17" in output.read_text())
-        until(lambda: "schedule 'digest': next run at" in output.read_text())
+        until(lambda: "schedule 'digest': next run at" in log.read_text())
         stop(worker)
 
 
