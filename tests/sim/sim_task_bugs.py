@@ -12,7 +12,7 @@ from raftq.jobs.calls.finding import JobFinder
 from raftq.jobs.calls.flows.state import FailedMember
 from raftq.jobs.calls.job_state import JobState
 from raftq.jobs.calls.records import ResultLogs
-from raftq.jobs.core import arguments, attempts
+from raftq.jobs.core import arguments
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.deduplication import DeduplicatedCall
 from raftq.jobs.core.progress_store import AttemptProgress
@@ -27,6 +27,7 @@ from raftq.jobs.task import Task
 from raftq.jobs.unique import UniqueSender
 from raftq.sim.task_scenario import TaskRun
 from raftq.worker import dispatch
+from raftq.worker import jobs as worker_jobs
 from raftq.worker.control import JobControl
 from raftq.worker.handlers import HandlerRunner
 from raftq.worker.schedule_records import TickLedger
@@ -183,7 +184,7 @@ INVENTED_BUGS = {
         aborts, "_wait_for_end", resolving_to("cancelled"), "nothing runs after a stop", seed=6
     ),
     "a task's delivery limit is ignored": PlantedBug(
-        attempts, "is_last_attempt", returning(False), "attempts are limited"
+        worker_jobs, "is_last_attempt", returning(False), "attempts are limited"
     ),
     "a flow passes a failed member": PlantedBug(
         successes, "ending_of", failure_passes, "a step follows the last one's success", seed=6
