@@ -39,6 +39,9 @@ NEWER_OPTIONS: Final = ("max_backoff", "max_backoff_us", "implicit_limit")
 RECEIVES_CREATE: Final = True
 """A client of 0.9.0 creates its subscription by a receive without the flag `existing`, or a watch without a wait."""
 
+REFUSES_MERGES: Final = True
+"""0.9.0 refuses a RECEIVE or READ with the flag `merges`, so a node clears that before it forwards one there."""
+
 TOOL_REPUBLISHES: Final = True
 """0.9.0 moves some federated queues by publishing their messages again, and alone can finish such a move.
 

@@ -6,7 +6,7 @@ its `source`.
 Rules:
 
 1. A batch is copied out of the receive buffer once, verified, and decompressed before it is read.
-   Consecutive batches of one message each ("singles") are read together, and share a `SinglesSource`.
+   Consecutive batches of one message each usually come as one, which the leader has merged.
 2. A message refers to its delivery (`BatchSource`), so any code that has the message can settle it.
 3. The garbage collector does not track messages (`gc=False`), because thousands are created and
    freed at once. A closed settler must therefore hold no messages, or they must stop referring to it.
@@ -22,10 +22,10 @@ from typing import Any, Final, NamedTuple, Protocol, TypedDict, TypeVar, Unpack
 
 import msgspec
 
-from raftq.base.batch import Batch, HeaderValue, SinglesRun, decode_headers, read_singles, verify
+from raftq.base.batch import Batch, Header, HeaderValue, decode_headers, verify
 from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.base.text.parsing import Duration
-from raftq.base.wire.reading import BatchFields, fields_of
+from raftq.base.wire.reading import BatchFields, log_times_of
 from raftq.base.wire.requests import ISOLATE, Delivered, SettleItem
 from raftq.client import tracing
 from raftq.client.hybrid_clock import HybridClock
@@ -101,6 +101,7 @@ class BatchSource:
     """
 
     __slots__ = (
+        "_decoded",
         "_headers",
         "_keys",
         "_times",
@@ -110,6 +111,7 @@ class BatchSource:
         "delivery_count",
         "failures",
         "log_time",
+        "log_times",
         "partition",
         "received_us",
         "settler",
@@ -139,6 +141,8 @@ class BatchSource:
         self.settler = settler
         self.batch = batch
         self.partition, self.base_offset, self.log_time, _ = stored
+        self.log_times: Sequence[int] | None = log_times_of(stored)
+        """The log time of each message, if the batch is a merged one."""
         self.delivery = delivery
         self.delivery_count = delivery_count
         self.failures = delivery_count and delivery_count - 1
@@ -151,13 +155,19 @@ class BatchSource:
         self.state: DeliveryState | None = None
         """None if the messages were read and not received, and so cannot be lost."""
         self._keys: list[bytes | None] | None = None
-        self._headers: list[dict[str, HeaderValue]] | None = None
+        self._headers: list[bytes | dict[str, HeaderValue]] | None = None
+        self._decoded: dict[bytes, dict[str, HeaderValue]] = {}
         self._times: Sequence[int] | None = None
 
     @property
     def must_run_alone(self) -> bool:
         """Whether they are so likely to have crashed a consumer that no other handler may run beside theirs."""
         return self.suspicion >= ISOLATE
+
+    @property
+    def is_merged(self) -> bool:
+        """Whether each of the messages was sent in a batch of its own."""
+        return self.log_times is not None
 
     def receipt(self, offset: int) -> DeliveryReceipt:
         target = self.target
@@ -186,67 +196,27 @@ class BatchSource:
         return self._keys[offset - self.start]
 
     def headers(self, offset: Offset) -> dict[str, HeaderValue]:
+        """Decode only this message's headers, so that malformed ones do not fail the other messages."""
         if self._headers is None:
             base = self.base_offset
-            self._headers = self.batch.headers(self.start - base, self.stop - base)
-        return self._headers[offset - self.start]
+            self._headers = [*self.batch.encoded_headers(self.start - base, self.stop - base)]
+        found = self._headers[offset - self.start]
+        if isinstance(found, bytes):
+            shared = self._decoded.get(found)  # Messages often have equal headers.
+            if shared is None:
+                shared = self._decoded[found] = decode_headers(found)
+            found = self._headers[offset - self.start] = shared.copy()
+        return found
 
-    @property
-    def latest_us(self) -> int:
-        """The latest producer time of the batch."""
-        return self.batch.header.max_time or self.log_time
-
-    def log_time_us(self, offset: Offset) -> Micros:  # noqa: ARG002
-        return self.log_time
+    def log_time_us(self, offset: Offset) -> Micros:
+        if self.log_times is None:
+            return self.log_time
+        return Micros(self.log_times[offset - self.base_offset])
 
     def time_us(self, offset: Offset) -> int:
         if self._times is None:
             self._times = self.batch.times
         return self._times[offset - self.base_offset] or self.log_time
-
-
-class SinglesSource(BatchSource):
-    """The source of consecutive messages that were sent one to a batch. It has `singles` instead of `batch`."""
-
-    __slots__ = ("_decoded", "duplicates", "singles")
-
-    def __init__(
-        self,
-        target: Target,
-        settler: Settler,
-        singles: SinglesRun,
-        first: BatchFields,
-        delivery: int,
-        delivery_count: int,
-        start: Offset,
-        stop: Offset,
-    ) -> None:
-        self.target, self.settler, self.singles = target, settler, singles
-        self.partition, self.base_offset, _, _ = first
-        self.delivery, self.delivery_count = delivery, delivery_count
-        self.failures = delivery_count and delivery_count - 1
-        self.start, self.stop, self.suspicion = start, stop, 0
-        self.received_us = 0
-        self.state = None
-        self.duplicates = ()
-        self._decoded: dict[Offset, dict[str, HeaderValue]] = {}
-
-    def key(self, offset: Offset) -> bytes | None:
-        return self.singles.keys.get(offset - self.base_offset)
-
-    def headers(self, offset: Offset) -> dict[str, HeaderValue]:
-        """Decode only this message's headers, so that malformed ones do not fail the other messages."""
-        found = self._decoded.get(offset)
-        if found is None:
-            encoded = self.singles.headers.get(offset - self.base_offset)
-            found = self._decoded[offset] = decode_headers(encoded) if encoded else {}
-        return found
-
-    def log_time_us(self, offset: Offset) -> Micros:
-        return Micros(self.singles.log_times[offset - self.base_offset])
-
-    def time_us(self, offset: Offset) -> int:
-        return self.singles.times[offset - self.base_offset]
 
 
 class BatchlessSource(BatchSource):
@@ -280,6 +250,7 @@ class BatchlessSource(BatchSource):
         self._copied_headers = headers
         self._time_us = time_us
         self.log_time = log_time
+        self.log_times = None
         self.delivery = delivery
         self.delivery_count = delivery_count
         self.failures = failures
@@ -512,10 +483,8 @@ AnyMessage = TypeVar("AnyMessage", bound=BaseMessage, default=Message)
 Message_co = TypeVar("Message_co", bound=BaseMessage, default=Message, covariant=True)
 
 
-_Contents = tuple[SinglesRun, list[bytes]] | Batch | str
-"""A run of singles with its bodies, a batch, or why that cannot be decompressed."""
-_Opened = tuple[int, int, BatchFields, _Contents]
-"""Offsets [start, stop), their first batch, and their contents."""
+_Opened = tuple[int, int, BatchFields, Batch | str]
+"""A batch's offsets [start, stop), its fields, and its reader or why it cannot be decompressed."""
 _START: Final = itemgetter(0)
 
 
@@ -537,37 +506,31 @@ def delivered_messages(
 
     Raises: Corrupted, ProtocolError, UnsupportedVersion, NotInstalled.
     """
-    opened = _open(fields_of(reply.batches), target.queue_id, times)
+    opened = _open(reply.batches, target.queue_id, times)
     found: list[AnyMessage] = []
     received_us = times.wall()
     deadline_us = 0 if owner is None else owner.now() + visibility_us
-    source: BatchSource
     for partition, delivery, _, ranges, suspicions, failures in reply.deliveries:
         runs = opened.get(partition, [])
         for number, (start, stop, count) in enumerate(ranges):
             low = bisect_right(runs, start, key=_START)
             high = bisect_right(runs, stop - 1, low, key=_START)
-            for base, end, first, contents in runs[low and low - 1 : high]:
+            for base, end, stored, contents in runs[low and low - 1 : high]:
                 until = stop if stop <= end else Offset(end)
                 if not base <= start < until:
                     continue
                 at, start = start, until
-                if isinstance(contents, tuple):
-                    run, bodies = contents[0], contents[1][at - base : until - base]
-                    source = SinglesSource(target, settler, run, first, delivery, count, at, until)
-                elif isinstance(contents, Batch):
-                    source = BatchSource(target, settler, contents, first, delivery, count, at, until)
-                    bodies = source.bodies()
-                else:
+                if isinstance(contents, str):
                     unread.setdefault(contents, []).append(SettleItem(partition, delivery, at, until))
                     continue
+                source = BatchSource(target, settler, contents, stored, delivery, count, at, until)
                 source.suspicion = suspicions[number] if suspicions else 0
                 source.received_us = received_us
                 if owner is not None:
                     source.state = DeliveryState(owner, at, until, deadline_us)
                 if failures:
                     source.failures = failures[number]
-                found += map(kind, bodies, range(at, until), repeat(source))
+                found += map(kind, source.bodies(), range(at, until), repeat(source))
             if start != stop:
                 unread.setdefault("", []).append(SettleItem(partition, delivery, start, stop))
     return found
@@ -576,29 +539,43 @@ def delivered_messages(
 def _open(batches: Sequence[BatchFields], queue: QueueId, times: HybridClock) -> dict[Partition, list[_Opened]]:
     """Verify batches, which may come in any order, and sort them by partition and offset."""
     opened: dict[Partition, list[_Opened]] = {}
-    contents: _Contents
-    at = 0
-    while at < len(batches):
-        partition, base, log_time, data = first = batches[at]
-        if run := read_singles(batches, at, queue):
-            contents, count = run, len(run[1])
-            at += count
-            times.saw(*run[0].times)
-        else:
-            header = verify(data := bytes(data))
-            if header.queue != queue or header.partition != partition:
-                raise ProtocolError("a batch of another queue was delivered")
-            at, count = at + 1, header.count
-            try:
-                contents = Batch(data, header)
-                times.saw(header.max_time or log_time)
-            except ProtocolError as error:  # Nodes do not check that it can be decompressed.
-                contents = str(error)
-        opened.setdefault(partition, []).append((base, base + count, first, contents))
-    if at > 1:
+    contents: Batch | str
+    for stored in batches:
+        partition, base, _, data = stored
+        data = bytes(data)
+        header = verify_received(data, stored, queue, partition, "delivered")
+        try:
+            contents = Batch(data, header)
+            times.saw(*send_times(contents, stored))
+        except ProtocolError as error:  # Nodes do not check that it can be decompressed.
+            contents = str(error)
+        opened.setdefault(partition, []).append((base, base + header.count, stored, contents))
+    if len(batches) > 1:
         for runs in opened.values():
             runs.sort(key=_START)
     return opened
+
+
+def verify_received(data: bytes, stored: BatchFields, queue: QueueId, partition: Partition, how: str) -> Header:
+    """Verify `data`, the copied bytes of a batch that was "delivered" or "read", and return its header.
+
+    Raises: Corrupted, ProtocolError, UnsupportedVersion.
+    """
+    header = verify(data)
+    if header.queue != queue or header.partition != partition:
+        raise ProtocolError(f"a batch of another queue was {how}")
+    log_times = log_times_of(stored)
+    if log_times is not None and len(log_times) != header.count:
+        raise ProtocolError(f"a merged batch has {len(log_times)} log times for {header.count} messages")
+    return header
+
+
+def send_times(batch: Batch, stored: BatchFields) -> Sequence[int]:
+    """The latest producer time of each send in the batch. One clock that is far ahead must not hide the others."""
+    if log_times_of(stored) is not None:
+        return batch.times
+    _, _, log_time, _ = stored
+    return (batch.header.max_time or log_time,)
 
 
 def messages_of(source: BatchSource, kind: type[AnyMessage]) -> list[AnyMessage]:
@@ -613,5 +590,5 @@ def detach(message: BaseMessage) -> None:
         return
     position = offset - source.base_offset
     data = source.batch.cut(position, position + 1)
-    stored = (source.partition, offset, source.log_time, data)
+    stored = (source.partition, offset, source.log_time_us(offset), data)
     message.source = BatchSource(source.target, source.settler, Batch(data), stored, 0, 0, offset, Offset(offset + 1))

@@ -23,7 +23,7 @@ from raftq.base.limits import OFFSET_MAX, PRODUCER_WINDOW
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.wire import operations as ops
-from raftq.base.wire.reading import BatchFields, StoredBatch, fields_of
+from raftq.base.wire.reading import BatchFields, StoredBatch
 from raftq.base.wire.requests import ACKS_QUORUM
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
@@ -48,7 +48,6 @@ __all__ = [
     "PartitionWriter",
     "StoredBatch",
     "Stretch",
-    "fields_of",
     "partition_for",
 ]
 

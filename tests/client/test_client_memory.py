@@ -7,7 +7,7 @@ import gc
 import pytest
 from fake_server import run
 
-from raftq.client.message import BatchSource, SinglesSource
+from raftq.client.message import BatchSource
 
 
 def sources():
@@ -16,7 +16,7 @@ def sources():
     A run begins by freezing all older objects, which hides them from `get_objects`.
     """
     gc.collect()
-    return [each for each in gc.get_objects() if type(each) in {BatchSource, SinglesSource}]
+    return [each for each in gc.get_objects() if type(each) is BatchSource]
 
 
 async def leave_a_consumer(cluster, client, **options):

@@ -1,4 +1,4 @@
-"""Decoding a whole response gives what decoding each of its batches gives."""
+"""Consumers and readers get the same messages whether or not the leader merges singles."""
 
 import asyncio
 import random
@@ -12,60 +12,64 @@ import pytest
 
 from raftq import Client
 from raftq.base import batch
-from raftq.base.batch.format import checksum
 from raftq.base.wire import reading, requests
-from raftq.broker.queue.moving import pieces
+from raftq.base.wire.frames import FrameKind
+from raftq.broker.server.access import metering
 from raftq.client import message
-from raftq.client.consuming.settle import runs_of
+from raftq.client.consuming.settle import by_batch, ranges_of, runs_of
 from raftq.client.consuming.unacked import UnackedMessages
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.reading import partition
-from raftq.client.reading.absent import NO_OFFSETS
+from raftq.client.reading.absent import NOTHING_ABSENT, OffsetSet
 from raftq.embedded import Cluster
 from raftq.errors import ProtocolError, RaftqError
 
 NOW = 1_800_000_000_000_000
 TARGET = message.Target("orders", 7, "default", 1, 1)
+SEEDS = 40
+MALFORMED = batch.EncodedHeaders([b"\xff"])
 
 
 def random_batch(chance, number):
-    count = 1 if chance.random() < 0.9 else chance.choice([2, 5, 257])
+    count = 1 if chance.random() < 0.95 else chance.choice([2, 5, 257])
 
     def column(share, *values):
         return chance.choices(values, k=count) if chance.random() < share else None
 
-    return batch.encode(
-        [chance.randbytes(3) * chance.randrange(40) for _ in range(count)],
+    headers = column(0.4, None, {"a": chance.randrange(999)}, {"b": b"\0", "é": "x" * 30})
+    data = batch.encode(
+        [chance.randbytes(3) * chance.choice([chance.randrange(40)] * 30 + [700, 3_000]) for _ in range(count)],
         queue=7, partition=number, producer=chance.randrange(1, 4),
         keys=column(0.4, None, b"k", chance.randbytes(30)),
-        headers=column(0.4, None, {"a": chance.randrange(999)}, {"b": b"\0", "é": "x" * 30}),
+        headers=MALFORMED if count == 1 and chance.random() < 0.02 else headers,
         times=column(1, 0, NOW + chance.randrange(10**6), 2 * NOW),
         due=column(0.1, 0, 9), expire=column(0.1, 0, NOW), priorities=column(0.1, 0, 3),
-        dedup_hashes=column(0.3, b"d" * 16), ttl_us=chance.choice([0, 0, 0, 5]),
-        compression=chance.choice(["none", "none", *batch.CODECS]),
+        dedup_hashes=column(0.3, None, chance.randbytes(16)),
+        ttl_us=chance.choice([0] * 9 + [5]), delay_us=chance.choice([0] * 9 + [5]),
+        compression=chance.choice(["none"] * 20 + [*batch.CODECS]),
     )  # fmt: skip
-
-
-def altered(chance, data):
-    """Cut short, damaged, or written wrongly under a correct checksum."""
-    how, changed = chance.random(), bytearray(data)
-    if how < 0.1:
-        return data[: chance.randrange(len(data))]
-    changed[chance.randrange(len(data))] ^= 1 << chance.randrange(8)
-    if how > 0.3:
-        changed[120:128] = checksum(changed[:120], changed[128:]).to_bytes(8, "little")
-    return bytes(changed)
+    if count > 1 and chance.random() < 0.5:
+        return batch.Batch(data).single(1)  # It keeps the columns that have no value for its message.
+    return memoryview(data) if chance.random() < 0.2 else data
 
 
 def random_log(chance, number=0):
     rows, offset = [], 0
-    for log_time in range(100, 100 + chance.choice([1, 8, 60])):
+    for log_time in range(100, 100 + chance.choice([1, 8, 60, 60, 400])):
         data = random_batch(chance, number)
         offset += chance.random() < 0.03
-        kept = altered(chance, data) if chance.random() < 0.02 else data
-        rows.append(reading.StoredBatch(number, offset, log_time, kept))
+        rows.append(reading.StoredBatch(number, offset, log_time, data))
         offset += batch.read_header(data).count
     return rows, offset
+
+
+def singles(count, *, body=b"body", **options):
+    data = batch.encode([body], queue=7, partition=0, **options)
+    return [reading.StoredBatch(0, offset, NOW, data) for offset in range(count)]
+
+
+def delivery_of(batches, count):
+    return requests.Delivered((requests.Delivery(0, 9, 0, (requests.DeliveredRange(0, count, 1),)),), batches)
 
 
 def outcome(work, *arguments):
@@ -76,9 +80,11 @@ def outcome(work, *arguments):
 
 
 def fields(one):
+    stored, position = one.source.batch, one.offset - one.source.base_offset
     return (
         one.body, one.key, outcome(lambda: one.headers), one.timestamp, one.receipt, one.failures,
         one.delivery_count, one.duplicate, one.source.suspicion, one.source.log_time_us(one.offset),
+        stored.priorities[position], stored.dedup_hashes[position], stored.key_hashes[position],
     )  # fmt: skip
 
 
@@ -92,7 +98,7 @@ def receive(reply, clock, unread):
     return message.delivered_messages(decoded, TARGET, None, message.Message, clock, unread)
 
 
-def received(seed):
+def received(seed, send):
     chance, rows, deliveries = random.Random(seed), [], []
     for number in range(chance.choice([1, 2])):
         log, end = random_log(chance, number)
@@ -103,13 +109,15 @@ def received(seed):
         deliveries.append(requests.Delivery(number, 9, 0, tuple(ranges), *marks))
         rows += log[5:] + log[:5]
     clock, unread, unacked = new_clock(), {}, UnackedMessages()
-    found = receive(requests.Delivered(tuple(deliveries), tuple(rows)), clock, unread)
+    found = receive(requests.Delivered(tuple(deliveries), send(rows)), clock, unread)
+    nacked = by_batch(ranges_of(found))
     unacked.add(found)
-    unacked.end(found[::2])
-    return list(map(fields, found)), unread, clock.now(), unacked.bytes, runs_of(found)
+    unacked.end(found)
+    assert (unacked.count, unacked.bytes) == (0, 0)
+    return list(map(fields, found)), unread, clock.now(), runs_of(found), nacked
 
 
-def replayed(seed):
+def replayed(seed, send):
     chance = random.Random(seed)
     rows, end = random_log(chance)
 
@@ -120,19 +128,30 @@ def replayed(seed):
 
     last = {"end": end, "recorded_from": end, "repeated": [], "discarded": []}
     page = last | {"repeated": [(2, 9)], "discarded": [(12, 30)], "folded": [(40, 43)]}
+    # A gap just before skipped offsets is reported with or without them, so these edges follow a batch.
+    ends = {each.base_offset + batch.read_header(each.data).count for each in rows}
+    starts = [each.base_offset for each in rows if each.base_offset in ends]
+
+    def some_batches():
+        edges = sorted(chance.sample(starts, 4)) if len(starts) > 4 and chance.random() < 0.4 else []
+        return list(zip(edges[::2], edges[1::2], strict=True))
+
+    removed, skipped = some_batches(), some_batches()
+    encoded = reading.encode_batches((0, end, send(rows), removed or None, ()))
     results = {
         "opener": decrypt,
-        "raw_read": reading.BatchesReply(0, end, tuple(rows)),
+        "raw_read": reading.decode_batches(memoryview(b"".join(encoded))),
         "held": range(end),
-        "skipped": NO_OFFSETS,
+        "skipped": OffsetSet(skipped),
+        "removed": NOTHING_ABSENT,
     }
     calls = {name: partial(returning, value) for name, value in results.items()}
-    info = SimpleNamespace(name="orders", id=7, groups=[1], config={})
+    info = SimpleNamespace(name="orders", id=7, groups=[1], config={}, is_log=True)
     pages = iter([page, page | {"repeated": []}])
     reads = SimpleNamespace(info=info, unsettled=lambda *_: returning(next(pages, last)), **calls)
     unpacking = partition.UnpackSettings(message.Message, None, new_clock(), chance.random() < 0.5)
-    reader = partition.PartitionReader(reads, 0, partition.ReaderStart(seed % 3), unpacking)
-    reader.end = end - chance.randrange(3)
+    reader = partition.PartitionReader(reads, 0, partition.ReaderStart(min(seed % 3, end - 1)), unpacking)
+    reader.end = chance.choice([end, end, *starts[-3:]])
     with pytest.raises(StopIteration):
         reader.fetch(wait_us=0).send(None)
     found = []
@@ -145,58 +164,86 @@ async def returning(value, *_, **__):
     return value
 
 
-@pytest.mark.parametrize(("decode", "module"), [(received, message), (replayed, partition)])
-def test_runs_equal_batch_by_batch(decode, module, monkeypatch):
-    at_once = [outcome(decode, seed) for seed in range(60)]
-    assert sum(len(each[0]) > 20 for each in at_once) >= 5
-    monkeypatch.setattr(module, "read_singles", lambda *_: None)
-    for seed, found in enumerate(at_once):
-        assert found == outcome(decode, seed), seed
+@pytest.mark.parametrize("decode", [received, replayed])
+def test_merged_and_unmerged_give_equal_messages(decode):
+    saved_batches = messages = 0
+
+    def merge(rows):
+        nonlocal saved_batches
+        merged = reading.merged_batches(rows)
+        saved_batches += len(rows) - len(merged)
+        return merged
+
+    for seed in range(SEEDS):
+        unmerged = decode(seed, reading.named_batches)
+        assert decode(seed, merge) == unmerged, seed
+        messages += len(unmerged[0])
+    assert min(saved_batches, messages) > 20 * SEEDS
 
 
-def test_a_backups_piece_is_verified_as_batch_by_batch():
-    chance, intact = random.Random(2), 0
-    for _ in range(80):
-        rows = [each[1:] for each in random_log(chance)[0] if len(each.data) >= batch.HEADER_BYTES]
-        piece = pieces.encode(rows + rows[-1:] * (chance.random() < 0.1))
-        piece = chance.choice([piece[:-1], piece + b"x", *[piece] * 8])
-        expected, found = outcome(pieces.decode, piece, 0), outcome(pieces.ranges_of, piece, 0)
-        if not isinstance(expected, str):
-            intact += 1
-            expected = [one.base_offset + at for one, head in expected for at in range(head.count)]
-            found = [offset for each in found for offset in range(*each)]
-        assert found == expected
-    assert 20 < intact < 70
+@pytest.mark.parametrize(
+    ("options", "counts"),
+    [
+        ({}, [10]),
+        ({"keys": [b"k"], "headers": [{"a": 1}], "dedup_hashes": [b"d" * 16], "priority": 3}, [10]),
+        ({"delay_us": 5, "expire": [NOW]}, [10]),
+        ({"body": bytes(8_000)}, [8, 2]),
+        ({"body": bytes(9_000)}, [1] * 10),
+        ({"body": bytes(500), "compression": "zstd"}, [1] * 10),
+        ({"dedup_hashes": [b"d" * 16], "ttl_us": 5}, [1] * 10),
+    ],
+)
+def test_which_singles_are_merged(options, counts):
+    merged = reading.merged_batches(singles(10, **options))
+    assert [batch.verify(each.data).count for each in merged] == counts
 
 
-def test_a_run_accepts_exactly_the_valid_singles():
-    chance, accepted = random.Random(1), 0
-    for _ in range(200):
-        intact = random_batch(chance, 0)
-        for data in [intact, *(altered(chance, intact) for _ in range(60))]:
-            one, run = outcome(batch.Batch, data), batch.read_singles([(0, 0, 0, data)], 0, 7)
-            header = None if isinstance(one, str) else one.header
-            if header and (header.count, header.queue, header.partition) == (1, 7, 0):
-                accepted += 1
-                assert (run[1], [run[0].keys.get(0)]) == (one.bodies(), one.keys())
-            else:
-                assert run is None
-    assert 1_000 < accepted < 10_000
+@pytest.mark.parametrize("strays", [[0], [3], range(6)])
+def test_merging_does_not_hide_a_batch_of_another_queue(strays):
+    rows = singles(6)
+    for at in strays:
+        rows[at] = rows[at]._replace(data=batch.with_queue(rows[at].data, 8))
+    with pytest.raises(ProtocolError, match="another queue"):
+        receive(delivery_of(reading.merged_batches(rows), 6), new_clock(), {})
 
 
-@pytest.mark.parametrize("headers", [None, {"trace": "x" * 50}, {"trace": "x" * 1_500}])
-def test_a_held_message_keeps_little_of_its_response(headers):
-    data = batch.encode([bytes(1_000)], queue=7, partition=0, headers=[headers])
-    rows = tuple(reading.StoredBatch(0, offset, NOW, data) for offset in range(600))
-    reply = requests.Delivered((requests.Delivery(0, 9, 0, (requests.DeliveredRange(0, 600, 1),)),), rows)
+def test_a_merged_batch_needs_a_log_time_for_each_message():
+    (merged,) = reading.merged_batches(singles(3))
+    merged.log_times.pop()
+    with pytest.raises(ProtocolError, match="2 log times for 3 messages"):
+        receive(delivery_of((merged,), 3), new_clock(), {})
+
+
+@pytest.mark.parametrize("claimed", [0, 1_000])
+def test_log_times_that_do_not_fit_their_row_are_refused(claimed):
+    head, *rest = reading.encode_batches((0, 3, reading.merged_batches(singles(3)), None, ()))
+    body = head + claimed.to_bytes(4, "little") + b"".join(rest)[4:]
+    with pytest.raises(ProtocolError, match=f"claims {claimed} log times"):
+        reading.decode_batches(memoryview(body))
+
+
+def test_merging_does_not_change_a_users_usage():
+    kinds = [{}, {"keys": [b"key"]}, {"headers": [{"a": 1}]}, {"dedup_hashes": [b"d" * 16]}]
+    rows = [singles(20, **kinds[offset % 4])[offset] for offset in range(20)]
+
+    def usage(batches):
+        read = reading.encode_batches((0, 20, batches, None, ()))
+        delivered = requests.encode_delivered(delivery_of(batches, 20))
+        return metering.received(FrameKind.BATCHES, read), metering.received(FrameKind.DELIVERED, delivered)
+
+    assert usage(reading.merged_batches(rows)) == usage(rows)
+
+
+def test_a_held_message_keeps_little_of_its_response():
+    reply = delivery_of(reading.merged_batches(singles(2_000, body=bytes(1_000))), 2_000)
     tracemalloc.start()
     try:
         found = receive(reply, new_clock(), {})
-        assert runs_of(found) == {TARGET: [(0, 9, 0, 600)]}
+        assert runs_of(found) == {TARGET: [(0, 9, 0, 2_000)]}
         found = found[300:301]
         while_held, _ = tracemalloc.get_traced_memory()
         found.clear()
-        assert 1_000 < while_held - tracemalloc.get_traced_memory()[0] < 6_000
+        assert 1_000 < while_held - tracemalloc.get_traced_memory()[0] < 70_000
     finally:
         tracemalloc.stop()
 

@@ -5,7 +5,7 @@ Import from this module. It encodes a batch (`encode`), checks one (`read_header
 offsets in the log.
 
 `format.py` specifies the bytes, `builder.py` encodes them, `headers.py` encodes message headers,
-`codecs.py` compresses, `singles.py` reads many batches of one message at once (`read_singles`), and
+`codecs.py` compresses, `merging.py` joins batches of one message for a response (`merge_run`), and
 `splitting.py` makes such a batch from one message of a larger one (`Batch.single`).
 
 Rules:
@@ -16,7 +16,7 @@ Rules:
    read.
 3. Brokers store and replicate a batch unchanged, and work from its header and columns. They read
    messages only for dead letters and filters, to re-encode the part of a batch that a consumer gets
-   (`Batch.cut`, `Batch.excerpt`), and to split an old batch (`Batch.single`).
+   (`Batch.cut`, `Batch.excerpt`, `merge_run`), and to split an old batch (`Batch.single`).
 4. This package does no I/O, and does not know what a queue does with a message.
 """
 
@@ -70,7 +70,7 @@ from raftq.base.batch.headers import (
     significant_bits,
 )
 from raftq.base.batch.measuring import BatchRemainder, largest_single
-from raftq.base.batch.singles import SinglesRun, read_singles, verify_singles
+from raftq.base.batch.merging import merge_run, unmerged_payload_bytes
 from raftq.base.batch.splitting import encode_single, singles_size
 from raftq.base.ids import Offset, Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_BATCH_MESSAGES
@@ -107,7 +107,6 @@ __all__ = [
     "Header",
     "HeaderValue",
     "Headers",
-    "SinglesRun",
     "Stamp",
     "absolute_time",
     "blobs_start",
@@ -122,17 +121,17 @@ __all__ = [
     "is_single_of",
     "key_hash",
     "largest_single",
+    "merge_run",
     "read_header",
     "read_identity",
-    "read_singles",
     "read_stamp",
     "significant_bits",
     "singles_size",
+    "unmerged_payload_bytes",
     "unpacked",
     "unpacked_bytes",
     "verify",
     "verify_checksum",
-    "verify_singles",
     "with_queue",
 ]
 

@@ -7,17 +7,21 @@ All integers little-endian, times in microseconds.
     removed    ranges u32 | ranges x { start u64 | stop u64 }
     jumps      the same
     rows       batches x { partition u32 | base_offset u64 | log_time i64 | length u32 }
+    merged     messages u32 | messages x log_time i64 | batch
 
 `removed` lists the offsets whose messages were superseded or deleted by key. It is present if the highest bit
-of `batches` is set, and `jumps` (`base/jumps.py`) if the next bit is. The decoding rules of `requests.py` apply.
+of `batches` is set, and `jumps` (`base/jumps.py`) if the next bit is. A row's batch is `merged` if the highest bit
+of its `length` is set. The decoding rules of `requests.py` apply.
 """
 
-from collections.abc import Iterator, Sequence
+from array import array
+from collections.abc import Iterable, Sequence
 from io import BytesIO
 from itertools import chain, pairwise, repeat, starmap
 from struct import Struct
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
+from raftq.base.batch import merge_run
 from raftq.base.ids import Micros, Offset, Partition, QueueId
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.errors import ProtocolError
@@ -28,10 +32,15 @@ LATEST: Final = Offset((1 << 64) - 1)
 """A READ offset past the end, whose reply gives the end offset and no batch."""
 
 _READ: Final = Struct("<IIQIq")
-_OMITS_REMOVED: Final = b"\x01"
-"""The only valid `flags`. A READ without that flag has no such byte."""
+_OMITS_REMOVED: Final = 1
+_MERGES: Final = 2
+_READ_FLAGS: Final = {b"": 0} | {bytes([flags]): flags for flags in range(1, (_OMITS_REMOVED | _MERGES) + 1)}
+"""The valid ends of a READ. One without a flag has no such byte."""
 _BATCHES: Final = Struct("<QQI")
 _BATCH: Final = Struct("<IQqI")
+_IS_MERGED: Final = 1 << 31
+_MESSAGE_COUNT: Final = Struct("<I")
+_LOG_TIME_BYTES: Final = 8
 _HAS_REMOVED: Final = 1 << 31
 _HAS_JUMPS: Final = 1 << 30
 _RANGE_COUNT: Final = Struct("<I")
@@ -57,31 +66,43 @@ BatchFields = tuple[Partition, Offset, Micros, Buffer]
 """A `StoredBatch`, or a plain tuple, which is cheaper to make and to unpack."""
 
 
-class LazyBatches(Sequence[StoredBatch]):
-    """Makes each `StoredBatch` on demand: thousands of them keep the garbage collector busy."""
+class MergedBatch(StoredBatch):
+    """Batches of one message each, which a leader has merged into one (`batch/merging.py`)."""
 
-    def __init__(self, fields: list[BatchFields]) -> None:
-        self.fields = fields
-
-    def __len__(self) -> int:
-        return len(self.fields)
-
-    def __getitem__(self, at: int | slice) -> Any:
-        return LazyBatches(self.fields[at]) if isinstance(at, slice) else StoredBatch(*self.fields[at])
-
-    def __iter__(self) -> Iterator[StoredBatch]:
-        return map(tuple.__new__, repeat(StoredBatch), self.fields)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Sequence) and self.fields == list(other)
-
-    def __hash__(self) -> int:
-        return hash(tuple(self.fields))
+    log_times: array[int]
+    """The log time of each message. `log_time` is the first."""
 
 
-def fields_of(batches: Sequence[StoredBatch]) -> Sequence[BatchFields]:
-    """The batches of a response, in the form that is fastest to go through."""
-    return batches.fields if type(batches) is LazyBatches else batches
+def _merged_batch(partition: Partition, base_offset: Offset, log_times: array[int], data: Buffer) -> MergedBatch:
+    merged = MergedBatch(partition, base_offset, Micros(log_times[0]), data)
+    merged.log_times = log_times
+    return merged
+
+
+def log_times_of(stored: BatchFields) -> array[int] | None:
+    """The log time of each message of a merged batch; None for any other batch."""
+    return stored.log_times if type(stored) is MergedBatch else None
+
+
+def named_batches(rows: Iterable[BatchFields]) -> tuple[StoredBatch, ...]:
+    """Make a `StoredBatch` of each row, without a Python call for each."""
+    return tuple(map(tuple.__new__, repeat(StoredBatch), rows))
+
+
+def merged_batches(rows: Sequence[BatchFields]) -> tuple[StoredBatch, ...]:
+    """As `named_batches`, with a `MergedBatch` in place of each run of singles. The rows must be verified."""
+    batches: list[StoredBatch] = []
+    at = 0
+    while at < len(rows):
+        run = merge_run(rows, at)
+        if run is None:
+            batches.append(tuple.__new__(StoredBatch, rows[at]))
+            at += 1
+        else:
+            partition, base_offset, _, _ = rows[at]
+            batches.append(_merged_batch(partition, base_offset, array("q", run.log_times), run.data))
+            at += len(run.log_times)
+    return tuple(batches)
 
 
 class ReadRequest(NamedTuple):
@@ -100,6 +121,8 @@ class ReadRequest(NamedTuple):
     wait_us: int
     omits_removed: bool = False
     """Asks the node not to send removed messages. Only a node with the feature `sparse` accepts it."""
+    merges: bool = False
+    """The reply may have merged batches. Only a node with the feature `release-0.10` accepts it."""
 
 
 class BatchesReply(NamedTuple):
@@ -119,16 +142,16 @@ class BatchesReply(NamedTuple):
 
 
 def encode_read(request: ReadRequest) -> list[Buffer]:
-    *fields, omits_removed = request
-    flags = _OMITS_REMOVED if omits_removed else b""
-    return [_READ.pack(*fields) + flags]
+    *fields, omits_removed, merges = request
+    flags = omits_removed * _OMITS_REMOVED | merges * _MERGES
+    return [_READ.pack(*fields) + (bytes([flags]) if flags else b"")]
 
 
 def decode_read(body: memoryview) -> ReadRequest:
-    omits_removed = bytes(body[_READ.size :]) == _OMITS_REMOVED
-    if len(body) != _READ.size and not omits_removed:
+    flags = _READ_FLAGS.get(bytes(body[_READ.size :]))
+    if len(body) < _READ.size or flags is None:
         raise ProtocolError(f"a READ has {_READ.size} bytes, not {len(body)}")
-    request = ReadRequest._make((*_READ.unpack_from(body), omits_removed))
+    request = ReadRequest._make((*_READ.unpack_from(body), bool(flags & _OMITS_REMOVED), bool(flags & _MERGES)))
     if request.wait_us < 0:
         raise ProtocolError("a READ has a negative time")
     return request
@@ -227,9 +250,15 @@ def with_batches(parts: list[bytes], batches: Sequence[BatchFields]) -> list[Buf
     """The parts and the rows as one vector, then the batches. Small ones are joined."""
     bodies: list[Buffer] = []
     pack, size = _BATCH.pack, 0
-    for partition, base_offset, log_time, data in batches:
-        size += (length := len(data))
-        parts.append(pack(partition, base_offset, log_time, length))
+    for stored in batches:
+        partition, base_offset, log_time, data = stored
+        length, flag = len(data), 0
+        if type(stored) is MergedBatch:
+            log_times = _MESSAGE_COUNT.pack(len(stored.log_times)) + stored.log_times.tobytes()
+            bodies.append(log_times)
+            length, flag = length + len(log_times), _IS_MERGED
+        size += length
+        parts.append(pack(partition, base_offset, log_time, length | flag))
         bodies.append(data)
     if size < _JOINED_BYTES * (len(bodies) - 1):
         bodies = [b"".join(bodies)]
@@ -240,24 +269,37 @@ def decode_rows(body: memoryview, begin: int, count: int) -> Sequence[StoredBatc
     position = begin + count * _BATCH.size
     if position > len(body):
         raise ProtocolError(f"a reply claims {count} batches in {len(body)} bytes")
+    table = body[begin:position]
     if count >= _MANY and len(body) < count * _SMALL_BYTES:
-        return _copied_rows(body[begin:position], body[position:])
-    batches = []
-    for partition, base_offset, log_time, length in _BATCH.iter_unpack(body[begin:position]):
+        lengths = table.cast("I")[5::6].tolist()
+        if sum(lengths) == len(body) - position:  # Otherwise one is merged, or they are wrong.
+            return _copied_rows(table, lengths, body[position:])
+    batches: list[StoredBatch] = []
+    for partition, base_offset, log_time, field in _BATCH.iter_unpack(table):
+        length = field & ~_IS_MERGED
         data = body[position : position + length]
         position += length
-        batches.append(StoredBatch(partition, base_offset, log_time, data))
+        if field & _IS_MERGED:
+            batches.append(_decode_merged(partition, base_offset, data))
+        else:
+            batches.append(StoredBatch(partition, base_offset, log_time, data))
     if position != len(body):
         raise ProtocolError("the batches of a reply do not add up to its length")
     return tuple(batches)
 
 
-def _copied_rows(table: memoryview, data: memoryview) -> Sequence[StoredBatch]:
+def _decode_merged(partition: Partition, base_offset: Offset, data: memoryview) -> MergedBatch:
+    messages = int.from_bytes(data[: _MESSAGE_COUNT.size], "little")
+    batch_start = _MESSAGE_COUNT.size + messages * _LOG_TIME_BYTES
+    if not messages or batch_start > len(data):
+        raise ProtocolError(f"a merged batch claims {messages} log times in {len(data)} bytes")
+    log_times = array("q", bytes(data[_MESSAGE_COUNT.size : batch_start]))
+    return _merged_batch(partition, base_offset, log_times, data[batch_start:])
+
+
+def _copied_rows(table: memoryview, lengths: list[int], data: memoryview) -> Sequence[StoredBatch]:
     """Splits the table by column, and runs no Python code for each batch."""
     words, wide = table.cast("I"), table[4:-4]
-    lengths = words[5::6].tolist()
-    if sum(lengths) != len(data):
-        raise ProtocolError("the batches of a reply do not add up to its length")
     offsets, times = wide.cast("Q")[::3].tolist(), wide.cast("q")[1::3].tolist()
     rows = zip(words[::6].tolist(), offsets, times, map(BytesIO(data).read, lengths), strict=True)
-    return LazyBatches(cast("list[BatchFields]", list(rows)))
+    return named_batches(cast("Iterable[BatchFields]", rows))

@@ -9,7 +9,8 @@ not copied: encoders return a list of vectors, and decoders return slices.
                | repeated u32 | repeated x { position u32 | offset u64 }
     RECEIVE    group u32 | session u64 | attachment u32 | number u64 | wanted u64 | queue u32
                | max_messages u32 | max_bytes u32 | visibility i64 | wait i64
-               | flags u8 (1 notify only, 2 existing, 4 prefetch, 8 placement, 16 failures) | subscription_length u8
+               | flags u8 (1 notify only, 2 existing, 4 prefetch, 8 placement, 16 failures, 32 merges)
+               | subscription_length u8
                | partitions u16 | subscription, UTF-8 | partitions x u32 | placement u32, with flag 8 only
     DELIVERED  deliveries u32 | batches u32
                | deliveries x { partition u32 | delivery u64 | deadline i64 | ranges u32
@@ -47,7 +48,7 @@ from typing import Final, NamedTuple
 from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId, Term
 from raftq.base.limits import MAX_ACK_RANGES, MAX_PARTITIONS, MAX_QUEUE_NAME, MAX_REASON_BYTES
 from raftq.base.wire.frames import HEADER, PROTOCOL_VERSION, FrameKind
-from raftq.base.wire.reading import Buffer, StoredBatch, decode_rows, fields_of, with_batches
+from raftq.base.wire.reading import Buffer, StoredBatch, decode_rows, with_batches
 from raftq.errors import ProtocolError
 
 ACKS_NONE: Final = 0
@@ -72,7 +73,8 @@ _EXISTING: Final = 2
 _PREFETCH: Final = 4
 _PLACEMENT: Final = 8
 _FAILURES: Final = 16
-_RECEIVE_FLAGS: Final = _NOTIFY_ONLY | _EXISTING | _PREFETCH | _PLACEMENT | _FAILURES
+_MERGES: Final = 32
+_RECEIVE_FLAGS: Final = _NOTIFY_ONLY | _EXISTING | _PREFETCH | _PLACEMENT | _FAILURES | _MERGES
 _HAS_FAILURES: Final = 1 << 31
 _SUSPICION_SHIFT: Final = 30
 _COUNT_MAX: Final = (1 << _SUSPICION_SHIFT) - 1
@@ -157,6 +159,8 @@ class Receive(NamedTuple):
     """The version of the queue's assignment to groups that the client knows. An outdated one gets Moved."""
     failures: bool = False
     """The reply may have `Delivery.failures`."""
+    merges: bool = False
+    """The reply may have merged batches. Only a node with the feature `release-0.10` accepts it."""
 
 
 class DeliveredRange(NamedTuple):
@@ -310,7 +314,7 @@ def encode_receive(request: Receive) -> list[Buffer]:
         request.queue, request.max_messages, request.max_bytes, request.visibility_us,
         request.wait_us,
         request.notify_only * _NOTIFY_ONLY | request.existing * _EXISTING | request.prefetch * _PREFETCH
-        | (_PLACEMENT if request.placement else 0) | request.failures * _FAILURES,
+        | (_PLACEMENT if request.placement else 0) | request.failures * _FAILURES | request.merges * _MERGES,
         len(subscription), len(partitions),
     )  # fmt: skip
     numbers = (*partitions, request.placement) if request.placement else partitions
@@ -337,7 +341,7 @@ def decode_receive(body: memoryview) -> Receive:
         group, session, attachment, number, wanted, queue,
         read_text(body[_RECEIVE.size : begin], MAX_QUEUE_NAME), max_messages, max_bytes, visibility,
         wait, bool(flags & _NOTIFY_ONLY), Struct(f"<{count}I").unpack_from(body, begin),
-        bool(flags & _EXISTING), bool(flags & _PREFETCH), placement, bool(flags & _FAILURES),
+        bool(flags & _EXISTING), bool(flags & _PREFETCH), placement, bool(flags & _FAILURES), bool(flags & _MERGES),
     )  # fmt: skip
 
 
@@ -352,7 +356,7 @@ def encode_delivered(reply: Delivered, *, with_failures: bool = True) -> list[Bu
         ]
         if flag:
             parts += map(_COUNT.pack, failures)
-    return with_batches(parts, fields_of(reply.batches))
+    return with_batches(parts, reply.batches)
 
 
 def decode_delivered(body: memoryview) -> Delivered:

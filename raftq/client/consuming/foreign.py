@@ -19,17 +19,16 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from raftq.base.batch import Batch, SinglesRun
+from raftq.base.batch import Batch
 from raftq.base.batch.returned import addressee_of, may_have_markers
 from raftq.base.reserved_names import RETURNED_HEADER, WITHHELD_HEADER
 from raftq.base.wire import operations as ops
-from raftq.client.message import AnyMessage, SinglesSource
+from raftq.client.message import AnyMessage
 from raftq.client.ports import SECOND_US
 from raftq.client.transport.queue_info import QueueInfo, SubscriptionList
 from raftq.client.transport.routing import Router
 from raftq.errors import ProtocolError, RaftqError
 
-_ENCODED_MARKER: Final = RETURNED_HEADER.encode()
 _LIST_US: Final = 1 * SECOND_US
 _FAILED_LIST_US: Final = 10 * SECOND_US
 """The pause after a failed listing. Without it, every delivery would wait for an unavailable group."""
@@ -57,25 +56,18 @@ def _candidates(delivered: Sequence[AnyMessage]) -> Iterator[AnyMessage]:
 
     Messages with the same `source` (their batch and delivery) are adjacent, so each source takes one step.
     """
-    searched: Batch | SinglesRun | None = None
+    searched: Batch | None = None
     has_name = False
     start = 0
     while start < len(delivered):
         source = delivered[start].source
         stop = start + source.stop - source.start
-        stored = source.singles if isinstance(source, SinglesSource) else source.batch
-        if stored is not searched:
-            searched = stored
-            has_name = _contains_name(stored)
+        if source.batch is not searched:
+            searched = source.batch
+            has_name = may_have_markers(searched)
         if has_name:
             yield from delivered[start:stop]
         start = stop
-
-
-def _contains_name(stored: Batch | SinglesRun) -> bool:
-    if isinstance(stored, SinglesRun):
-        return _ENCODED_MARKER in b"".join(stored.headers.values())
-    return may_have_markers(stored)
 
 
 async def existing_addressees(

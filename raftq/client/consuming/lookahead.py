@@ -113,7 +113,7 @@ class KeyLookahead:
             while (offset := known.after(each.start)) < each.stop:
                 if self._feed.skipped.count:  # A search has begun, and the leader must be told.
                     return False
-                batches = (await reads.raw_read(partition, Offset(offset))).batches
+                batches = (await reads.raw_read(partition, Offset(offset), merges=True)).batches
                 for stored in batches:
                     known.add(stored.base_offset, Batch(bytes(stored.data)).keys(), busy)
                 if known.after(offset) == offset:

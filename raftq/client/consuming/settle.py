@@ -24,7 +24,6 @@ from raftq.client.message import (
     DeliveryReceipt,
     NackOptions,
     Settler,
-    SinglesSource,
     Target,
     copy_error,
 )
@@ -122,14 +121,14 @@ def by_target(ranges: Iterable[SourceRange]) -> RangesByTarget:
 
 
 def by_batch(ranges: Iterable[SourceRange]) -> RangesByTarget:
-    """Group offset ranges by target, with each within one batch. For the application's nacks.
+    """Group offset ranges by target, with each within one batch as it was sent. For the application's nacks.
 
     A range fails as a whole: its messages share one backoff jitter, and each counts as failed. None is just
     requeued behind the first message of its key.
     """
     runs: RangesByTarget = {}
     for source, start, stop in ranges:
-        step = 1 if isinstance(source, SinglesSource) else stop - start
+        step = 1 if source.is_merged else stop - start
         runs.setdefault(source.target, []).extend(
             SettleItem(source.partition, source.delivery, Offset(at), Offset(at + step))
             for at in range(start, stop, step)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from raftq.base.batch import Batch
 from raftq.base.ids import GroupId, Offset
 from raftq.client.consuming.settle import SourceRange
-from raftq.client.message import BaseMessage, BatchSource, SinglesSource, Target
+from raftq.client.message import BaseMessage, BatchSource, Target
 
 
 class _TrackedSource:
@@ -56,10 +56,6 @@ class UnackedMessages:
             if source not in self._runs:
                 fresh[source] = self._runs[source] = _TrackedSource(source)
                 whole += source.stop - source.start
-                if type(source) is SinglesSource:
-                    sizes, base = source.singles.sizes, source.base_offset
-                    self.bytes += sum(sizes[source.start - base : source.stop - base])
-                    continue
                 if not (runs := self._runs_by_batch.get(source.batch, 0)):
                     self.bytes += len(source.batch.data)
                 self._runs_by_batch[source.batch] = runs + 1
@@ -129,11 +125,7 @@ class UnackedMessages:
             run.since.pop(offset, None)
         run.left -= 1
         self.count -= 1
-        if type(source := run.source) is SinglesSource:
-            self.bytes -= source.singles.sizes[offset - source.base_offset]
-            if not run.left:
-                del self._runs[source]
-        elif not run.left:
+        if not run.left:
             del self._runs[run.source]
             batch = run.source.batch
             self._runs_by_batch[batch] -= 1

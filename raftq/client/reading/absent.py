@@ -28,7 +28,7 @@ from typing import Final
 
 from raftq.base.batch import read_header
 from raftq.base.jumps import NO_JUMPS, Jumps
-from raftq.base.wire.reading import BatchesReply, StoredBatch
+from raftq.base.wire.reading import BatchesReply, MergedBatch, StoredBatch
 
 _START: Final = itemgetter(0)
 _STOP: Final = itemgetter(1)
@@ -171,11 +171,13 @@ class AbsentOffsets:
 
     def _covers(self, stored: StoredBatch) -> bool:
         _, base_offset, _, data = stored
+        if isinstance(stored, MergedBatch):
+            return not any(self.around(range(base_offset, base_offset + len(stored.log_times))))
         removed_until = self.removed.first_from(base_offset)
         if removed_until == base_offset and not self.skipped.ranges:
             return False  # This saves decoding the header.
         stop = base_offset + read_header(data).count
-        # No batch crosses the edge of a skipped range. Its last message decides, because retention may
+        # No stored batch crosses the edge of a skipped range. Its last message decides, because retention may
         # have cut off the start of the range.
         return removed_until >= stop or stop - 1 in self.skipped
 

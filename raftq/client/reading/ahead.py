@@ -28,7 +28,7 @@ class ReadAhead:
 
     def __init__(self, reads: QueueReads, partition: Partition) -> None:
         self._reads = reads
-        self._read = partial(reads.raw_read, partition, omits_removed=True)
+        self._read = partial(reads.raw_read, partition, omits_removed=True, merges=True)
         self._has_read = False
         self._early_request: asyncio.Task[None] | None = None
         self._early_reply: dict[Offset, BatchesReply] = {}

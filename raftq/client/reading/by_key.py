@@ -28,7 +28,7 @@ from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.base.wire.reading import StoredBatch
 from raftq.client.encryption import open_message
-from raftq.client.message import AnyMessage, BatchSource, messages_of
+from raftq.client.message import AnyMessage, BatchSource, messages_of, send_times
 from raftq.client.reading.budget import HistoryBudget
 from raftq.client.reading.key_pages import KeyPages
 from raftq.client.reading.partition import UnpackSettings, lost_history, reader_target
@@ -167,7 +167,7 @@ class KeyRead(Generic[AnyMessage]):
             source = BatchSource(target, unpacking.settler, batch, stored, 0, 0, offset, Offset(offset + 1))
             if source.key(offset) == self.key:  # See rule 3.
                 # The client's later sends get later timestamps.
-                unpacking.times.saw(source.latest_us)
+                unpacking.times.saw(*send_times(batch, stored))
                 yield from messages_of(source, unpacking.kind)
 
 

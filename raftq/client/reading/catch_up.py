@@ -23,7 +23,7 @@ from typing import Final, Generic, TypeVar
 from raftq.base.env.spool import Spool
 from raftq.base.ids import Offset
 from raftq.base.jumps import NO_JUMPS
-from raftq.base.wire.reading import decode_batches, encode_batches, fields_of
+from raftq.base.wire.reading import decode_batches, encode_batches
 from raftq.client.reading.absent import OffsetSet
 from raftq.client.reading.requests import Stretch
 
@@ -78,7 +78,7 @@ class CatchUp(Generic[Note]):
 
     def _put(self, stretch: Stretch, note: Note) -> None:
         offsets, batches, removed, log_end = stretch
-        reply = (Offset(offsets.start), Offset(log_end), fields_of(batches), removed.ranges, NO_JUMPS)
+        reply = (Offset(offsets.start), Offset(log_end), batches, removed.ranges, NO_JUMPS)
         self._spool.put(b"".join(encode_batches(reply)))
         self._spooled.append((offsets, note))
         end = self._unfetched.stop

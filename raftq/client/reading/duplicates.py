@@ -71,13 +71,6 @@ class ReaderDuplicates:
         self.known_until = records.known_until
         return bounds.first_offset
 
-    def candidates(self, start: int, stop: int) -> set[int]:
-        """Return the offsets that may be duplicates, so that only their headers need reading for `among`."""
-        records = self._records
-        if not (records.repeated.ranges or records.unexplained.ranges):
-            return set()
-        return records.duplicates_within(start, stop)
-
     def among(self, header: Header, start: int, stop: int) -> set[int]:
         """Return the duplicates from `start` to just before `stop`, in the batch with this header."""
         records = self._records

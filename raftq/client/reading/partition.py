@@ -6,9 +6,10 @@
 
 A gap is a range of offsets that are no longer retained. Skipped offsets (`absent.py`) were left out
 in a failover to a standby, and removed ones by retention by key (`keep_last`) or `delete_key`. Neither are a gap.
-A *single* is a batch of one message, and a *run* is a sequence of singles with consecutive offsets, which is
-decoded in one step. A message is folded if its partition no longer records whether it was a duplicate
-(`duplicate_records.py`). A stretch is the content of one response, and a pass is one read up to a fixed end.
+A leader may merge consecutive batches of one message each. Unlike a stored batch, the result can cross the reader's
+`end` and the edge of skipped offsets. A message is folded if its partition no longer records whether it was a
+duplicate (`duplicate_records.py`).
+A stretch is the content of one response, and a pass is one read up to a fixed end.
 
 Rules:
 
@@ -16,7 +17,7 @@ Rules:
    skipped or removed offsets, or a gap that is being raised as OffsetOutOfRange. Any other move would lose
    messages silently. A failed or cancelled call leaves the position alone, so the caller can try again.
 2. Each gap is raised once, and the position is then after it. Otherwise the reader could never get past it.
-3. One batch or run is unpacked at a time, plus a few small singles, because compressed batches may expand greatly.
+3. One batch is unpacked at a time, plus a few small ones, because compressed batches may expand greatly.
 4. Another thread may take messages from `ready`, or read `position`, at any time. So messages enter `ready`
    before `_next` moves past them. Otherwise that thread could commit a position after unread messages.
 5. When the reader passes removed offsets, its `end` moves to where the log ended when they were listed.
@@ -30,25 +31,26 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
-from itertools import repeat
 from typing import Final, Generic, NamedTuple
 
-from raftq.base.batch import DEDUP, FLAGS_AT, Batch, SinglesRun, read_header, read_singles
+from raftq.base.batch import DEDUP, FLAGS_AT, HEADER_BYTES, NO_DEDUP, Batch, read_header, unpacked_bytes
 from raftq.base.ids import Offset, Partition, SessionId
 from raftq.base.jumps import NO_JUMPS, Jumps
-from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, fields_of
+from raftq.base.limits import KIB
+from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, MergedBatch
 from raftq.client.encryption import Open, open_message
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.message import AnyMessage, BatchSource, Settler, SinglesSource, Target, messages_of
+from raftq.client.message import AnyMessage, BatchSource, Settler, Target, messages_of, send_times, verify_received
 from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet, may_remove
 from raftq.client.reading.ahead import ReadAhead
 from raftq.client.reading.catch_up import CatchUp
 from raftq.client.reading.duplicates import ReaderDuplicates
 from raftq.client.reading.requests import QueueReads, Stretch
 from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import OffsetOutOfRange, ProtocolError, RaftqError
+from raftq.errors import OffsetOutOfRange, RaftqError
 
-_SCATTERED_MESSAGES_MAX: Final = 128
+_READY_MESSAGES_MAX: Final = 128
+_SMALL_BATCH_BYTES: Final = 64 * KIB
 
 
 class UnpackSettings(NamedTuple, Generic[AnyMessage]):
@@ -122,7 +124,7 @@ class PartitionReader(Generic[AnyMessage]):
         self.number = number
         self.ready: deque[AnyMessage] = deque()
         self.end: int = LATEST
-        """The offset at which the reader stops. The partition once ended there, so no batch crosses it."""
+        """The offset at which the reader stops. The partition once ended there, so no stored batch crosses it."""
         self._planned = range(LATEST)
         """The offsets that were retained when the pass began."""
         self._catch_up: CatchUp[_StretchRecords] | None = None
@@ -143,8 +145,8 @@ class PartitionReader(Generic[AnyMessage]):
         self._is_complete = beginning.is_complete
         self._retained_from = 0
         """Any offsets from `_next` up to this one are a gap."""
-        self._batches: list[BatchFields] = []
-        """The batches that are fetched and not yet used up. They are plain tuples, for speed."""
+        self._batches: deque[BatchFields] = deque()
+        """The batches that are fetched and not yet used up."""
 
     @property
     def position(self) -> int:
@@ -221,7 +223,7 @@ class PartitionReader(Generic[AnyMessage]):
 
     async def _read(self, start: int, *, wait_us: int, max_bytes: int) -> BatchesReply:
         return await self._reads.raw_read(
-            self.number, Offset(start), wait_us=wait_us, max_bytes=max_bytes, omits_removed=True
+            self.number, Offset(start), wait_us=wait_us, max_bytes=max_bytes, omits_removed=True, merges=True
         )
 
     async def _next_of_catch_up(self, wait_us: int) -> tuple[Stretch, _StretchRecords]:
@@ -263,7 +265,7 @@ class PartitionReader(Generic[AnyMessage]):
         absent = AbsentOffsets.of_reply(reply, skipped)
         batches = absent.present_batches(batches)
 
-        dedup_end = _end_of_dedup_ids(fields_of(batches))
+        dedup_end = _end_of_dedup_ids(batches)
         if dedup_end > duplicates.known_until:
             duplicates = copy(duplicates)  # Spooled stretches still need the earlier records.
             # Retention or folding may have removed the records of fetched messages. Those messages
@@ -288,7 +290,7 @@ class PartitionReader(Generic[AnyMessage]):
         self._duplicates = records.duplicates
         self._jumps = records.jumps
         self._absent = AbsentOffsets(records.skipped, stretch.removed, stretch.log_end)
-        self._batches.extend(fields_of(stretch.batches))
+        self._batches.extend(stretch.batches)
 
     def _note_retained(self, first: int) -> None:
         if self._seeks_earliest:  # What is gone before the reader begins is no gap.
@@ -336,15 +338,13 @@ class PartitionReader(Generic[AnyMessage]):
             if not batches:
                 return False
             try:
-                used_up = self._take(batches)
+                self._take(batches)
             except RaftqError:
                 # The next attempt fetches the batch again, and may get an intact copy or a new key.
                 batches.clear()
                 raise
-            del batches[:used_up]
-            if removed and not skipped:
-                with suppress(RaftqError):  # It recurs once the earlier messages are taken.
-                    self._take_scattered_singles(batches)
+            with suppress(RaftqError):  # It recurs once the earlier messages are taken.
+                self._take_small(batches)
         return True
 
     def _pass_jump(self) -> None:
@@ -363,110 +363,75 @@ class PartitionReader(Generic[AnyMessage]):
             )
         return OffsetOutOfRange(text)
 
-    def _take_scattered_singles(self, batches: list[BatchFields]) -> None:
-        """Unpack the next singles too, while only removed offsets lie between them.
+    def _take_small(self, batches: deque[BatchFields]) -> None:
+        """Unpack the next small batches too, while only removed offsets lie between them.
 
         Otherwise a blocking reader would wait for the event loop's thread once for each message.
         """
-        while batches and len(self.ready) < _SCATTERED_MESSAGES_MAX:
-            partition, offset, _, _ = batches[0]
-            follows_removed = self._next < offset == self._absent.removed.first_from(self._next)
-            is_readable = offset >= self._retained_from and offset not in self._duplicates.folded
-            if not (follows_removed and is_readable and partition == self.number) or self._jumps.covers(self._next):
+        absent = self._absent
+        while batches and len(self.ready) < _READY_MESSAGES_MAX:
+            _, offset, _, data = batches[0]
+            follows = offset == (self._next if absent.skipped else absent.removed.first_from(self._next))
+            is_readable = self._retained_from <= offset < self.end and offset not in self._duplicates.folded
+            if not (follows and is_readable) or offset in absent.skipped or self._jumps.covers(self._next):
                 return
-            decoded = read_singles(batches, 0, self._target.queue_id)
-            if decoded is None or offset >= self.end:
+            if len(data) < HEADER_BYTES or unpacked_bytes(data) > _SMALL_BATCH_BYTES:
                 return
-            self.end = max(self.end, self._absent.log_end)  # See rule 5.
-            self._next = offset
-            used_up = self._take_singles(batches, *decoded)
-            del batches[:used_up]
+            if offset > self._next:
+                self.end = max(self.end, absent.log_end)  # See rule 5.
+                self._next = offset
+            self._take(batches)
 
-    # The methods below run for each batch or run, so they use positional arguments, which are faster.
-
-    def _take(self, batches: list[BatchFields]) -> int:
-        """Unpack the first batch or run into `ready`, and return how many batches are used up."""
-        partition, base_offset, _, _ = batches[0]
-        # The messages of a run are numbered from `_next`, so it must begin exactly there.
-        # `_take_batch` deals with a batch that begins earlier, or is of another partition.
-        if base_offset == self._next and partition == self.number:
-            decoded = read_singles(batches, 0, self._target.queue_id)
-            if decoded is not None:
-                run, bodies = decoded
-                return self._take_singles(batches, run, bodies)
-        return self._take_batch(batches[0])
-
-    def _take_singles(self, batches: list[BatchFields], run: SinglesRun, bodies: list[bytes]) -> int:
+    def _take(self, batches: deque[BatchFields]) -> None:
+        """Unpack the first batch into `ready`, and drop it unless it has messages for later."""
         unpacking = self._unpacking
-        start = Offset(self._next)
-        run_end = min(start + len(bodies), self.end)
-        # Unpacking stops before folded messages, which `unpack` then reports as a gap.
-        stop = Offset(self._duplicates.folded.next_start(start, run_end))
-        if self._absent.removed:
-            stop = Offset(self._absent.removed.next_start(start, stop))
-        # The two zeros are the delivery and the delivery count, which a read does not have.
-        source = SinglesSource(self._target, unpacking.settler, run, batches[0], 0, 0, start, stop)
-        unpacking.times.saw(*run.times)
-        messages = list(map(unpacking.kind, bodies, range(start, stop), repeat(source)))
-
-        duplicates: set[int] = set()
-        for offset in self._duplicates.candidates(start, stop):
-            _, _, _, data = batches[offset - start]
-            header = read_header(data)
-            # A message without a dedup id was discarded for another reason.
-            if header.flags & DEDUP:
-                duplicates.update(self._duplicates.among(header, offset, offset + 1))
-        if duplicates:
-            source.duplicates = duplicates
-            if unpacking.skips_duplicates:
-                messages = [message for message in messages if message.offset not in duplicates]
-
-        if self._decrypt is not None:
-            for index, message in enumerate(messages):
-                try:
-                    open_message(message, self._decrypt)
-                except RaftqError:
-                    if message.offset == start:
-                        raise
-                    # The messages before it are other batches, and must not fail with it. This one
-                    # raises its error when it begins the next run.
-                    messages = messages[:index]
-                    stop = message.offset
-                    break
-        self.ready.extend(messages)
-        self._next = stop
-        return stop - start
-
-    def _take_batch(self, stored: BatchFields) -> int:
-        unpacking = self._unpacking
+        stored = batches[0]
         _, base_offset, _, data = stored
-        batch = Batch(bytes(data))
-        header = batch.header
-        if header.queue != self._target.queue_id or header.partition != self.number:
-            raise ProtocolError("a batch of another queue was read")
+        data = bytes(data)
+        header = verify_received(data, stored, self._target.queue_id, self.number, "read")
+        batch = Batch(data, header)
         start = Offset(self._next)
         batch_end = base_offset + header.count
         if batch_end <= start:  # The position has already passed all of its messages.
-            return 1
-        # Unpacking stops before folded messages. The batch then stays, for the messages after them.
-        stop = Offset(self._duplicates.folded.next_start(start, batch_end))
+            batches.popleft()
+            return
+        stop = batch_end
+        if isinstance(stored, MergedBatch):
+            stop = self._absent.skipped.next_start(start, min(stop, self.end))
+        # Unpacking stops before folded messages, which `unpack` then reports as a gap.
+        stop = self._duplicates.folded.next_start(start, stop)
         # The two zeros are the delivery and the delivery count, which a read does not have.
-        source = _ReadSource(self._target, unpacking.settler, batch, stored, 0, 0, start, stop)
+        source = _ReadSource(self._target, unpacking.settler, batch, stored, 0, 0, start, Offset(stop))
         # In a batch without dedup ids, any discarded message was discarded for another reason.
-        duplicates = self._duplicates.among(header, start, stop) if header.flags & DEDUP else ()
-        source.duplicates = duplicates
-        unpacking.times.saw(source.latest_us)
+        duplicates = source.duplicates = self._duplicates_of(source) if header.flags & DEDUP else ()
+        unpacking.times.saw(*send_times(batch, stored))
         messages = messages_of(source, unpacking.kind)
         if self._absent.removed:
             messages = self._without_removed(messages, range(start, stop))
         if duplicates and unpacking.skips_duplicates:
             messages = [message for message in messages if message.offset not in duplicates]
         if self._decrypt is not None:
-            for message in messages:
-                open_message(message, self._decrypt)
+            for index, message in enumerate(messages):
+                try:
+                    open_message(message, self._decrypt)
+                except RaftqError:
+                    if message.offset == start or not source.is_merged:
+                        raise
+                    # The messages before it were other batches, and must not fail with it. The next call raises.
+                    messages = messages[:index]
+                    stop = message.offset
+                    break
         self.ready.extend(messages)
         self._next = stop
-        return 1 if stop == batch_end else 0
+        if stop == batch_end:
+            batches.popleft()
+
+    def _duplicates_of(self, source: BatchSource) -> set[int]:
+        duplicates = self._duplicates.among(source.batch.header, source.start, source.stop)
+        if not (duplicates and source.is_merged):
+            return duplicates
+        hashes = source.batch.dedup_hashes
+        return {offset for offset in duplicates if hashes[offset - source.base_offset] != NO_DEDUP}
 
     def _without_removed(self, messages: list[AnyMessage], offsets: range) -> list[AnyMessage]:
         retained: list[AnyMessage] = []

@@ -126,10 +126,12 @@ class QueueReads:
         max_bytes: int | None = None,
         deadline: RetryDeadline | None = None,
         omits_removed: bool = False,
+        merges: bool = False,
     ) -> BatchesReply:
         """Send one READ to the partition's leader. `share` is the number of reads that run at once.
 
         The reply has absent messages, which the caller must leave out. `omits_removed` only saves bytes.
+        With `merges`, it may have merged batches, which lack what only a copy of the queue needs.
         """
         router = self._router
         info = self.info
@@ -145,7 +147,10 @@ class QueueReads:
             if leader is not main:
                 poll_us = min(_OVERFLOW_WAIT_US, int(deadline.left() / 2 * SECOND_US))
                 poll_us -= router.outside.entropy.below(poll_us // 2 + 1)  # Spreads the renewals.
-            parts = reading.encode_read(ReadRequest(info.id, partition, offset, max_bytes, poll_us, omits))
+            request = ReadRequest(
+                info.id, partition, offset, max_bytes, poll_us, omits, merges and leader.names_release
+            )
+            parts = reading.encode_read(request)
             # `is_patient` starts the timeout again while the download advances.
             frame = await leader.request(
                 FrameKind.READ,

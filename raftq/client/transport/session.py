@@ -183,6 +183,8 @@ class GroupSession:
             nonlocal session
             session = header.session
             request = wanted(header)
+            if self._connection is not None and self._connection.names_release:
+                request = request._replace(merges=True)
             if header.number not in self._in_transit:
                 micros = request.visibility_us or visibility_us
                 self._in_transit[header.number] = ReceiveInTransit(request.queue, request.subscription, micros)

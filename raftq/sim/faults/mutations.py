@@ -666,7 +666,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # A receiver does not notice that a redriven dead letter is for another subscription.
     "letter_returns_to_all": [
-        Wrap(foreign, "_contains_name", _returns(False)),
+        Wrap(foreign, "may_have_markers", _returns(False)),
         Wrap(discarding_foreign, "may_have_foreign", _returns(False)),
     ],
     # A grant on one subscription covers all of its queue.

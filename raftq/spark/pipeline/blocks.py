@@ -20,7 +20,7 @@ from raftq.base import batch
 from raftq.base.batch import EncodedHeaders
 from raftq.base.limits import DELAY_MICROS_MAX, MIB
 from raftq.client.encryption import Keyring
-from raftq.client.partitions import BatchFields, Columns, Narrow, PartitionClient, Stretch, fields_of, partition_for
+from raftq.client.partitions import BatchFields, Columns, Narrow, PartitionClient, Stretch, partition_for
 from raftq.client.producing.outgoing import full_at
 from raftq.client.reading.absent import united
 from raftq.client.transport.queue_info import QueueInfo
@@ -207,7 +207,7 @@ def _decoded_runs(stretch: Stretch) -> Iterator[BlockRun]:
         for run in _runs_in(stretch):
             yield BlockRun(run, _sparse_blocks(stretch, run))
         return
-    for block in decode(fields_of(stretch.batches)):
+    for block in decode(stretch.batches):
         if len(block := trim(block, stretch.offsets)):
             yield BlockRun(offsets_of(block), [block])
 
@@ -228,15 +228,14 @@ def split_at_gaps(sparse: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
 def _runs_in(stretch: Stretch) -> list[range]:
     """The ranges of offsets that are stored or removed."""
     stored = united(
-        (base_offset, base_offset + batch.read_header(data).count)
-        for _, base_offset, _, data in fields_of(stretch.batches)
+        (base_offset, base_offset + batch.read_header(data).count) for _, base_offset, _, data in stretch.batches
     )
     runs = (stored | stretch.removed).covered(stretch.offsets.start, stretch.offsets.stop)
     return [range(start, stop) for start, stop in runs]
 
 
 def _sparse_blocks(stretch: Stretch, run: range) -> Iterator[pa.RecordBatch]:
-    batches = fields_of(stretch.batches)
+    batches = stretch.batches
     # Only the stretch's first batch can begin before its run.
     is_first = run.start == stretch.offsets.start
     first = 0 if is_first else bisect_left(batches, run.start, key=itemgetter(1))

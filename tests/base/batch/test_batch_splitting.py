@@ -18,7 +18,6 @@ from raftq.base.batch import (
     encode,
     is_single_of,
     read_header,
-    read_singles,
     singles_size,
     verify,
     with_queue,
@@ -67,8 +66,6 @@ def test_a_single_is_valid_and_keeps_every_column_and_field():
             assert single.header.sequence == 40 + position
             assert single.single(0) == encoded
             assert singles_size(data, whole.header, [position]) == len(encoded)
-            _, bodies = read_singles([(3, position, NOON, encoded)], 0, 7)
-            assert bodies == BODIES[chosen]
 
 
 @pytest.mark.parametrize("compression", ["lz4", "zstd"])

@@ -10,12 +10,8 @@ A piece has some consecutive stored batches of one partition:
 """
 
 import re
-from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from io import BytesIO
-from itertools import repeat
-from operator import itemgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -112,46 +108,10 @@ def decode(piece: Buffer, partition: Partition) -> list[tuple[CopiedBatch, batch
 
 def ranges_of(piece: Buffer, partition: Partition) -> list[tuple[int, int]]:
     """Verify a piece as `decode` does, and return only the offsets of its batches."""
-    with suppress(RaftqError):  # `decode` says what is wrong.
-        runs = _verified_runs(memoryview(piece), partition)
-        if runs:
-            return runs
     found = RangeSet()
     for each, header in decode(piece, partition):
         found.add(each.base_offset, each.base_offset + header.count)
     return list(found)
-
-
-def _verified_runs(view: memoryview, partition: Partition) -> list[tuple[int, int]] | None:
-    """Do the work of `ranges_of` by verifying runs of one-message batches at once; None if `decode` is needed."""
-    count, table, start = _table(view)
-    if len(view) > _COPIED_BYTES * count:
-        return None
-    bases, times, lengths, checksums = zip(*table, strict=True)
-    batches = list(map(BytesIO(view[start:]).read, lengths))
-    stored = b"".join(map(itemgetter(slice(_BATCH_CHECKSUM_AT, batch.HEADER_BYTES)), batches))
-    if start + sum(lengths) != len(view) or stored != array("Q", checksums).tobytes():
-        return None
-    rows = list(zip(repeat(partition), bases, times, batches, strict=False))
-    queue = batch.read_header(batches[0]).queue
-    found = RangeSet()
-    at = stop = 0
-    while at < count and bases[at] >= stop:
-        base = bases[at]
-        singles = batch.verify_singles(rows, at, queue)
-        if singles:
-            at += singles
-            stop = base + singles
-        else:
-            header = batch.verify(batches[at])
-            if header.partition != partition:
-                return None
-            at += 1
-            stop = base + header.count
-        if stop > OFFSET_MAX:
-            return None
-        found.add(base, stop)
-    return list(found) if at == count and max(times) <= TIMESTAMP_MICROS_MAX else None
 
 
 def _table(view: memoryview) -> tuple[int, Iterator[tuple[int, ...]], int]:

@@ -3,6 +3,7 @@
 A batch is normally sent whole, as it is stored, and the client picks out the delivered offsets. Where that
 would waste bandwidth or memory, the messages are cut out into a re-encoded partial batch (an `excerpt`).
 A user with a grant on only the subscription always gets them cut out (`own_messages.py`).
+For a client that accepts it, consecutive batches of one message are then merged into one (`batch/merging.py`).
 """
 
 from bisect import bisect_left
@@ -102,7 +103,12 @@ def just_published(entry: OwnEntry, deliveries: tuple[Delivery, ...]) -> request
 
 
 def stored(
-    group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, room: int = _WHOLE_BYTES_MAX
+    group: Group,
+    deliveries: tuple[Delivery, ...],
+    recent: OpenBatches,
+    room: int = _WHOLE_BYTES_MAX,
+    *,
+    merges: bool = False,
 ) -> requests.Delivered:
     """The deliveries with the batches that hold their messages, each batch once.
 
@@ -119,13 +125,18 @@ def stored(
     is_filtered = bool(deliveries) and _is_filtered(group, deliveries[0])
     choose = _matching_batches if is_filtered else _whole_or_cut_batches
     batches = choose(group, deliveries, recent, min(room, _WHOLE_BYTES_MAX))
-    if batches is None:
-        return requests.Delivered(_as_sent(deliveries), _excerpts(group, deliveries))
-    return requests.Delivered(_as_sent(deliveries), reading.LazyBatches(batches))
+    return _delivered(deliveries, _excerpts(group, deliveries) if batches is None else batches, merges=merges)
+
+
+def _delivered(
+    deliveries: tuple[Delivery, ...], rows: Sequence[reading.BatchFields], *, merges: bool
+) -> requests.Delivered:
+    batches = reading.merged_batches(rows) if merges else reading.named_batches(rows)
+    return requests.Delivered(_as_sent(deliveries), batches)
 
 
 def only_delivered(
-    group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, queue: str | None
+    group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, queue: str | None, *, merges: bool = False
 ) -> requests.Delivered:
     """As `stored`, but without a byte of any other message. `queue` is the queue's name.
 
@@ -146,9 +157,9 @@ def only_delivered(
             size += len(data)
             unpacked_size += unpacked
             if rows and (size > _WHOLE_BYTES_MAX or (unpacked and unpacked_size > _UNPACKED_BYTES_MAX)):
-                return requests.Delivered(_as_sent(deliveries), reading.LazyBatches(rows))
+                return _delivered(deliveries, rows, merges=merges)
             rows.append((delivery.partition, Offset(found.base_offset + start), found.log_time, data))
-    return requests.Delivered(_as_sent(deliveries), reading.LazyBatches(rows))
+    return _delivered(deliveries, rows, merges=merges)
 
 
 def _is_other(subscriptions: Container[str], own: str, name: str) -> bool:

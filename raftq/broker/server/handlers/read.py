@@ -198,8 +198,9 @@ class ReadHandler:
             if removed:
                 found, ranges = with_removed(found, removed, range(start, end), limit)
         rows = [(read.partition, each.base_offset, each.log_time, each.data) for each in found]
+        batches = reading.merged_batches(rows) if read.merges else rows
         request.has_nothing_skipped = self._has_nothing_skipped(group, read.queue, read.partition)
-        request.answer(FrameKind.BATCHES, *reading.encode_batches((first, end, rows, ranges, jumps)))
+        request.answer(FrameKind.BATCHES, *reading.encode_batches((first, end, batches, ranges, jumps)))
 
 
 def first_readable(group: Group, partition: PartitionState) -> Offset:

@@ -200,10 +200,11 @@ class ReceiveHandler:
         return not request.user_id or may_read_all(request, self._context.metadata.name_of(waiter.receive.queue))
 
     def _from_log(self, waiter: WaitingReceive, deliveries: tuple[Delivery, ...]) -> requests.Delivered:
-        group = waiter.waiters.group
+        group, receive = waiter.waiters.group, waiter.receive
         if self._may_read_all(waiter):
-            return stored(group, deliveries, self._recent, waiter.request.response_room)
-        return only_delivered(group, deliveries, self._recent, self._context.metadata.name_of(waiter.receive.queue))
+            return stored(group, deliveries, self._recent, waiter.request.response_room, merges=receive.merges)
+        queue = self._context.metadata.name_of(receive.queue)
+        return only_delivered(group, deliveries, self._recent, queue, merges=receive.merges)
 
     def _misses_partitions(self, receive: requests.Receive) -> bool:
         """Whether a watch states a partition count, and the queue has grown beyond it."""

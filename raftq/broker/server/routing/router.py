@@ -9,10 +9,11 @@ retries are up to the client. A node that is shutting down redirects clients ins
 from collections.abc import Callable, Hashable
 from functools import partial
 
+from raftq.base import last_release
 from raftq.base.ids import METADATA_GROUP, GroupId, Partition, QueueId
 from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import NODE_USER
-from raftq.base.wire import forwarding
+from raftq.base.wire import forwarding, reading, requests
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import MetadataMachine
@@ -249,7 +250,10 @@ class Router:
                 request.answer(kind, body)
 
         lane = _ordering_key(request)
-        stream = link.request(request.kind, request.hops + 1, request.body, answered, request.user_id, lane=lane)
+        body: Buffer = request.body
+        if last_release.REFUSES_MERGES and link.node in self._context.host.links.of_last_release:
+            body = _without_merges(request)
+        stream = link.request(request.kind, request.hops + 1, body, answered, request.user_id, lane=lane)
         if not request.is_answered:
             request.on_cancel = lambda: link.cancel(stream, lane=lane)
 
@@ -312,6 +316,15 @@ class Router:
                 request.cancel()
         if (recipient := self._recipients.get(node)) is not None:
             recipient.abandon_waiting()
+
+
+def _without_merges(request: Request) -> Buffer:
+    """The request's body for a leader that would refuse to merge batches."""
+    if request.kind == FrameKind.RECEIVE:
+        return b"".join(requests.encode_receive(requests.decode_receive(request.body)._replace(merges=False)))
+    if request.kind == FrameKind.READ:
+        return b"".join(reading.encode_read(reading.decode_read(request.body)._replace(merges=False)))
+    return request.body
 
 
 def _ordering_key(request: Request) -> Hashable:
