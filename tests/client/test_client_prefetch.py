@@ -4,9 +4,12 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from fake_server import run
+from fake_server import FakeCluster, K, run
 
 from raftq import InvalidArgument
+from raftq.base import batch
+from raftq.base.wire import frames, reading, requests
+from raftq.client.transport.connection import Connection
 
 
 @pytest.mark.parametrize("quick", [0, 300])
@@ -46,6 +49,43 @@ def test_quick_jobs_arrive_in_large_batches():
                 await message.ack()
             assert len(deliveries) < 35
 
+    run(scenario)
+
+
+@pytest.mark.parametrize(("prefetch", "are_singles"), [(None, True), (600, True), (None, False)])
+def test_a_consumer_of_singles_sends_its_next_receive_before_it_handles_the_last(prefetch, are_singles, monkeypatch):
+    write, stored, requested, ahead = Connection._write, FakeCluster.stored, [], []
+
+    def as_merged_singles(self, group, result):
+        reply = stored(self, group, result)
+        single = batch.encode([b"x"], queue=batch.read_header(reply.batches[0].data).queue, partition=0)
+        rows = [(0, offset, 1, single) for item in reply.items() for offset in range(item.start, item.stop)]
+        return reply._replace(batches=reading.merged_batches(rows))
+
+    def recording(self, vectors):
+        written = memoryview(b"".join(self._corked + vectors))
+        while written:
+            length, _, kind, _, _ = frames.HEADER.unpack_from(written)
+            if kind == K.RECEIVE:
+                receive = requests.decode_receive(written[frames.HEADER_BYTES : 4 + length])
+                requested.append(0 if receive.notify_only else receive.max_messages)
+            written = written[4 + length :]
+        write(self, vectors)
+
+    async def scenario(cluster):
+        cluster.create_queue("jobs")
+        async with cluster.client() as client:
+            await client.send_many("jobs", [b"x"] * 10_000)
+            async with client.consumer("jobs", prefetch=prefetch) as consumer:
+                for handled in range(1, 8_000):
+                    await (await anext(consumer)).ack()
+                    ahead.append(sum(requested) - handled)
+                assert max(ahead) <= consumer.prefetch
+                assert (min(ahead[4_000:]) >= consumer.prefetch // 2 - 1) == are_singles
+
+    monkeypatch.setattr(Connection, "_write", recording)
+    if are_singles:
+        monkeypatch.setattr(FakeCluster, "stored", as_merged_singles)
     run(scenario)
 
 

@@ -89,6 +89,9 @@ BUSY_MICROS: Final = 10_000
 YIELD_ITERATIONS: Final = 10
 """Loop iterations until a due request is written: a timer, its task, their tasks, the socket."""
 
+_TAKE_ITERATIONS: Final = 2
+"""Loop iterations until a planned receive is written: its task, and the socket."""
+
 REVOKE_SECONDS: Final = 1.0
 """How long closing waits for the responses to its cancelled long polls. Later messages are requeued anyway."""
 
@@ -391,6 +394,9 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         if self._busy_since is not None and self._clock.monotonic() - self._busy_since >= BUSY_MICROS:
             self._acks.send_now()
             await self._yield_loop(self._busy_since)
+        elif self._flow is not None and self._flow.has_urgent_take and self._ready:
+            for _ in range(_TAKE_ITERATIONS):
+                await asyncio.sleep(0)
         message = self.take_ready() or await self._wait_for_message()
         if self._busy_since is None:
             self._busy_since = self._clock.monotonic()

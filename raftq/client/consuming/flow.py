@@ -22,6 +22,9 @@ Rules:
    (it shares deliveries among keys), its groups share the demand, in the order of `FairGroupOrder`.
 6. The flow ends on any failure or after `FLOW_SECONDS`, once its receives have ended. The caller then polls,
    and starts another.
+7. A large take from a backlog of merged batches is *urgent*: the consumer lets it be written before it hands out
+   another message. Otherwise a quick handler would keep the event loop until its buffer is empty, and it and the
+   leader would take turns. Other batches cost the leader so little that halving the takes would lose more.
 """
 
 import asyncio
@@ -64,6 +67,9 @@ STAY_US: Final = 2 * SECOND_US
 _BULK_MESSAGES: Final = 32
 """A delivery of this many messages suggests that more will follow, and in batches."""
 _BULK_US: Final = 250_000
+
+_URGENT_MESSAGES: Final = 256
+"""Handling fewer messages takes less time than the additional request would cost."""
 
 _POLL_AFTER_US: Final = 100_000
 """After a handler this slow, a fair queue's unwatched groups are polled before one with a backlog."""
@@ -108,7 +114,7 @@ Fetch = Callable[[GroupId, int, int, ReceiveCredit | None], Awaitable[list[AnyMe
 class _GroupState:
     """The flow's state in one group."""
 
-    __slots__ = ("asked", "credit", "has_backlog", "is_notified", "is_ready", "offer", "session")
+    __slots__ = ("asked", "credit", "has_backlog", "has_merged_backlog", "is_notified", "is_ready", "offer", "session")
 
     def __init__(self, session: GroupSession) -> None:
         self.session = session
@@ -119,6 +125,7 @@ class _GroupState:
         """Whether the group is thought to have messages."""
         self.has_backlog = False
         """Whether the last take found all that it requested."""
+        self.has_merged_backlog = False
         self.is_notified = False
         """Whether a notification is neither used nor passed on."""
         self.offer: Callable[[], None] | None = None
@@ -126,6 +133,7 @@ class _GroupState:
 
 
 _is_ready: Final = attrgetter("is_ready")
+_has_merged_backlog: Final = attrgetter("has_merged_backlog")
 
 
 class ReceiveFlow(Generic[AnyMessage]):
@@ -171,6 +179,8 @@ class ReceiveFlow(Generic[AnyMessage]):
         self._asked = 0
         self._is_taking = False
         self._is_planning = False
+        self.has_urgent_take = False
+        """Whether a take of rule 7 waits for the event loop."""
         self._is_running = False
         self.has_received = False
         """Whether a message has arrived since the last review."""
@@ -242,8 +252,10 @@ class ReceiveFlow(Generic[AnyMessage]):
         """Plan receives, because the consumer may want more. What it wants is read in the next loop iteration."""
         if not self._is_running or self._is_planning or self._is_taking:
             return
-        if self._demand.wanted() or (self._demand.is_watching() and self._unwatched()):
+        wanted = self._demand.wanted()
+        if wanted or (self._demand.is_watching() and self._unwatched()):
             self._is_planning = True
+            self.has_urgent_take = wanted >= _URGENT_MESSAGES and any(map(_has_merged_backlog, self._groups.values()))
             self._start(self._plan())
 
     def assume_ready(self) -> None:
@@ -337,7 +349,7 @@ class ReceiveFlow(Generic[AnyMessage]):
 
     async def _plan(self) -> None:
         """Start the receives that are due. The first runs in this task, which saves an iteration."""
-        self._is_planning = False
+        self._is_planning = self.has_urgent_take = False
         self.review()
         if not self._is_running or self._is_taking:
             return
@@ -463,6 +475,7 @@ class ReceiveFlow(Generic[AnyMessage]):
             state.has_backlog = len(messages) >= min(asked, _BULK_MESSAGES) or (
                 2 * sum([len(message.body) for message in messages]) > max_bytes
             )
+            state.has_merged_backlog = state.has_backlog and messages[0].source.is_merged
             state.is_ready |= state.has_backlog
         if messages:
             if len(messages) >= _BULK_MESSAGES and len(self._groups) > 1:
