@@ -29,6 +29,7 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire.reading import StoredBatch
 from raftq.client.encryption import open_message
 from raftq.client.message import AnyMessage, BatchSource, messages_of, send_times
+from raftq.client.reading.absent import united
 from raftq.client.reading.budget import HistoryBudget
 from raftq.client.reading.key_pages import KeyPages
 from raftq.client.reading.partition import UnpackSettings, lost_history, reader_target
@@ -153,22 +154,22 @@ class KeyRead(Generic[AnyMessage]):
             else:
                 start = min(last + 1, stop)
 
-    def _unpack(self, info: QueueInfo, partition: Partition, row: ops.KeyBatch) -> Iterator[AnyMessage]:
+    def _unpack(self, info: QueueInfo, partition: Partition, row: ops.KeyBatch) -> list[AnyMessage]:
         unpacking = self.unpacking
         base_offset, log_time, data, offsets = row
         batch = Batch(data)
         stored = StoredBatch(partition, Offset(base_offset), Micros(log_time), data)
         target = reader_target(info, partition)
-        for offset in map(Offset, offsets):
-            is_in_batch = 0 <= offset - base_offset < batch.count
-            if batch.header.queue != info.id or not is_in_batch:
-                raise ProtocolError("a batch of another queue or offset was read")
+        if batch.header.queue != info.id or not all(0 <= offset - base_offset < batch.count for offset in offsets):
+            raise ProtocolError("a batch of another queue or offset was read")
+        messages: list[AnyMessage] = []
+        for start, stop in united((offset, offset + 1) for offset in sorted(offsets)).ranges:
             # The two zeros are the delivery and the delivery count, which a read does not have.
-            source = BatchSource(target, unpacking.settler, batch, stored, 0, 0, offset, Offset(offset + 1))
-            if source.key(offset) == self.key:  # See rule 3.
-                # The client's later sends get later timestamps.
-                unpacking.times.saw(*send_times(batch, stored))
-                yield from messages_of(source, unpacking.kind)
+            source = BatchSource(target, unpacking.settler, batch, stored, 0, 0, Offset(start), Offset(stop))
+            messages += [each for each in messages_of(source, unpacking.kind) if each.key == self.key]  # See rule 3.
+        if messages:
+            unpacking.times.saw(*send_times(batch, stored))  # The client's later sends get later timestamps.
+        return messages[::-1] if self.reverse else messages
 
 
 @dataclass(slots=True)
