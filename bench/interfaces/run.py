@@ -204,7 +204,7 @@ def measure(*, interfaces: Sequence[str], features: Sequence[str], sizes: Sequen
                             least[name] = min(least[name], trials.cpu_seconds(FEATURES[name], work, size))
                     for name, seconds in least.items():
                         row = {"interface": interface, "feature": name, "messages": size}
-                        yield row | {"cpu_ms": round(seconds * 1e3, 2), "ratio": round(seconds / least[BASELINE], 2)}
+                        yield row | {"cpu_ms": round(seconds * 1e3, 2), "ratio": round(seconds / least[BASELINE], 4)}
 
 
 def main() -> None:
