@@ -255,7 +255,8 @@ class QueueAdmission:
         tail.in_flight -= 1
         if not tail.in_flight:
             del self._tails[command.key]
-        elif isinstance(command, _ProposedPublish):
+        # Even a deleted tail must drop the publish, which refers to it. The cycle would wait for the collector.
+        if isinstance(command, _ProposedPublish):
             tail.messages -= command.batch.count
             tail.unwanted -= command.unwanted
             tail.message_bytes -= command.message_bytes
