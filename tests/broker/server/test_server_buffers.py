@@ -9,12 +9,14 @@ from support.server_world import ServerCluster, bodies_of, read_bodies
 from raftq.base import batch
 from raftq.base.limits import KIB, MIB, SECOND
 from raftq.base.wire import cbor, reading, requests
+from raftq.base.wire import operations as ops
 from raftq.base.wire.connection import GOODBYE
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.server import read_buffer_memory
 from raftq.broker.server.buffers.responses import ResponseRecipient
 from raftq.broker.server.dead_letters import read as letter_reading
 from raftq.broker.server.replicas.batches import batch_at
+from raftq.client.internal.requests import ControlRequests
 from raftq.errors import Busy, InvalidArgument
 from raftq.sim.environment.slow_link import SimSlowLink
 
@@ -516,6 +518,23 @@ def test_dead_letters_of_one_batch_share_its_read(monkeypatch, compression):
     with ServerCluster("n1", groups=1) as world:
         world.carry_out(scenario)
     assert len(reads) == len({each.base_offset for each in reads}) < 5
+
+
+def test_a_page_of_dead_letters_ends_once_it_has_read_enough(monkeypatch):
+    bodies = [b"%04d" % number * 100 for number in range(20)]
+
+    async def scenario(client):
+        await client.create_queue("jobs", partitions=1)
+        for start in range(0, 20, 2):
+            await client.send_many("jobs", bodies[start : start + 2])
+        await client.nack(await client.receive("jobs", max_messages=20), reject=True)
+        page = await ControlRequests(client).call(ops.DEAD_LETTERS(name="jobs", subscription="default", limit=20))
+        assert len(page["letters"]) == 4
+        assert [each.body for each in await client.dead_letters("jobs")] == bodies
+
+    monkeypatch.setattr(letter_reading, "_PAGE_READ_BYTES", 2_500)
+    with ServerCluster("n1", groups=1) as world:
+        world.carry_out(scenario)
 
 
 # --- Neighbors ----------------------------------------------------------------------------------
