@@ -26,6 +26,10 @@ class Site(ExitStack):
     def configure(self, arguments=None, options=None, **settings):
         broker = self.broker
         options = broker.options | (options or {})
+        if self._pool == "gevent" and not broker.is_raftq:
+            # To consume AMQP's heartbeats, Celery's main greenlet reads the connection of the events. It can take
+            # the confirm that another greenlet waits for with the events' lock held, and then the worker hangs.
+            settings["broker_heartbeat"] = 0
         self._application = [broker.url, broker.prefix, options, arguments or {}, settings]
         self.app = self.enter_context(celery_scenarios.create(*self._application))
         if settings.get("result_backend") == "rpc://":

@@ -25,8 +25,6 @@ WITHOUT_REFERENCE = {
     # It runs one task at a time, and on RabbitMQ sends an early ack only after the task.
     "solo": (Play.scale_up, Play.kill_after_an_early_ack),
 }
-REFERENCE_POOLS = {"gevent": "threads"}
-"""The pool that stands in for another on RabbitMQ. There, a gevent worker can hang in a warm shutdown."""
 LIMITED = {"x-queue-type": "quorum", "x-dead-letter-exchange": ""}
 
 
@@ -46,11 +44,11 @@ def compare(rabbitmq_url, directories, steps, seed, pool, pace):
     prefix, transcripts = new_prefix(), []
     options = {"solo": (), "threads": ("-c", 2), "gevent": ("-c", 2)}.get(pool, ("--autoscale=2,1",))
     with Node(data=directories.mktemp("node")) as node, node.client() as client:
-        for url, its_pool in ((rabbitmq_url, REFERENCE_POOLS.get(pool, pool)), (node.url, pool)):
+        for url in (rabbitmq_url, node.url):
             directory = directories.mktemp("site")
             backend = f"file://{directories.mktemp('results')}" if seed % 2 else "rpc://"
             settings = {"result_backend": backend, "task_acks_late": bool(seed % 2)}
-            with Site(Broker(url, prefix), directory, its_pool) as site:
+            with Site(Broker(url, prefix), directory, pool) as site:
                 transcripts.append(list(Play(site, seed, pace, options, settings).run(steps)))
                 reply_queue = site.app.thread_oid
         if differences := [(ours, theirs) for theirs, ours in zip(*transcripts, strict=True) if ours != theirs]:
