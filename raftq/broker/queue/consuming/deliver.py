@@ -11,7 +11,7 @@ Rules:
 3. A request that gets nothing stores no reply, so it can wait and be proposed again with its number.
 4. If a receive gets its first delivery from partition n, the next starts at n + 1, so none starves.
 
-`predictions` foresees which messages the simplest request takes, with this module's rotation and visibility timeout.
+`predictions` foresees which messages the simplest request takes, with the same rotation, byte limit and deadline.
 """
 
 from itertools import repeat

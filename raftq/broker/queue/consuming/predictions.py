@@ -15,7 +15,7 @@ from raftq.broker.queue.consuming.deliver import Rotation, advance_rotation, in_
 from raftq.broker.queue.consuming.delivery_lookup import find_delivery
 from raftq.broker.queue.consuming.numbering import is_new_command
 from raftq.broker.queue.ordering.priorities import PriorityQueue
-from raftq.broker.queue.ordering.ready_queue import FifoQueue
+from raftq.broker.queue.ordering.ready_queue import FifoQueue, certainly_fitting
 from raftq.broker.queue.replies import Delivered, Delivery, Range, Settled, TakerResult
 from raftq.broker.queue.state.expiry_slack import has_gathered_expiries
 from raftq.broker.queue.state.group import QueueGroupState
@@ -116,12 +116,13 @@ def _predict_pick(
         count = min(messages, new_stop - start)
         if not count:
             continue
-        message_bytes -= count * max(run.size_bound if run else 0, partition.sizes.size_bound)
+        size_bound = max(run.size_bound if run else 0, partition.sizes.size_bound)
         # The first message of a receive may exceed the byte limit.
-        fits = message_bytes > 0 or taker.max_messages == 1
+        fits = certainly_fitting(count, message_bytes, size_bound) == count or taker.max_messages == 1
         if not fits or subscription.in_flight_messages + before >= MAX_IN_FLIGHT_MESSAGES:
             return None
         messages -= count
+        message_bytes -= count * size_bound
         taken[subscription] = before + count
         picked.append((partition, Range(start, start + count, 1)))
     return picked

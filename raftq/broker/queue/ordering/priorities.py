@@ -10,7 +10,7 @@ from itertools import chain, starmap
 from operator import sub
 from typing import Any, Final
 
-from raftq.broker.queue.ordering.ready_queue import OFFSETS_END, FifoQueue
+from raftq.broker.queue.ordering.ready_queue import OFFSETS_END, FifoQueue, certainly_fitting
 from raftq.broker.queue.ordering.traits import MessageColumn, MessageTraits
 from raftq.broker.queue.structures.chunks import Steps
 from raftq.broker.queue.structures.message_bytes import MessageBytes
@@ -379,7 +379,8 @@ class PriorityQueue:
         starts = edges[::2]
         stops = edges[1::2]
         # The bound differs between replicas, so it may only save the exact check.
-        may_exceed = sum(counts) * sizes.size_bound >= message_bytes
+        total = sum(counts)
+        may_exceed = certainly_fitting(total, message_bytes, sizes.size_bound) < total
         if may_exceed and sizes.total_sorted(sorted(starts), sorted(stops)) >= message_bytes:
             return None
         self._scheduler = scheduler

@@ -123,6 +123,11 @@ class ReadyQueue(SpanSource, Protocol):
         ...
 
 
+def certainly_fitting(messages: int, message_bytes: int, size_bound: int) -> int:
+    """How many of `messages` a delivery takes whatever their exact sizes, if none is above `size_bound`."""
+    return min(messages, (message_bytes - 1) // size_bound)
+
+
 def take_ready(
     ready_queue: SpanSource, sizes: MessageBytes, *, messages: int, message_bytes: int, first: bool
 ) -> tuple[list[MessageSpan], int, int]:
@@ -132,8 +137,7 @@ def take_ready(
     bytes left are 0 if the messages left are.
     """
     taken: list[SpanFields] = []
-    # Messages that certainly fit need no size check of their own.
-    while (count := min(messages, (message_bytes - 1) // sizes.size_bound)) > 0:
+    while (count := certainly_fitting(messages, message_bytes, sizes.size_bound)) > 0:
         before = len(taken)
         count = ready_queue.take(count, taken)
         if not count:
