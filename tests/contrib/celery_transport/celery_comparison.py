@@ -64,7 +64,9 @@ class Play:
         yield "the end", (statuses, self.counts("jobs")["messages"]), Counter(self.site.events())
 
     def start(self, name, **options):
-        self.workers[name] = self.site.worker("-n", name, *self.worker_options, **options)
+        worker = self.workers[name] = self.site.worker("-n", name, *self.worker_options, **options)
+        if self.site.pool == "gevent":  # It opens its mailbox only after it has said that it is ready.
+            until(lambda: worker.poll() is not None or self.app.control.ping([name], timeout=0.5, limit=1))
 
     def wait(self, condition):
         """Wait for the condition, and meanwhile restart dead workers."""

@@ -16,7 +16,7 @@ class Site(ExitStack):
 
     def __init__(self, broker, directory, pool):
         super().__init__()
-        self._pool = pool
+        self.pool = pool
         self.broker = broker
         self.directory = directory
         self._started = 0
@@ -26,7 +26,7 @@ class Site(ExitStack):
     def configure(self, arguments=None, options=None, **settings):
         broker = self.broker
         options = broker.options | (options or {})
-        if self._pool == "gevent" and not broker.is_raftq:
+        if self.pool == "gevent" and not broker.is_raftq:
             # To consume AMQP's heartbeats, Celery's main greenlet reads the connection of the events. It can take
             # the confirm that another greenlet waits for with the events' lock held, and then the worker hangs.
             settings["broker_heartbeat"] = 0
@@ -56,7 +56,7 @@ class Site(ExitStack):
 
     def worker(self, *arguments, mingle=False):
         quick = () if mingle else ("--without-mingle",)
-        process = self.start("worker", "-c", 1, *POOLS[self._pool], *quick, *arguments, ready=" ready.")
+        process = self.start("worker", "-c", 1, *POOLS[self.pool], *quick, *arguments, ready=" ready.")
         assert f" v{celery.__version__} " in process.log()
         return process
 
