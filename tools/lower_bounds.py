@@ -18,9 +18,6 @@ from packaging.specifiers import SpecifierSet
 ROOT = Path(__file__).resolve().parents[1]
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--no-input")
 
-LATER_BOUNDS: dict[str, str] = {"cbor2": "6.1.0"}
-"""The oldest allowed version in a later major series, which gets a second run of the tests."""
-
 EXTRAS = ("s3", "django")
 """Those whose lower bounds are tested too."""
 
@@ -160,10 +157,6 @@ def main() -> None:
         programs = install(Path(name), core)
         smoke_test(programs, Path(name) / "data")
         run(*PIP, "--python", programs / "python", "install", "--no-compile", *pins, *TEST_TOOLS)
-        run_format_tests(programs)
-        later = [f"{package}=={version}" for package, version in LATER_BOUNDS.items()]
-        print("lower bounds:", ", ".join(later), flush=True)
-        run(*PIP, "--python", programs / "python", "install", *later)
         run(*PIP, "--python", programs / "python", "check")
         run_format_tests(programs)
         run_spark_test(Path(name) / "spark", project["optional-dependencies"]["spark"])

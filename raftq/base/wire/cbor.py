@@ -8,8 +8,8 @@ Rules:
    its shortest encoding, because encoders differ.
 2. Depth, size and item count are bounded. A declared length is checked against the remaining bytes
    before anything is allocated.
-3. The decoder supports only these types. A general one would decode tags (bignums of a million
-   digits, regular expressions, cycles) before they could be refused.
+3. cbor2 only gets bytes that `_Scanner` has accepted. It has no limit on items, and would decode tags
+   (bignums of a million digits, regular expressions, cycles) before they could be refused.
 """
 
 from collections.abc import Mapping
@@ -29,7 +29,10 @@ MAX_ITEMS: Final = 200_000
 
 _UNSIGNED, _NEGATIVE, _BYTES, _TEXT, _LIST, _MAP = 0, 1, 2, 3, 4, 5
 _DOUBLE: Final = 0xFB
-_SIMPLE: Final[dict[int, bool | None]] = {0xF4: False, 0xF5: True, 0xF6: None}
+_SIMPLE: Final = (0xF4, 0xF5, 0xF6)
+"""False, True, None."""
+_HEAD_SIZES: Final = (*[1] * 24, 2, 3, 5, 9)
+"""The bytes of an item's head, by the low five bits of its first byte."""
 _CONTAINERS: Final = (dict, list, tuple)
 _DOUBLE_STRUCT: Final = Struct(">d")
 
@@ -66,91 +69,88 @@ def decode(data: Buffer, *, max_bytes: int = MAX_CBOR_BYTES, max_depth: int = MA
     """
     if len(data) > max_bytes:
         raise ProtocolError(f"a map of {len(data)} bytes; {max_bytes} are allowed")
-    decoder = _Decoder(bytes(data))
+    encoded = bytes(data)
     try:
-        value = decoder.item(max_depth)
-    except (IndexError, UnicodeDecodeError) as error:
-        raise ProtocolError("a map is cut short, or its text is not UTF-8") from error
-    if decoder.position != len(decoder.data):
-        raise ProtocolError("a map has trailing bytes")
+        end = _Scanner(encoded).skip(0, (_VALUE_SIZES,), max_depth)
+    except IndexError as error:
+        raise ProtocolError("a map is cut short") from error
+    if end != len(encoded):
+        raise ProtocolError("a map is cut short, or has trailing bytes")
+    try:
+        value = cbor2.loads(encoded, allow_duplicate_keys=False)
+    except cbor2.CBORDecodeError as error:
+        raise ProtocolError(f"a map has a key twice, or text that is not UTF-8: {error!s:.200}") from error
     if type(value) is not dict:
         raise ProtocolError("a map was expected, not a single value")
     return value
 
 
-class _Decoder:
-    __slots__ = ("data", "items", "position")
+def _item_size(first: int) -> int:
+    """The size of an item that is valid whatever follows its first byte; otherwise 0."""
+    major, short = divmod(first, 32)
+    if major in {_UNSIGNED, _NEGATIVE} and short < len(_HEAD_SIZES):
+        return _HEAD_SIZES[short]
+    if major in {_BYTES, _TEXT} and short < 24:
+        return 1 + short
+    return 1 if first in _SIMPLE else 0
+
+
+_VALUE_SIZES: Final = tuple(map(_item_size, range(256)))
+_KEY_SIZES: Final = tuple(size if first >> 5 == _TEXT else 0 for first, size in enumerate(_VALUE_SIZES))
+
+
+class _Scanner:
+    """Checks the types, depth and count of items, without building them."""
+
+    __slots__ = ("_data", "_items")
 
     def __init__(self, data: bytes) -> None:
-        self.data = data
-        self.position = 0
-        self.items = 0
+        self._data = data
+        self._items = 1
 
-    def item(self, depth: int) -> Any:
-        self.items += 1
-        if self.items > MAX_ITEMS:
-            raise ProtocolError(f"a map holds more than {MAX_ITEMS} items")
-        data = self.data
-        first = data[self.position]
-        if first in _SIMPLE:
-            self.position += 1
-            return _SIMPLE[first]
-        if first == _DOUBLE:
-            return self._double()
-        major, number = first >> 5, first & 31
-        if number < 24:
-            self.position += 1
-        else:
-            number = self._long_number(number)
-        if major == _UNSIGNED:
-            return number
-        if major == _NEGATIVE:
-            return -1 - number
+    def skip(self, position: int, items: tuple[tuple[int, ...], ...], depth: int) -> int:
+        """Return the position after adjacent items, each given as `_KEY_SIZES` or `_VALUE_SIZES`.
+
+        Raises: ProtocolError, IndexError.
+        """
+        data = self._data
+        for sizes in items:
+            first = data[position]
+            if size := sizes[first]:
+                position += size
+            elif sizes is _KEY_SIZES and first >> 5 != _TEXT:
+                raise ProtocolError("a key of a map is not text")
+            elif first == _DOUBLE:
+                position = self._skip_double(position)
+            else:
+                position = self._skip_with_length(position, depth)
+        return position
+
+    def _skip_with_length(self, position: int, depth: int) -> int:
+        data = self._data
+        first = data[position]
+        major, length = first >> 5, first & 31
         if major > _MAP:
             raise ProtocolError(f"a map holds an item (0x{first:02x}) that is not allowed")
-        left = len(data) - self.position
-        if number > left:
-            raise ProtocolError(f"an item claims {number} bytes or items; {left} bytes are left")
+        if length >= len(_HEAD_SIZES):
+            raise ProtocolError("a map holds an item of indefinite or reserved length")
+        begin = position + _HEAD_SIZES[length]
+        if length >= 24:
+            length = int.from_bytes(data[position + 1 : begin])
+        if begin + length > len(data):
+            raise ProtocolError(f"an item claims {length} bytes or items, more than the map has left")
         if major <= _TEXT:
-            begin = self.position
-            self.position = begin + number
-            chunk = data[begin : self.position]
-            return chunk if major == _BYTES else chunk.decode()
+            return begin + length
         if depth <= 0:
             raise ProtocolError("a map is nested too deeply")
-        if major == _LIST:
-            return [self.item(depth - 1) for _ in range(number)]
-        return self._map(number, depth)
+        element = (_VALUE_SIZES,) if major == _LIST else (_KEY_SIZES, _VALUE_SIZES)
+        self._items += length * len(element)
+        if self._items > MAX_ITEMS:
+            raise ProtocolError(f"a map holds more than {MAX_ITEMS} items")
+        return self.skip(begin, element * length, depth - 1)
 
-    def _map(self, pairs: int, depth: int) -> dict[str, Any]:
-        values: dict[str, Any] = {}
-        for _ in range(pairs):
-            key = self.item(0)
-            if type(key) is not str:
-                raise ProtocolError("a key of a map is not text")
-            if key in values:
-                raise ProtocolError(f"a map has the key {key[:80]!r} twice")
-            values[key] = self.item(depth - 1)
-        return values
-
-    def _long_number(self, number: int) -> int:
-        """Read the argument that follows an item's first byte, and advance past it."""
-        begin = self.position + 1
-        if number > 27:
-            raise ProtocolError("a map holds an item of indefinite or reserved length")
-        end = begin + (1 << number - 24)
-        if end > len(self.data):
-            raise IndexError(end)
-        self.position = end
-        return int.from_bytes(self.data[begin:end], "big")
-
-    def _double(self) -> float:
-        begin = self.position + 1
-        end = begin + 8
-        if end > len(self.data):
-            raise IndexError(end)
-        value = float(_DOUBLE_STRUCT.unpack_from(self.data, begin)[0])
-        if not isfinite(value):
+    def _skip_double(self, position: int) -> int:
+        end = position + 1 + _DOUBLE_STRUCT.size
+        if end <= len(self._data) and not isfinite(*_DOUBLE_STRUCT.unpack_from(self._data, position + 1)):
             raise ProtocolError("a map holds a number that is not finite")
-        self.position = end
-        return value
+        return end

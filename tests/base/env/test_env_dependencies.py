@@ -1,6 +1,7 @@
 """Behaviour of msgspec and cbor2 that raftq relies on, and that some of their releases lack."""
 
 import tomllib
+from io import BytesIO
 from pathlib import Path
 
 import cbor2
@@ -22,8 +23,15 @@ def test_cbor2_decodes_any_buffer_to_lists_and_dicts(buffer):
     assert repr(cbor2.loads(buffer(cbor2.dumps(value)))) == repr(value)
 
 
+def test_cbor2_refuses_duplicate_keys_and_reads_long_streams():
+    with pytest.raises(cbor2.CBORDecodeError):
+        cbor2.loads(b"\xa2\x61k\x00\x61k\x01", allow_duplicate_keys=False)
+    value = [b"%d" % number * 50 for number in range(1_000)]
+    assert cbor2.load(BytesIO(cbor2.dumps(value))) == value
+
+
 @pytest.mark.parametrize(
-    ("name", "version"), [("msgspec", "0.19.0"), ("msgspec", "0.20.0"), ("cbor2", "6.0.0"), ("cbor2", "6.0.1")]
+    ("name", "version"), [("msgspec", "0.19.0"), ("msgspec", "0.20.0"), ("cbor2", "5.9.0"), ("cbor2", "6.1.0")]
 )
 def test_releases_that_lack_it_are_excluded(name, version):
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text("utf-8"))

@@ -78,8 +78,12 @@ BOMBS = {
     "date": one(b"\xc0\x74" + b"2013-03-21T20:04:00Z"),
     "key twice": b"\xa2\x61k\x00\x61k\x01",
     "integer key": b"\xa1\x01\x00",
+    "bytes key": b"\xa1\x41k\x00",
+    "key twice, in two encodings": b"\xa2\x61k\x00\x78\x01k\x01",
     "list key": b"\xa1\x80\x00",
     "nan": one(b"\xfb\x7f\xf8" + bytes(6)),
+    "half a double": one(b"\xfb\x00\x00"),
+    "half an integer": one(b"\x19\x00"),
     "half float": one(b"\xf9\x00\x00"),
     "undefined": one(b"\xf7"),
     "break alone": one(b"\xff"),
@@ -110,6 +114,19 @@ def test_depth_is_counted_in_maps_and_lists():
     assert sixteen == cbor.decode(cbor.encode(sixteen))
     with pytest.raises(ProtocolError, match="nested"):
         cbor.decode(cbor.encode({"a": sixteen}))
+
+
+def test_an_empty_list_is_a_level():
+    assert cbor.decode(one(b"\x80"), max_depth=2) == {"k": []}
+    with pytest.raises(ProtocolError, match="nested"):
+        cbor.decode(one(b"\x80"), max_depth=1)
+
+
+def test_the_map_and_its_keys_count_as_items():
+    most = [0] * (cbor.MAX_ITEMS - 3)
+    assert cbor.decode(cbor.encode({"k": most})) == {"k": most}
+    with pytest.raises(ProtocolError, match="items"):
+        cbor.decode(cbor.encode({"k": [*most, 0]}))
 
 
 def test_longer_heads_than_needed_are_fine():

@@ -172,9 +172,7 @@ def read_item(reader: SliceReader, kind: int, length: int) -> Generator[None, No
     """
     parts: dict[int, list[bytes]] = {}
 
-    def structure(first: Any, second: Any) -> SnapshotChunks:
-        # cbor2 5 and 6 pass the tag in different positions.
-        tag = first if type(first) is cbor2.CBORTag else second
+    def structure(tag: cbor2.CBORTag, _immutable: bool) -> SnapshotChunks:
         return SnapshotChunks(parts.setdefault(tag.value, []))
 
     version, *rest = cbor2.loads(_payload(reader, kind, length), tag_hook=structure)
