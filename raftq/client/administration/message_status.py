@@ -1,5 +1,7 @@
 """Carries out `AsyncClient.message_status`: it requests the state of some messages from their leaders."""
 
+from collections import defaultdict
+from itertools import batched, groupby
 from typing import cast
 
 from raftq.base.ids import QueueId
@@ -52,17 +54,14 @@ class StatusLookup:
         return await self._ask_all(located)
 
     async def _ask_all(self, located: LocatedMessages) -> list[MessageStatus]:
-        offsets_by_partition: dict[int, list[int]] = {}
-        for position in dict.fromkeys(located.positions):
-            if position is not None:
-                offsets_by_partition.setdefault(position.partition, []).append(position.offset)
+        by_partition: dict[int, list[QueuePosition]] = defaultdict(list)
+        for position in dict.fromkeys(filter(None, located.positions)):
+            by_partition[position.partition].append(position)
         statuses: dict[QueuePosition | None, MessageStatus] = {None: UNKNOWN}
-        for partition, offsets in offsets_by_partition.items():
-            for start in range(0, len(offsets), ops.STATUSES_MAX):
-                page = offsets[start : start + ops.STATUSES_MAX]
-                found = await self._ask(located.queue_id, partition, page)
-                for offset, status in zip(page, found, strict=True):
-                    statuses[QueuePosition(partition, offset)] = status
+        for partition, positions in by_partition.items():
+            for page in batched(positions, ops.STATUSES_MAX, strict=False):
+                found = await self._ask(located.queue_id, partition, [each.offset for each in page])
+                statuses.update(zip(page, found, strict=True))
         return [statuses[position] for position in located.positions]
 
     async def _ask(self, expected_id: QueueId | None, partition: int, offsets: list[int]) -> list[MessageStatus]:
@@ -86,4 +85,7 @@ class StatusLookup:
             if (await self._router.current_queue(self._name, self._seconds)).id == queue.id:
                 raise
             return await self._ask(expected_id, partition, offsets)
-        return [status_of(self._router, self._name, row) for row in reply["statuses"]]
+        statuses: list[MessageStatus] = []
+        for row, equal in groupby(reply["statuses"]):  # Adjacent messages often share theirs.
+            statuses += [status_of(self._router, self._name, row)] * len(list(equal))
+        return statuses

@@ -63,7 +63,7 @@ def read_references(messages: Receipt | Iterable[NamedMessage]) -> list[MessageR
 
 def _read_reference(message: NamedMessage) -> MessageReference:
     partition, offset, *_ = message
-    position = QueuePosition(partition=int(partition), offset=int(offset))
+    position = QueuePosition(int(partition), int(offset))
     return MessageReference(position, message.sent_batch if isinstance(message, Receipt) else None)
 
 

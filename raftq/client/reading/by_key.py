@@ -22,6 +22,7 @@ from raftq.base.batch import Batch, key_hash
 from raftq.base.ids import Micros, Offset, Partition
 from raftq.base.jumps import Jumps
 from raftq.base.limits import MAX_KEY_BYTES, OFFSET_MAX
+from raftq.base.offset_ranges import ranges_of_offsets
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.parsing import shown
 from raftq.base.text.plurals import counted
@@ -29,7 +30,6 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire.reading import StoredBatch
 from raftq.client.encryption import open_message
 from raftq.client.message import AnyMessage, BatchSource, messages_of, send_times
-from raftq.client.reading.absent import united
 from raftq.client.reading.budget import HistoryBudget
 from raftq.client.reading.key_pages import KeyPages
 from raftq.client.reading.partition import UnpackSettings, lost_history, reader_target
@@ -160,10 +160,12 @@ class KeyRead(Generic[AnyMessage]):
         batch = Batch(data)
         stored = StoredBatch(partition, Offset(base_offset), Micros(log_time), data)
         target = reader_target(info, partition)
-        if batch.header.queue != info.id or not all(0 <= offset - base_offset < batch.count for offset in offsets):
+        ranges = ranges_of_offsets(offsets)
+        end = base_offset + batch.count
+        if batch.header.queue != info.id or any(start < base_offset or stop > end for start, stop in ranges):
             raise ProtocolError("a batch of another queue or offset was read")
         messages: list[AnyMessage] = []
-        for start, stop in united((offset, offset + 1) for offset in sorted(offsets)).ranges:
+        for start, stop in ranges:
             # The two zeros are the delivery and the delivery count, which a read does not have.
             source = BatchSource(target, unpacking.settler, batch, stored, 0, 0, Offset(start), Offset(stop))
             messages += [each for each in messages_of(source, unpacking.kind) if each.key == self.key]  # See rule 3.

@@ -2,6 +2,7 @@
 
 from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client
 
+from raftq.broker.queue.administration.statuses import statuses
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.offsets import encode_set_cursor
 
@@ -64,3 +65,20 @@ def test_a_cursor_moves_on_alone_until_it_is_dropped():
     assert [after(offset) for offset in (5, 2, 7)] == [{"audit": 5}, {"audit": 5}, {"audit": 7}]
     assert after(None) == {}
     assert after(2) == {"audit": 2}
+
+
+def test_messages_have_the_same_statuses_together_as_alone():
+    world = CheckedQueue()
+    world.publish(12)
+    client = Client(world)
+    first = client.take(6)
+    client.take(3)
+    client.ack(first, (0, 2))
+    client.nack(first, (3, 5), delay_us=60 * SECOND)
+    partition = world.machine.partition_state(QUEUE, 0)
+    (subscription,) = partition.subscriptions.values()
+    alone = [statuses(partition, subscription, [offset])[0] for offset in range(13)]
+    states = ["acked"] * 2 + ["in_flight"] + ["delayed"] * 2 + ["in_flight"] * 4 + ["ready"] * 3 + ["unknown"]
+    assert [each.state for each in alone] == states
+    for offsets in list(range(13)), [12, 8, 1, 2, 8, 4, 5, 6, 10]:
+        assert statuses(partition, subscription, offsets) == [alone[offset] for offset in offsets]

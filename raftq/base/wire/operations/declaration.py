@@ -190,5 +190,7 @@ def _check_field(where: str, field: Field, value: Any) -> None:
 
 
 def _is_pair(value: Any) -> bool:
-    is_pair = type(value) is list and len(value) == 2
-    return is_pair and all(type(number) is int and number >= 0 for number in value)
+    if type(value) is not list or len(value) != 2:
+        return False
+    partition, offset = value
+    return type(partition) is int and type(offset) is int and partition >= 0 and offset >= 0

@@ -50,5 +50,7 @@ def is_unfinished(partition: Partition, subscription: Subscription, offset: int)
 
 
 def in_flight_among(subscription: Subscription, offsets: Iterable[int]) -> set[int]:
-    holders = subscription.in_flight.holding(sorted(offsets)) if subscription.in_flight_messages else {}
+    if not subscription.in_flight_messages:
+        return set()
+    holders = subscription.in_flight.holding([(offset, offset + 1) for offset in sorted(set(offsets))])
     return {offset for offset, found in holders.items() if found}

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.ids import Micros, Offset, QueueId, SessionId
 from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.offset_ranges import ranges_of_offsets
 from raftq.broker.queue.commands.forward import DeadLetterShipment
 from raftq.broker.queue.commands.packing import OFFSET_MAX
 from raftq.broker.queue.ordering.fair import FairQueue, KeyStats
@@ -254,18 +255,25 @@ def standings(partition: Partition, start: int = 0, stop: int = OFFSET_MAX) -> d
 
 
 def standings_at(partition: Partition, subscription: Subscription, offsets: Iterable[int]) -> dict[int, Standing]:
-    """The state of those of the messages that the subscription covers, by offset.
+    """The state of those of the messages that the subscription covers, by offset."""
+    return {
+        offset: each._replace(start=offset, stop=offset + 1)
+        for each in standings_among(partition, subscription, offsets)
+        for offset in range(each.start, each.stop)
+    }
+
+
+def standings_among(partition: Partition, subscription: Subscription, offsets: Iterable[int]) -> Iterator[Standing]:
+    """Yield the state of those of the messages that the subscription covers, in ascending ranges.
 
     Deliveries have no index by offset, so the unfinished messages share one scan of them.
     """
     covered = range(subscription.start, partition.next_offset)
-    wanted = sorted({offset for offset in offsets if offset in covered})
-    unfinished = [each for each in wanted if not subscription.finished.overlaps(each, each + 1)]
+    wanted = ranges_of_offsets(offset for offset in offsets if offset in covered)
+    unfinished = [(start, stop) for start, stop in wanted if subscription.finished.first_missing(start) < stop]
     holders = subscription.in_flight.holding(unfinished) if unfinished else {}
-    return {
-        offset: next(_standings(partition, subscription, offset, offset + 1, holders.get(offset, ())))
-        for offset in wanted
-    }
+    for start, stop in wanted:
+        yield from _standings(partition, subscription, start, stop, holders.get(start, ()))
 
 
 def _standings(

@@ -30,8 +30,14 @@ UNKNOWN: Final = StatusFields("unknown")
 
 def statuses(partition: Partition, subscription: Subscription, offsets: list[int]) -> list[StatusFields]:
     """One status for each offset, in the same order."""
-    standings = queries.standings_at(partition, subscription, offsets)
-    return [_status(standings.get(offset), partition, subscription) for offset in offsets]
+    by_offset: dict[int, StatusFields] = {}
+    for standing in queries.standings_among(partition, subscription, offsets):
+        known_from = standing.start
+        if standing.state == SETTLED and partition.arrival:
+            # A stored copy for feature level 4 or lower lists old messages as settled, whatever their outcome.
+            known_from = max(known_from, partition.origins.since)
+        by_offset |= dict.fromkeys(range(known_from, standing.stop), _status(standing, subscription))
+    return [by_offset.get(offset, UNKNOWN) for offset in offsets]
 
 
 def finished_among(partition: Partition, subscription: Subscription, offsets: list[int]) -> Iterator[list[int]]:
@@ -52,13 +58,11 @@ def finished_among(partition: Partition, subscription: Subscription, offsets: li
         yield offsets[first:at]
 
 
-def _status(standing: queries.Standing | None, partition: Partition, subscription: Subscription) -> StatusFields:
-    if standing is None or standing.state == queries.RELEASED:
+def _status(standing: queries.Standing, subscription: Subscription) -> StatusFields:
+    if standing.state == queries.RELEASED:
         return UNKNOWN
     if standing.state == SETTLED:
-        # A stored copy for feature level 4 or lower lists old messages as settled, whatever their outcome.
-        is_guess = partition.arrival and standing.start < partition.origins.since
-        return UNKNOWN if is_guess else ACKED
+        return ACKED
     if standing.state == queries.DISCARDED:
         return _discarded_status(standing.reason, subscription)
     errors = [standing.error, *(attempt.error for attempt in reversed(standing.attempts))]

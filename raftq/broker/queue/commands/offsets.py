@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from raftq.base.ids import Partition, QueueId
+from raftq.base.offset_ranges import ranges_of_offsets
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.origin import CommandSender, encode_named, session_prefix
 from raftq.broker.queue.commands.packing import packed, packed_names, packed_ranges
@@ -45,12 +46,7 @@ class SetCursor(NamedTuple):
 def encode_cancel(
     by: CommandSender, *, queue: QueueId, partition: Partition, offsets: Iterable[int], ready: bool = False
 ) -> bytes:
-    ranges: list[list[int]] = []
-    for offset in sorted(set(offsets)):
-        if ranges and ranges[-1][1] == offset:
-            ranges[-1][1] += 1
-        else:
-            ranges.append([offset, offset + 1])
+    ranges = ranges_of_offsets(offsets)
     where = packed(layout.WHERE_STRUCT, queue, partition)
     kind = layout.CANCEL_READY if ready else layout.CANCEL
     return session_prefix(kind, by, 0, len(ranges)) + where + packed_ranges(ranges)

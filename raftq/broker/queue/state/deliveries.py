@@ -11,7 +11,7 @@ delivery history. A lease is a delivery of one message without a session. A deli
 Which form a delivery has depends only on the log.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush, merge
@@ -279,22 +279,24 @@ class Deliveries:
                     yield delivery, flight, span
         yield from self._stored_overlapping(start, stop)
 
-    def holding(self, offsets: list[int]) -> dict[int, list[tuple[int, InFlight, MessageSpan]]]:
-        """What `overlapping` yields for each of these ascending offsets, found in one scan."""
+    def holding(self, ranges: list[tuple[int, int]]) -> dict[int, list[tuple[int, InFlight, MessageSpan]]]:
+        """What `overlapping` yields for each of these ascending, disjoint ranges, by its start. It takes one scan."""
+        starts = [start for start, _ in ranges]
+        stops = [stop for _, stop in ranges]
 
-        def within(start: int, stop: int) -> list[int]:
-            return offsets[bisect_left(offsets, start) : bisect_left(offsets, stop)]
+        def starts_of_overlapped(start: int, stop: int) -> list[int]:
+            return starts[bisect_right(stops, start) : bisect_left(starts, stop)]
 
-        found = {offset: list(self._stored_overlapping(offset, offset + 1)) for offset in offsets}
+        found = {start: list(self._stored_overlapping(start, stop)) for start, stop in ranges}
         rows = self._rows
         for at in rows.positions():
-            for offset in within(rows.value(at, _START), rows.value(at, _STOP)):
+            for start in starts_of_overlapped(rows.value(at, _START), rows.value(at, _STOP)):
                 flight = self._unpacked(at)
-                found[offset].append((rows.number(at), flight, flight.held[0]))
+                found[start].append((rows.number(at), flight, flight.held[0]))
         for delivery, flight in self._objects.items():
             for span in flight.held:
-                for offset in within(span.start, span.stop):
-                    found[offset].append((delivery, flight, span))
+                for start in starts_of_overlapped(span.start, span.stop):
+                    found[start].append((delivery, flight, span))
         return found
 
     def _stored_overlapping(self, start: int, stop: int) -> Iterator[tuple[int, InFlight, MessageSpan]]:
