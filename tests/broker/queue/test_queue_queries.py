@@ -4,7 +4,8 @@ from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.broker.queue.administration.statuses import statuses
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.offsets import encode_set_cursor
+from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
+from raftq.broker.queue.structures.ranges import RangeSet
 
 
 def status(world):
@@ -82,3 +83,21 @@ def test_messages_have_the_same_statuses_together_as_alone():
     assert [each.state for each in alone] == states
     for offsets in list(range(13)), [12, 8, 1, 2, 8, 4, 5, 6, 10]:
         assert statuses(partition, subscription, offsets) == [alone[offset] for offset in offsets]
+
+
+def test_the_status_of_a_scheduled_message_does_not_walk_the_cancels_in_its_batch(monkeypatch):
+    world = CheckedQueue()
+    world.publish(200, due=[NOON + 60 * SECOND] * 200)
+    world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=range(0, 200, 2)))
+    partition = world.machine.partition_state(QUEUE, 0)
+    (subscription,) = partition.subscriptions.values()
+    searched = []
+    missing = RangeSet.missing
+
+    def record(ranges, start, stop):
+        searched.append(stop - start)
+        return missing(ranges, start, stop)
+
+    monkeypatch.setattr(RangeSet, "missing", record)
+    assert [each.state for each in statuses(partition, subscription, [100, 103])] == ["discarded", "delayed"]
+    assert max(searched) == 1

@@ -322,8 +322,10 @@ def _recorded_standings(
     for due, (low, high, count, _, history) in subscription.delayed.overlapping(start, stop):
         yield Standing(low, high, DELAYED, until=due, delivery_count=count, attempts=history)
     for due, begin, end in partition.timers.scheduled.overlapping(start, stop):
-        first = max(begin, subscription.start)
-        for low, high in subscription.finished.missing(first, max(first, end)):
+        # Outside [start, stop), cancels may have cut the entry into thousands of ranges.
+        first = max(begin, subscription.start, start)
+        last = min(end, stop)
+        for low, high in subscription.finished.missing(first, max(first, last)):
             yield Standing(low, high, DELAYED, until=due)
     for low, high, reason, error, count, died_at, history in subscription.dead.overlapping(start, stop):
         dead = Standing(low, high, DEAD, died_at, delivery_count=count, attempts=history)
