@@ -26,5 +26,6 @@ startup        creates a worker's queues, raises their limits, and checks them
 advice         builds the commands that give a queue the options that an application wants
 own_quota      tells whether a quota limits the client's own user
 template_fields  parses the templates of `key`, `dedup_id` and `unique`
+template_ids     keeps the ids of calls apart whose fields join to the same text
 trace_headers  passes an error tracker's trace from the sender to the worker
 """

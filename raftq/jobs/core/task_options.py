@@ -8,6 +8,7 @@ import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from inspect import Parameter
 from typing import Any, Final, Self
 from uuid import UUID
@@ -20,6 +21,7 @@ from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.calls.format import Call, scoped_dedup_id
 from raftq.jobs.core.binding import TaskParameters, parameters_of
 from raftq.jobs.core.template_fields import arguments_in, field_values, numbered_values
+from raftq.jobs.core.template_ids import template_id
 from raftq.jobs.values.templates import numbered_enum
 from raftq.jobs.values.value_free import value_free_text, with_value_free
 
@@ -162,14 +164,18 @@ class DeclaredTask:
             with_value_free(error, f"{value_free}, not this {type(value).__name__}")
             raise
 
-    def _fill(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    def _fill(self, template: str, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | bytes | None:
         """Fill in a format string. An id that is missing is None."""
         values = self._values(template, name, args, kwargs)
-        if name != "key":
-            self._refuse_numbered_enums(name, field_values(template, values))
-            if self._is_missing(template, name, values):
-                return None
-        return self._format(template, numbered_values(values), values, [*args, *kwargs.values()])
+        arguments = [*args, *kwargs.values()]
+        fill = partial(self._format, numbered=numbered_values(values), named=values, arguments=arguments)
+        if name == "key":  # Programs and other tasks name a key by its text, and sharing one drops no call.
+            return fill(template)
+        fields = field_values(template, values)
+        self._refuse_numbered_enums(name, fields)
+        if self._is_missing(template, name, fields):
+            return None
+        return fill(template) if len(fields) == 1 else template_id(template, fill, name)
 
     def _refuse_numbered_enums(self, name: str, values: Sequence[Any]) -> None:
         """Keep a member's number out of an id: a deploy can give it to another member, whose calls would be dropped."""
@@ -180,12 +186,12 @@ class DeclaredTask:
             )
             raise with_value_free(UnsafeTemplate(problem), problem)
 
-    def _is_missing(self, template: str, name: str, values: Mapping[str, Any]) -> bool:
+    def _is_missing(self, template: str, name: str, fields: Sequence[Any]) -> bool:
         """Return whether every field of an id is None. The text "None" would make duplicates of different calls.
 
         Raises: UnsafeTemplate if only some are.
         """
-        are_none = [value is None for value in field_values(template, values)]
+        are_none = [value is None for value in fields]
         if any(are_none) and not all(are_none):
             problem = (
                 f"the {name} of {self.name}, {template!r}, has None in some fields, so different calls could be "
