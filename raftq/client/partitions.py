@@ -253,7 +253,7 @@ class PartitionClient(AsyncClient):
         stop = absent.removed.first_from(skipped.first_from(stop))
         spanned = range(offsets.start, min(stop, offsets.stop))
         removed = absent.removed.overlapping(spanned)
-        return Stretch(spanned, absent.present_batches(batches), removed, reply.end_offset)
+        return Stretch(spanned, absent.present_batches(batches), removed, reply.end_offset, reply.first_offset)
 
     async def writer(
         self,

@@ -1,5 +1,6 @@
 """A copy gives its consumers what the source's got, or is refused: by replay from every source, and by the sink."""
 
+import json
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 
@@ -17,6 +18,7 @@ from typer.testing import CliRunner
 import raftq
 from raftq.cli.main import app
 from raftq.spark import tasks as spark_tasks
+from raftq.spark.export_audit.audit import audit_export
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings import export_files
@@ -194,6 +196,40 @@ def test_a_replay_keeps_the_delay_of_a_queue_in_one_that_has_none(cluster):
     assert cluster.client.describe_queue(f"copy-{name}").delayed == 3
 
 
+def with_changing_delay(cluster):
+    """A queue whose messages are due after 30, 2, 0, 10 and 0 days."""
+    name, client = cluster.queue(partitions=1, delay="30d"), cluster.client
+    client.send_many(name, [b"0", b"1"], delay=[0, "2d"])
+    for delay in (0, "10d", 0):
+        client.update_queue(name, delay=delay)
+        client.send(name, b"2")
+    return name
+
+
+def due_times(cluster, name):
+    return [row["deliver_at"] for row in read(cluster.options(name))]
+
+
+def test_the_sink_keeps_the_delay_that_a_queue_gave_each_message(cluster):
+    name, copy = with_changing_delay(cluster), cluster.queue(partitions=1)
+    write(cluster, copy, rows_of(cluster, name))
+    assert cluster.client.describe_queue(copy).delayed == 3
+    days = [each and round((each - LATER) / timedelta(days=1)) + 40 for each in due_times(cluster, copy)]
+    assert days == [30, 2, None, 10, None]
+
+
+@pytest.mark.parametrize("kind", SOURCES)
+def test_exports_and_replays_keep_the_delay_that_a_queue_gave_each_message(cluster, tmp_path, kind):
+    name = with_changing_delay(cluster)
+    source = recorded(cluster, kind)
+    assert replay(source, cluster.url, speed="max", queues=[name], prefix="copy-").verified
+    assert cluster.client.describe_queue(f"copy-{name}").delayed == 3
+    assert due_times(cluster, f"copy-{name}") == due_times(cluster, name)
+    export(source, tmp_path / "out", queues=[name])
+    assert [due for (due,) in exported(tmp_path / "out", "deliver_at")] == due_times(cluster, name)
+    assert audit_export(tmp_path / "out", cluster.url).verdict == "passed"
+
+
 @pytest.mark.parametrize("kind", SOURCES)
 def test_a_replay_runs_into_its_own_source_only_if_asked(cluster, kind):
     name = cluster.queue(3)
@@ -223,14 +259,34 @@ def test_a_replay_does_not_run_into_a_restored_copy_of_its_source(cluster, tmp_p
 
 
 @pytest.mark.parametrize("kind", ["cluster", "directories", "backup"])
-def test_a_replay_leaves_out_what_was_trimmed(cluster, kind):
+def test_replays_and_exports_leave_out_what_was_trimmed(cluster, tmp_path, kind):
     name = cluster.queue(partitions=1, retain="log")
-    for number in range(3):
-        cluster.client.send(name, b"%d" % number)
+    cluster.client.send(name, b"0")
+    cluster.client.send_many(name, [b"1", b"2"])
     cluster.client.trim(name, 2, force=True)
-    report = replay(recorded(cluster, kind), cluster.url, speed="max", queues=[name], prefix="copy-")
+    source = recorded(cluster, kind)
+    report = replay(source, cluster.url, speed="max", queues=[name], prefix="copy-")
     assert (report.messages, report.skipped, report.verified) == (1, 2, True)
     assert cluster.numbers(f"copy-{name}") == [2]
+    export(source, tmp_path / "out", queues=[name])
+    assert exported(tmp_path / "out", "offset") == [(2,)]
+
+
+@pytest.mark.parametrize("deleted", [None, b"0", b"3"])
+def test_a_trim_inside_a_batch_is_a_loss_to_whoever_wants_what_it_has_passed(cluster, deleted):
+    name, client = cluster.queue(partitions=1, retain="log", index_keys=True), cluster.client
+    keys = [b"0", b"1", b"2", b"3", b"4"]
+    client.send_many(name, keys, keys=keys)
+    if deleted:
+        client.delete_key(name, deleted)
+    client.trim(name, 2, force=True)
+    left = [key for key in keys[2:] if key != deleted]
+    options = cluster.options(name, startingOffsets=json.dumps({name: {"0": 0}}))
+    with pytest.raises(raftq.OffsetOutOfRange, match="offsets 0 to 1 "):
+        read(options)
+    with pytest.warns(UserWarning, match="offsets 0 to 1 "):
+        assert [row["body"] for row in read(options | {"failOnDataLoss": "false"})] == left
+    assert [row["body"] for row in read(cluster.options(name))] == left
 
 
 def test_a_prefix_does_not_lead_a_replay_into_another_queue_of_its_source(cluster):

@@ -227,8 +227,7 @@ def test_a_late_file_of_an_abandoned_executor_is_removed(source, tmp_path, monke
 
     once = InProcess.map
     monkeypatch.setattr(InProcess, "map", with_late_file)
-    name = source.queue(2, retain="log")
-    source.fill(name, range(2, 5))  # A task reads whole batches, so the trim must fall between two.
+    name = source.queue(5, retain="log")
     report = export(source.url, tmp_path, queues=[name])
     assert (report.messages, report.skipped) == (3, 2)
     assert exported(tmp_path) == [2, 3, 4]

@@ -154,6 +154,25 @@ def of_last_release():
     return patch.multiple(QueueReads, kinds=refuse, complete_from=refuse)
 
 
+@pytest.mark.parametrize("view", ["messages", "physical"])
+@pytest.mark.parametrize("release", [nullcontext, of_last_release])
+def test_every_source_has_the_delay_that_a_queue_gave_each_message(tmp_path, release, view):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, delay=3_600)
+        for delay in (3_600, 0, 60):
+            await client.update_queue("q", delay=delay)
+            await client.send_many("q", [b"by the queue", b"by itself"], delay=[0, 7])
+
+    with ServerCluster("n1", groups=1) as world, release():
+        world.run(5)
+        world.carry_out(scenario)
+        found = everywhere(world, tmp_path, view=view)
+    rows = found["cluster"]
+    delays = [row["deliver_at"] and round((row["deliver_at"] - row["timestamp"]).total_seconds()) for row in rows]
+    assert delays == [3_600, 7, None, 7, 60, 7]
+    assert by_source(found, "deliver_at") == dict.fromkeys(SOURCES, column(rows, "deliver_at"))
+
+
 @pytest.mark.parametrize("release", [nullcontext, of_last_release])
 def test_an_expired_message_is_not_taken_for_a_cancelled_one(release, monkeypatch):
     async def scenario(client):

@@ -91,6 +91,8 @@ class Stretch(NamedTuple):
     """These messages must be left out even if one of the batches has them. Otherwise they are not missing."""
     log_end: int
     """Where the log ended. Each message that has superseded a removed one is below it."""
+    retained_from: int = 0
+    """A trim or retention has removed the messages below it, even those that the first batch has."""
 
 
 class QueueReads:

@@ -35,7 +35,7 @@ from raftq.spark.pipeline.recordings.live_partition import LivePartition
 from raftq.spark.pipeline.recordings.recording import Failures, InputSplit, QueuePartition, Recording
 from raftq.spark.pipeline.recordings.sources import Source, open_recording
 from raftq.spark.time_span import Moment, TimeSpan
-from raftq.spark.view.kinds import ALL_MESSAGES
+from raftq.spark.view.kinds import PartitionKinds
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
@@ -275,7 +275,7 @@ class _ExportAudit:
                 partitions[key] = PartitionTask(
                     self._groups(key, offsets),
                     senders.beginning_in(self._sends.get(key, senders.NO_SENDS), offsets),
-                    replace(kinds, ranges={}) if kinds.columns else ALL_MESSAGES,
+                    replace(kinds, ranges={}) if kinds.columns else PartitionKinds(delays=kinds.delays),
                 )
             if partitions:
                 yield SplitTask(split, partitions)

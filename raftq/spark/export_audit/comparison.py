@@ -48,7 +48,7 @@ class PartitionTask(NamedTuple):
     groups: Sequence[RowGroup]
     sends: np.ndarray
     kinds: PartitionKinds
-    """Only what cannot be told from offsets."""
+    """Only what cannot be told from offsets, and the delays."""
 
 
 class SplitTask(NamedTuple):
@@ -77,8 +77,9 @@ def compare(settings: ComparisonSettings, tasks: Sequence[SplitTask]) -> Evidenc
                 evidence.add(key, senders.check_bodies(sends, offsets, messages["body"]))
             queue = settings.decrypted.get(key[0])
             decrypt = keyring.unscoped_opener(queue) if keyring and queue else None
+            expected = partitions[key].kinds.with_queue_delay(messages)
             for table in rows[key].within(spanned):
-                evidence.add(key, _compare_rows(table, messages, decrypt))
+                evidence.add(key, _compare_rows(table, expected, decrypt))
         for each in rows.values():
             evidence.damage |= each.damage
     return evidence

@@ -40,9 +40,10 @@ def _body_hash(batches: BatchArrays, _: object) -> pa.Array:
     return pa.array(hashes.view(np.int64))
 
 
-def _deliver_at(batches: BatchArrays, rows: list[BatchRow]) -> pa.Array:
-    log_times = np.array([row.log_time for row in rows], np.int64)
-    return batches.due_times(batches.spread(log_times))
+def _deliver_at(batches: BatchArrays, rows: list[BatchRow], shown: ShownMessages) -> pa.Array:
+    log_times = batches.spread(np.array([row.log_time for row in rows], np.int64))
+    own = {"offset": _offset(batches, rows), "log_time": log_times, "deliver_at": batches.due_times(log_times)}
+    return shown.due_times(rows, pa.record_batch(own))
 
 
 _OF_MESSAGE: Final[dict[str, Callable[[BatchArrays, list[BatchRow]], pa.Array]]] = {
@@ -56,7 +57,6 @@ _OF_MESSAGE: Final[dict[str, Callable[[BatchArrays, list[BatchRow]], pa.Array]]]
     "body": lambda batches, _: batches.bodies(),
     "body_hash": _body_hash,
     "priority": lambda batches, _: batches.priorities(),
-    "deliver_at": _deliver_at,
     "raw_headers": lambda batches, _: batches.raw_headers(),
 }
 
@@ -88,7 +88,10 @@ def _joined(rows: list[BatchRow], schema: pa.Schema, shown: ShownMessages, judge
     def messages(batches: BatchArrays, rows: list[BatchRow]) -> pa.RecordBatch:
         return pa.record_batch({name: _JUDGED[name](batches, rows) for name in judged})
 
-    makers = _OF_MESSAGE | {"kind": lambda batches, rows: shown.names(rows, messages(batches, rows))}
+    makers = _OF_MESSAGE | {
+        "kind": lambda batches, rows: shown.names(rows, messages(batches, rows)),
+        "deliver_at": lambda batches, rows: _deliver_at(batches, rows, shown),
+    }
     arrays = []
     for field in schema:
         make = makers.get(field.name)

@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 
 from raftq.errors import OffsetOutOfRange
+from raftq.spark.batch_arrays import optional_times
 from raftq.spark.files.options import FileOptions
 from raftq.spark.logs.rows import BatchRow
 from raftq.spark.tables import MESSAGES
@@ -53,6 +54,15 @@ class ShownMessages:
         names[np.repeat(list(map(self._is_diverged, rows)), counts)] = Kind.UNCOMMITTED.value
         return pa.array(names, pa.string())
 
+    def due_times(self, rows: Sequence[BatchRow], messages: pa.RecordBatch) -> pa.Array:
+        """The column `deliver_at`. `messages` has the messages' own, with `offset` and `log_time`."""
+        due = np.zeros(len(messages), np.int64)
+        for _, kinds, positions in self._by_partition(rows):
+            due[positions] = (
+                kinds.with_queue_delay(messages.take(positions))["deliver_at"].cast(pa.int64()).fill_null(0)
+            )
+        return optional_times(due)
+
     def _is_diverged(self, row: BatchRow) -> bool:
         return bool(self.diverged) and not row.row.marked and (row.row.chunk.node, row.row.chunk.group) in self.diverged
 
@@ -85,4 +95,5 @@ class ShownMessages:
 
 
 def needs_kinds(options: FileOptions, schema: pa.Schema) -> bool:
-    return options.table == MESSAGES and (not options.is_physical or "kind" in schema.names)
+    shows_kinds = "kind" in schema.names or "deliver_at" in schema.names
+    return options.table == MESSAGES and (not options.is_physical or shows_kinds)

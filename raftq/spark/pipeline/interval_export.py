@@ -168,7 +168,7 @@ async def _export_interval(root: Location, task: _IntervalTask) -> _IntervalResu
             hidden[key].include(*part)
         for new in task.excluded[key].around(blocks.offsets_of(block)):
             for wanted in by_content.around(new):
-                yield blocks.trim(block, wanted)
+                yield task.kinds[key].with_queue_delay(blocks.trim(block, wanted))
 
     writers = {
         key: export_files.PartWriter(root, key, partial(is_left_out, key), None if task.is_filtered else kinds)

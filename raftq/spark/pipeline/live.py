@@ -404,6 +404,7 @@ class _LiveSourceBase:
                         continue
                     if "body" in self._schema.names:
                         block = blocks.decrypt(block, client.keyring, task.queue)
+                    block = view.kinds.with_queue_delay(block)
                     arrays = [_column(field, block, task, view.kinds) for field in self._schema]
                     yield pa.RecordBatch.from_arrays(arrays, schema=self._schema)
         await check(range(end, end))

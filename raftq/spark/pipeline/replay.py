@@ -575,7 +575,7 @@ def _notes(recording: Recording, target: ReplayTarget, consumed: Collection[str]
         delay = ours.get("delay_us")
         # Played consumers get each message after its recorded delay.
         if delay and name not in consumed:
-            yield f"queue {info.name!r} delivers each message {delay / SECOND:g} s after its replay"
+            yield f"queue {info.name!r} delivers each message without a due time {delay / SECOND:g} s after its replay"
         if ttl := ours.get("message_ttl_us"):
             yield f"queue {info.name!r} expires each message {ttl / SECOND:g} s after its replay"
         elif theirs.get("message_ttl_us"):

@@ -14,13 +14,14 @@ Rules:
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from itertools import zip_longest
+from itertools import groupby, zip_longest
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from raftq.archive.format import OffsetRange
 from raftq.base import batch
 from raftq.base.endings import CANCELLED, KEY_DELETED, REPEATED
-from raftq.broker.queue.administration.kinds import recorded_kinds
+from raftq.broker.queue.administration.kinds import queue_delays, recorded_kinds
 from raftq.broker.queue.administration.skipped import skipped
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.removal import read_remove_messages
@@ -63,14 +64,17 @@ def kinds_in_archive(source: ArchiveSource, on_damage: OnDamage = fail) -> Queue
             collector.add_group(parts, len(parts))
     erased_keys = _erased_keys(source, collector.of_kind(Kind.ERASED), on_damage)
     found: QueueKinds = {}
-    for key, listed in collector.ranges.items():
+    for key in collector.ranges.keys() | collector.delays.keys():
+        listed = collector.ranges[key]
         for explained in (Kind.SUPERSEDED, Kind.ERASED, Kind.SKIPPED):
             for part in listed[explained]:
                 listed[Kind.REMOVED].take(*part)
         ranges = {kind: OffsetSet(list(offsets)) for kind, offsets in listed.items() if offsets}
         if more := source.copies.absent.get(key, NOTHING_ABSENT).skipped:
             ranges[Kind.SKIPPED] = more | OffsetSet(list(listed[Kind.SKIPPED]))
-        found[key] = PartitionKinds(ranges, erased_keys=erased_keys.get(key, {}))
+        runs = groupby(sorted(collector.delays[key].items()), itemgetter(1))
+        delays = [max(run) for _, run in runs]
+        found[key] = PartitionKinds(ranges, erased_keys=erased_keys.get(key, {}), delays=delays)
     return found
 
 
@@ -98,6 +102,8 @@ _NEW: Final = _Progress(0, 0, 0, may_have_removed=False)
 class _Collector:
     def __init__(self, queues: Collection[int] | None, on_damage: OnDamage) -> None:
         self.ranges: dict[_Key, dict[Kind, RangeSet]] = defaultdict(lambda: defaultdict(RangeSet))
+        self.delays: dict[_Key, dict[int, int]] = defaultdict(dict)
+        """The queue's `delay`, by the offset up to which a state has seen it."""
         self._queues = queues
         self._on_damage = on_damage
 
@@ -158,6 +164,8 @@ class _Collector:
             ):
                 for each in ranges:
                     self.ranges[key][kind].include(*each)
+            for stop, delay in queue_delays(partition):
+                self.delays[key].setdefault(stop, delay)  # A later state may have a delay that no message has got.
             progress[key] = _Progress(
                 recorded_from=bounds.records_whole_from(partition.origins.folded_below),
                 settled_below=bounds.needed_from,

@@ -66,6 +66,7 @@ async def _recorded(reads: QueueReads, partition: Partition, offsets: range) -> 
         ranges={kind: listed for kind, listed in ranges.items() if listed},
         end=stop,
         unexplained=NO_OFFSETS if reads.info.config.get("message_ttl_us") else unexplained,
+        delays=pages[-1]["delays"],
     )
 
 
@@ -105,6 +106,7 @@ class ClusterView:
             ranges={kind: self.kinds.offsets(kind) | later.offsets(kind) for kind in Kind},
             end=offsets.stop,
             unexplained=self.kinds.unexplained | later.unexplained,
+            delays=later.delays,
         )
         removed = absent.removed.overlapping(offsets)
         if not removed:

@@ -1,6 +1,6 @@
 """Says what each stored message of a partition is, and which of them a read shows."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property, reduce
@@ -13,6 +13,7 @@ import pyarrow as pa
 from raftq.base.batch import NO_DEDUP
 from raftq.client.reading.absent import NO_OFFSETS, OffsetSet, united
 from raftq.errors import Corrupted
+from raftq.spark.batch_arrays import optional_times
 
 
 class Kind(StrEnum):
@@ -67,6 +68,8 @@ class PartitionKinds:
     """Discarded below feature level 3, for a reason that is lost. Those with a dedup id count as duplicates."""
     lost: OffsetSet = NO_OFFSETS
     """The messages that a forced recovery gave up. Only a state tells them; a cluster's reader meets the gap."""
+    delays: Sequence[tuple[int, int]] = ()
+    """Each `delay` of the queue, in microseconds, after the offset at which it ends. The last one goes on."""
 
     def within(self, offsets: range) -> "PartitionKinds":
         """As much as a task needs that reads only these offsets."""
@@ -97,6 +100,17 @@ class PartitionKinds:
         """The rows that consumers were given."""
         is_shown = self.is_shown(block)
         return block if is_shown.all() else block.take(np.flatnonzero(is_shown))
+
+    def with_queue_delay(self, block: pa.RecordBatch) -> pa.RecordBatch:
+        """Complete the column `deliver_at` for messages that have no due time of their own. It needs `log_time`."""
+        if not any(delay for _, delay in self.delays):
+            return block
+        stops, delays = np.array(self.delays, np.int64).T
+        delay = delays[stops[:-1].searchsorted(block["offset"].to_numpy(), side="right")]
+        log_times = block["log_time"].cast(pa.int64()).to_numpy()
+        by_queue = optional_times(np.where(delay > 0, log_times + delay, 0))
+        due = block["deliver_at"].fill_null(by_queue)
+        return block.set_column(block.schema.get_field_index("deliver_at"), "deliver_at", due)
 
     def _positions(self, block: pa.RecordBatch) -> np.ndarray:
         """Each row's kind, as its position in `Kind`."""

@@ -9,6 +9,7 @@ from raftq.base.batch import read_header
 from raftq.base.endings import CANCELLED
 from raftq.base.ids import Offset, Partition
 from raftq.base.wire import operations as ops
+from raftq.broker.queue.administration.kinds import delays_of
 from raftq.client.reading.absent import OffsetSet
 from raftq.client.reading.requests import QueueReads
 from raftq.spark.view.kinds import offset_set
@@ -38,6 +39,7 @@ async def kinds(reads: QueueReads, partition: Partition, start: int, stop: int) 
         "cancelled": cancelled,
         "unknown": cut([(0, first), *folded]),
         "unexplained": cut(discarded, page["recorded_from"]),
+        "delays": delays_of(page["earlier_options"], page["options"], page["end"]),
         "stop": stop,
         "end": page["end"],
     }

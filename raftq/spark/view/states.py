@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from raftq.broker.queue.administration.kinds import complete_from, recorded_kinds
+from raftq.broker.queue.administration.kinds import complete_from, queue_delays, recorded_kinds
 from raftq.broker.queue.administration.skipped import skipped
 from raftq.broker.queue.administration.withholding import withheld_below
 from raftq.broker.queue.state.partition import Partition
@@ -49,4 +49,5 @@ def kinds_in_state(
         end=partition.next_offset,
         unexplained=NO_OFFSETS if config.message_ttl_us else offset_set(recorded.unexplained),
         lost=lost,
+        delays=queue_delays(partition),
     )

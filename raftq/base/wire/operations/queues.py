@@ -893,6 +893,7 @@ class KindsPage(TypedDict):
     cancelled: KindRanges
     unknown: KindRanges
     unexplained: KindRanges
+    delays: list[Annotated[tuple[int, int], "stop, delay_us"]]
     stop: int
     end: int
 
@@ -900,7 +901,8 @@ class KindsPage(TypedDict):
 MESSAGE_KINDS = Operation("message_kinds", GetRemoved, KindsPage, "receive", "partition leader", linearizable=True)
 """The stored messages from `start` on that no consumer is given. `unknown` are settled messages whose records are
 gone, and `unexplained` were discarded below feature level 3, perhaps as duplicates. The ranges may overlap. They
-are complete below the reply's `stop`, where the next page starts. `end` is the log's end."""
+are complete below the reply's `stop`, where the next page starts. `end` is the log's end. `delays` has each
+`delay` that the queue has given its messages, with the offset at which it ends."""
 
 FirstComplete = TypedDict("FirstComplete", {"offset": int})
 COMPLETE_FROM = Operation("complete_from", GetSkipped, FirstComplete, "receive", "partition leader", linearizable=True)

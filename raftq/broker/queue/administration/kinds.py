@@ -7,17 +7,19 @@ Nodes answer `message_kinds` and `complete_from` with this, and Spark applies it
 Nothing here may decide the outcome of a command.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftq.base.endings import CANCELLED, REPEATED
 from raftq.broker.queue.administration.skipped import skipped
 from raftq.broker.queue.administration.unsettled import recorded_from
+from raftq.broker.queue.state.origins import PUBLISH_OPTIONS, publish_options
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.structures.ranges import RangeSet
 
 Ranges = list[tuple[int, int]]
+_DELAY: Final = PUBLISH_OPTIONS.index("delay_us")
 
 
 class RecordedKinds(NamedTuple):
@@ -49,6 +51,18 @@ def recorded_kinds(partition: Partition, start: int, stop: int, most: int | None
         [(low, min(high, stop)) for low, high in page if low < stop] for page in found
     )
     return RecordedKinds(duplicate, cancelled, unknown, unexplained, stop)
+
+
+def queue_delays(partition: Partition) -> list[tuple[int, int]]:
+    """The queue's `delay` as the messages got it when they were published; see `delays_of`."""
+    return delays_of(partition.origins.periods, publish_options(partition.config), partition.next_offset)
+
+
+def delays_of(
+    periods: Iterable[tuple[int, Sequence[int] | None]], current: Sequence[int], end: int
+) -> list[tuple[int, int]]:
+    """Return each delay with the offset at which it ends, ascending. An unknown one counts as the next."""
+    return [(stop, options[_DELAY]) for stop, options in (*periods, (end, current)) if options]
 
 
 def _unrecorded_below(partition: Partition) -> int:

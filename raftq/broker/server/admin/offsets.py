@@ -104,6 +104,7 @@ async def _message_kinds(call: ServerCall, fields: ops.GetRemoved) -> ops.KindsP
         "cancelled": found.cancelled,
         "unknown": found.unknown,
         "unexplained": found.unexplained,
+        "delays": kinds.queue_delays(partition),
         "stop": found.stop,
         "end": partition.next_offset,
     }

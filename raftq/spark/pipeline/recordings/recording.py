@@ -262,7 +262,7 @@ class RecordingCursor:
                 if early:
                     self.passed_over[key[0]] += int(kinds.is_shown(block[:early]).sum())
                 if early < len(block):
-                    yield block[early:]
+                    yield kinds.with_queue_delay(block[early:])
 
     def _hide(self, key: QueuePartition, block: pa.RecordBatch) -> OffsetSet:
         hidden = given.hidden_by_content(block, self.kinds_in(key)) if self._is_filtered else OffsetSet()

@@ -29,7 +29,8 @@ def for_target(rows: pa.RecordBatch, source: RecordedQueue, target: QueueInfo, *
     # A queue stores a priority above its highest, and takes it for that one.
     priorities = np.minimum(rows["priority"].to_numpy(), highest_priority(source.config))
     rows = rows.set_column(rows.schema.get_field_index("priority"), "priority", pa.array(priorities, pa.int32()))
-    if (delay := source.config.get("delay_us", 0)) > target.config.get("delay_us", 0):
+    # What releases before 0.10.0 have exported lacks the due times that the queue's delay gave.
+    if source.unfiltered and (delay := source.config.get("delay_us", 0)) > target.config.get("delay_us", 0):
         own = blocks.due_micros(rows)
         rows = blocks.with_due(rows, np.where(own == 0, blocks.micros(rows["log_time"]) + delay, own))
     return fitted(rows, target, now_us=now_us, advice=_ADVICE)
