@@ -176,8 +176,8 @@ def write_cluster(root, author, *, nodes=3, **options):
 
 
 def stored_columns(table):
-    """All columns but the one that takes a replay."""
-    return [name for name in columns_of(table) if (table, name) != ("messages", "kind")]
+    """All columns but those that take a replay."""
+    return [name for name in columns_of(table) if table != "messages" or name not in {"kind", "deliver_at"}]
 
 
 def read(path, table, columns=None, **options):

@@ -74,11 +74,12 @@ class CatchUp(Generic[Note]):
         reply = decode_batches(memoryview(self._spool.take()))
         offsets, note = self._spooled.popleft()
         self.position = offsets.stop
-        return Stretch(offsets, reply.batches, OffsetSet(reply.removed or ()), reply.end_offset), note
+        removed = OffsetSet(reply.removed or ())
+        return Stretch(offsets, reply.batches, removed, reply.end_offset, reply.first_offset), note
 
     def _put(self, stretch: Stretch, note: Note) -> None:
-        offsets, batches, removed, log_end = stretch
-        reply = (Offset(offsets.start), Offset(log_end), batches, removed.ranges, NO_JUMPS)
+        offsets, batches, removed, log_end, retained_from = stretch
+        reply = (Offset(retained_from), Offset(log_end), batches, removed.ranges, NO_JUMPS)
         self._spool.put(b"".join(encode_batches(reply)))
         self._spooled.append((offsets, note))
         end = self._unfetched.stop

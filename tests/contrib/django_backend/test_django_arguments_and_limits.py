@@ -148,6 +148,13 @@ def test_a_choice_in_an_id_needs_its_name_or_value(configured):
         pay.enqueue(member, "b")
 
 
+def test_calls_whose_fields_join_to_one_text_are_no_duplicates(configured, client, queue):
+    with configured(tasks={pay.module_path: {"dedup_id": "{payee}-{payer}"}}):
+        for args in [("1-2", "3"), ("1", "2-3")] * 2:
+            pay.enqueue(*args)
+    assert client.describe_queue(queue).ready == 2
+
+
 def test_a_call_that_only_lacks_an_argument_fails_at_once(configured, client, queue, caplog):
     with configured(queue_options={"delivery_limit": 1}), working() as worker:
         for task in (plain, contextual, decorated):
