@@ -6,7 +6,7 @@ its `source`.
 Rules:
 
 1. A batch is copied out of the receive buffer once, verified, and decompressed before it is read.
-   Consecutive batches of one message each usually come as one, which the leader has merged.
+   Consecutive batches of one message each are read as one, which the leader or the client has merged.
 2. A message refers to its delivery (`BatchSource`), so any code that has the message can settle it.
 3. The garbage collector does not track messages (`gc=False`), because thousands are created and
    freed at once. A closed settler must therefore hold no messages, or they must stop referring to it.
@@ -14,6 +14,7 @@ Rules:
 """
 
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Container, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from itertools import repeat
@@ -25,7 +26,7 @@ import msgspec
 from raftq.base.batch import Batch, Header, HeaderValue, decode_headers, verify
 from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.base.text.parsing import Duration
-from raftq.base.wire.reading import BatchFields, log_times_of
+from raftq.base.wire.reading import BatchFields, log_times_of, merge_first_run
 from raftq.base.wire.requests import ISOLATE, Delivered, SettleItem
 from raftq.client import tracing
 from raftq.client.hybrid_clock import HybridClock
@@ -540,7 +541,10 @@ def _open(batches: Sequence[BatchFields], queue: QueueId, times: HybridClock) ->
     """Verify batches, which may come in any order, and sort them by partition and offset."""
     opened: dict[Partition, list[_Opened]] = {}
     contents: Batch | str
-    for stored in batches:
+    unopened = deque(batches)
+    while unopened:
+        merge_first_run(unopened)
+        stored = unopened.popleft()
         partition, base, _, data = stored
         data = bytes(data)
         header = verify_received(data, stored, queue, partition, "delivered")

@@ -1,9 +1,10 @@
-"""Consumers and readers get the same messages whether or not the leader merges singles."""
+"""Consumers and readers get the same messages whether the leader merges singles, or they do, or nobody."""
 
 import asyncio
 import random
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from itertools import pairwise
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ import pytest
 
 from raftq import Client
 from raftq.base import batch
+from raftq.base.batch.format import checksum
 from raftq.base.wire import reading, requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.server.access import metering
@@ -22,7 +24,7 @@ from raftq.client.hybrid_clock import HybridClock
 from raftq.client.reading import partition
 from raftq.client.reading.absent import NOTHING_ABSENT, OffsetSet
 from raftq.embedded import Cluster
-from raftq.errors import ProtocolError, RaftqError
+from raftq.errors import Corrupted, ProtocolError, RaftqError, UnsupportedVersion
 
 NOW = 1_800_000_000_000_000
 TARGET = message.Target("orders", 7, "default", 1, 1)
@@ -30,7 +32,7 @@ SEEDS = 40
 MALFORMED = batch.EncodedHeaders([b"\xff"])
 
 
-def random_batch(chance, number):
+def random_batch(chance, number, compressions):
     count = 1 if chance.random() < 0.95 else chance.choice([2, 5, 257])
 
     def column(share, *values):
@@ -38,7 +40,7 @@ def random_batch(chance, number):
 
     headers = column(0.4, None, {"a": chance.randrange(999)}, {"b": b"\0", "é": "x" * 30})
     data = batch.encode(
-        [chance.randbytes(3) * chance.choice([chance.randrange(40)] * 30 + [700, 3_000]) for _ in range(count)],
+        [chance.randbytes(3) * chance.choice([chance.randrange(40)] * 30 + [700, 6_000]) for _ in range(count)],
         queue=7, partition=number, producer=chance.randrange(1, 4),
         keys=column(0.4, None, b"k", chance.randbytes(30)),
         headers=MALFORMED if count == 1 and chance.random() < 0.02 else headers,
@@ -46,7 +48,7 @@ def random_batch(chance, number):
         due=column(0.1, 0, 9), expire=column(0.1, 0, NOW), priorities=column(0.1, 0, 3),
         dedup_hashes=column(0.3, None, chance.randbytes(16)),
         ttl_us=chance.choice([0] * 9 + [5]), delay_us=chance.choice([0] * 9 + [5]),
-        compression=chance.choice(["none"] * 20 + [*batch.CODECS]),
+        compression=chance.choice(compressions),
     )  # fmt: skip
     if count > 1 and chance.random() < 0.5:
         return batch.Batch(data).single(1)  # It keeps the columns that have no value for its message.
@@ -55,8 +57,9 @@ def random_batch(chance, number):
 
 def random_log(chance, number=0):
     rows, offset = [], 0
+    compressions = chance.choice([["none"], ["none"] * 20 + [*batch.CODECS], [*batch.CODECS]])
     for log_time in range(100, 100 + chance.choice([1, 8, 60, 60, 400])):
-        data = random_batch(chance, number)
+        data = random_batch(chance, number, compressions)
         offset += chance.random() < 0.03
         rows.append(reading.StoredBatch(number, offset, log_time, data))
         offset += batch.read_header(data).count
@@ -164,43 +167,92 @@ async def returning(value, *_, **__):
     return value
 
 
+@contextmanager
+def client_without_merging():
+    with pytest.MonkeyPatch.context() as patch:
+        for module in message, partition:
+            patch.setattr(module, "merge_first_run", lambda _: None)
+        yield
+
+
+@pytest.mark.parametrize("send", [reading.merged_batches, reading.named_batches])
 @pytest.mark.parametrize("decode", [received, replayed])
-def test_merged_and_unmerged_give_equal_messages(decode):
+def test_merged_and_unmerged_give_equal_messages(decode, send, monkeypatch):
     saved_batches = messages = 0
 
-    def merge(rows):
+    def merge_run(*arguments):
         nonlocal saved_batches
-        merged = reading.merged_batches(rows)
-        saved_batches += len(rows) - len(merged)
-        return merged
+        run = batch.merge_run(*arguments)
+        saved_batches += len(run.log_times) - 1 if run else 0
+        return run
 
+    monkeypatch.setattr(reading, "merge_run", merge_run)
     for seed in range(SEEDS):
-        unmerged = decode(seed, reading.named_batches)
-        assert decode(seed, merge) == unmerged, seed
+        with client_without_merging():
+            unmerged = decode(seed, reading.named_batches)
+        assert decode(seed, send) == unmerged, seed
         messages += len(unmerged[0])
     assert min(saved_batches, messages) > 20 * SEEDS
 
 
+def batch_counts(messages):
+    return [opened.count for opened in dict.fromkeys(each.source.batch for each in messages)]
+
+
 @pytest.mark.parametrize(
-    ("options", "counts"),
+    ("options", "sent", "opened"),
     [
-        ({}, [10]),
-        ({"keys": [b"k"], "headers": [{"a": 1}], "dedup_hashes": [b"d" * 16], "priority": 3}, [10]),
-        ({"delay_us": 5, "expire": [NOW]}, [10]),
-        ({"body": bytes(8_000)}, [8, 2]),
-        ({"body": bytes(9_000)}, [1] * 10),
-        ({"body": bytes(500), "compression": "zstd"}, [1] * 10),
-        ({"dedup_hashes": [b"d" * 16], "ttl_us": 5}, [1] * 10),
+        ({}, [10], [10]),
+        ({"keys": [b"k"], "headers": [{"a": 1}], "dedup_hashes": [b"d" * 16], "priority": 3}, [10], [10]),
+        ({"delay_us": 5, "expire": [NOW]}, [10], [10]),
+        ({"dedup_hashes": [b"d" * 16], "ttl_us": 5}, [10], [10]),
+        ({"body": bytes(16_000)}, [4, 4, 2], [4, 4, 2]),
+        ({"body": bytes(17_000)}, [1] * 10, [1] * 10),
+        ({"body": bytes(500), "compression": "zstd"}, [1] * 10, [10]),
+        ({"body": bytes(500), "compression": "lz4", "keys": [b"k"], "headers": [{"a": 1}]}, [1] * 10, [10]),
+        ({"body": bytes(16_000), "compression": "zstd"}, [1] * 10, [4, 4, 2]),
+        ({"body": bytes(17_000), "compression": "zstd"}, [1] * 10, [1] * 10),
     ],
 )
-def test_which_singles_are_merged(options, counts):
+def test_which_singles_the_leader_and_the_client_merge(options, sent, opened):
     merged = reading.merged_batches(singles(10, **options))
-    assert [batch.verify(each.data).count for each in merged] == counts
+    assert [batch.verify(each.data).count for each in merged] == sent
+    assert batch_counts(receive(delivery_of(merged, 10), new_clock(), {})) == opened
 
 
+def test_singles_that_compression_did_not_shrink_do_not_cut_the_clients_run():
+    compressed = singles(12, body=bytes(500), compression="lz4")
+    rows = [plain if plain.base_offset % 4 else other for plain, other in zip(singles(12), compressed, strict=True)]
+    assert batch_counts(receive(delivery_of(reading.merged_batches(rows), 12), new_clock(), {})) == [12]
+
+
+@pytest.mark.parametrize("compression", batch.CODECS)
+def test_the_client_merges_no_single_with_a_flipped_bit(compression):
+    rows = singles(4, body=bytes(60), keys=[b"k"], headers=[{"a": 1}], compression=compression)
+    intact = rows[2].data
+    flipped = [intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :] for at in range(len(intact))]
+    for damaged in (*flipped, intact[:-1], intact[:20]):
+        rows[2] = rows[2]._replace(data=damaged)
+        with pytest.raises((Corrupted, UnsupportedVersion)):
+            receive(delivery_of(tuple(rows), 4), new_clock(), {})
+
+
+@pytest.mark.parametrize("compression", ["lz4", "zstd"])
+def test_a_single_that_cannot_be_decompressed_does_not_fail_its_neighbours(compression):
+    rows = singles(5, body=bytes(500), compression=compression)
+    head, payload = rows[2].data[: batch.CHECKED_BYTES], rows[2].data[batch.HEADER_BYTES :]
+    payload = payload[:8].ljust(len(payload), b"\xff")
+    rows[2] = rows[2]._replace(data=head + checksum(head, payload).to_bytes(8, "little") + payload)
+    unread = {}
+    found = receive(delivery_of(tuple(rows), 5), new_clock(), unread)
+    assert ([each.offset for each in found], batch_counts(found)) == ([0, 1, 3, 4], [2, 2])
+    assert list(unread.values()) == [[(0, 9, 2, 3)]]
+
+
+@pytest.mark.parametrize("compression", ["none", "lz4"])
 @pytest.mark.parametrize("strays", [[0], [3], range(6)])
-def test_merging_does_not_hide_a_batch_of_another_queue(strays):
-    rows = singles(6)
+def test_merging_does_not_hide_a_batch_of_another_queue(strays, compression):
+    rows = singles(6, body=bytes(500), compression=compression)
     for at in strays:
         rows[at] = rows[at]._replace(data=batch.with_queue(rows[at].data, 8))
     with pytest.raises(ProtocolError, match="another queue"):

@@ -5,7 +5,7 @@ Import from this module. It encodes a batch (`encode`), checks one (`read_header
 offsets in the log.
 
 `format.py` specifies the bytes, `builder.py` encodes them, `headers.py` encodes message headers,
-`codecs.py` compresses, `merging.py` joins batches of one message for a response (`merge_run`), and
+`codecs.py` compresses, `merging.py` joins batches of one message for consumers and readers (`merge_run`), and
 `splitting.py` makes such a batch from one message of a larger one (`Batch.single`).
 
 Rules:
@@ -71,7 +71,7 @@ from raftq.base.batch.headers import (
     significant_bits,
 )
 from raftq.base.batch.measuring import BatchRemainder, largest_single
-from raftq.base.batch.merging import merge_run, unmerged_payload_bytes
+from raftq.base.batch.merging import RUN_SINGLES_MAX, may_merge, merge_run, unmerged_payload_bytes, unpacked_singles
 from raftq.base.batch.splitting import encode_single, singles_size
 from raftq.base.ids import Offset, Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_BATCH_MESSAGES
@@ -99,6 +99,7 @@ __all__ = [
     "NO_DEDUP",
     "PRIORITIES",
     "PUBLISH",
+    "RUN_SINGLES_MAX",
     "STAMP_BYTES",
     "TIMES",
     "Batch",
@@ -123,6 +124,7 @@ __all__ = [
     "is_single_of",
     "key_hash",
     "largest_single",
+    "may_merge",
     "merge_run",
     "read_header",
     "read_identity",
@@ -132,6 +134,7 @@ __all__ = [
     "unmerged_payload_bytes",
     "unpacked",
     "unpacked_bytes",
+    "unpacked_singles",
     "verify",
     "verify_checksum",
     "with_queue",

@@ -237,7 +237,7 @@ class _ColumnBuilder:
 
     def add_times(self, times: Sequence[int]) -> tuple[int, int]:
         values = self.values("q", times, "times")
-        bounds = min(values), max(values)
+        bounds = min(times), max(times)
         if bounds[0] != bounds[1]:
             self.add(TIMES, values)
         return bounds

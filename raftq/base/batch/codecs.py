@@ -42,25 +42,39 @@ def compress(codec: int, blobs: Buffer) -> bytes:
     return bytes(library.ZstdCompressor().compress(blobs))
 
 
+class Decompressor:
+    """Decompresses with one codec, on one thread. Making one costs more than decompressing a small block.
+
+    Raises: NotInstalled.
+    """
+
+    def __init__(self, codec: int) -> None:
+        self._library = _library(codec)
+        self._zstd = self._library.ZstdDecompressor() if codec == ZSTD else None
+        self._refusal = self._library.ZstdError if codec == ZSTD else self._library.LZ4BlockError
+
+    def decompress(self, packed: Buffer, size: int) -> bytes:
+        """The `size` bytes that were compressed. Raises: ProtocolError."""
+        blobs = b""
+        try:
+            if self._zstd is None:
+                blobs = self._library.decompress(packed, uncompressed_size=size)
+            elif self._library.frame_content_size(packed) == size:
+                # Checked first, because the library allocates whatever size a frame claims.
+                blobs = self._zstd.decompress(packed, allow_extra_data=False)
+        except self._refusal as error:
+            raise ProtocolError(f"a compressed batch cannot be unpacked: {error}") from error
+        if len(blobs) != size:
+            raise ProtocolError(f"a compressed batch does not hold the {size} bytes that it claims")
+        return blobs
+
+
 def decompress(codec: int, packed: Buffer, size: int) -> bytes:
     """The `size` bytes that were compressed.
 
     Raises: NotInstalled, ProtocolError.
     """
-    library = _library(codec)
-    refusal = library.LZ4BlockError if codec == LZ4 else library.ZstdError
-    blobs = b""
-    try:
-        if codec == LZ4:
-            blobs = library.decompress(packed, uncompressed_size=size)
-        elif library.frame_content_size(packed) == size:
-            # Checked first, because the library allocates whatever size a frame claims.
-            blobs = library.ZstdDecompressor().decompress(packed, allow_extra_data=False)
-    except refusal as error:
-        raise ProtocolError(f"a compressed batch cannot be unpacked: {error}") from error
-    if len(blobs) != size:
-        raise ProtocolError(f"a compressed batch does not hold the {size} bytes that it claims")
-    return blobs
+    return Decompressor(codec).decompress(packed, size)
 
 
 def _library(codec: int) -> Any:

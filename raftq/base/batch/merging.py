@@ -1,29 +1,31 @@
-"""Merges a run of *singles*, which are batches of one message, into one ordinary batch for a response.
+"""Merges a run of *singles*, which are batches of one message, into one ordinary batch.
 
 Producers that send one message at a time fill a log with singles, and reading a batch costs a client dozens of
 calls, whatever its size. A run is a series of singles with consecutive offsets. `format.py` has their layout.
+A leader merges the singles of a response. It does not decompress for that, so a client merges what is left.
 
 Rules:
 
-1. The caller has verified each single. The merged batch gets a new checksum, which would hide any damage.
+1. Each single is verified first. The merged batch gets a new checksum, which would hide any damage.
 2. A merged batch keeps what consumers and readers use: bodies, keys, headers, times, priorities and dedup hashes.
    It drops the producer, delays and expiries, so it is never stored or copied to another queue.
 3. It takes its queue and partition from the singles, which must agree. Otherwise a client could not tell
    that an intact batch is another partition's.
-4. A reader decides from a batch's timers whether a message with a dedup id can be a duplicate. So a single
-   that has both is not merged.
-5. Compressed and large singles are not merged, because that would cost the leader more than it saves the client.
+4. A reader decides from a batch's timers whether a message with a dedup id can be a duplicate. So in a run, either
+   all such messages have a delay or expiry, or none has. If they have, the merged batch's `delay` is 1.
+5. Large singles are not merged, because copying them would cost more than it saves.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
 from itertools import repeat
 from struct import Struct, pack
 from typing import Any, Final, NamedTuple
 
 from raftq.base.batch.builder import encode
-from raftq.base.batch.codecs import NOT_COMPRESSED
+from raftq.base.batch.codecs import CODECS, NOT_COMPRESSED, Decompressor
 from raftq.base.batch.format import (
     ALL_FLAGS,
+    CHECKED_BYTES,
     DEDUP,
     DUE,
     EXPIRE,
@@ -34,19 +36,26 @@ from raftq.base.batch.format import (
     NO_DEDUP,
     Buffer,
     Header,
+    checksum,
     column,
     columns_bytes,
-    read_header,
+    header_struct,
 )
 from raftq.base.batch.headers import EncodedHeaders
+from raftq.base.ids import Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION, KIB
+from raftq.errors import RaftqError
 
-_SINGLE_BYTES_MAX: Final = 8 * KIB
+Row = tuple[int, int, int, Buffer]
+"""A stored batch: its partition, base offset, log time and bytes."""
+
+_SINGLE_BYTES_MAX: Final = 16 * KIB
 _RUN_BYTES_MAX: Final = 64 * KIB
 """A run is short, because a client that holds one of its messages keeps the whole merged batch in memory."""
+RUN_SINGLES_MAX: Final = _RUN_BYTES_MAX // HEADER_BYTES
 
-_SHAPE: Final = slice(12)
-"""A header's magic, version, codec, flags and count."""
+_SHAPE_BYTES: Final = 12
+"""The *shape* is the start of a header: magic, version, codec, flags and count."""
 _FIELDS: Final = Struct(
     "<"
     "12s4x"  # The shape.
@@ -56,18 +65,35 @@ _FIELDS: Final = Struct(
     "I"  # key_bytes
     "B"  # priority
 )
+_CHECKED_FIELDS: Final = header_struct("codec", "body_bytes", "key_bytes", "checksum")
 _DELAY_AND_TTL: Final = slice(64, 80)
 _NO_TIMERS: Final = bytes(16)
 
+
+class _Layout(NamedTuple):
+    """What follows from a single's flags."""
+
+    flags: int
+    body_start: int
+    header_length: slice
+    """The bytes of that column; empty without it."""
+    uncompressed_shape: bytes
+
+
+def _shape(codec: int, flags: int) -> bytes:
+    return pack("<4sBBHI", MAGIC, FORMAT_VERSION, codec, flags, 1)
+
+
+def _layout(flags: int) -> _Layout:
+    start = HEADER_BYTES + columns_bytes(flags & KEYS, 1)
+    header_length = slice(start, start + 4 if flags & HEADERS else start)
+    return _Layout(flags, HEADER_BYTES + columns_bytes(flags, 1), header_length, _shape(NOT_COMPRESSED, flags))
+
+
+_UNCOMPRESSED_LAYOUTS: Final = {each.uncompressed_shape: each for each in map(_layout, range(ALL_FLAGS + 1))}
 _LAYOUTS: Final = {
-    pack("<4sBBHI", MAGIC, FORMAT_VERSION, NOT_COMPRESSED, flags, 1): (
-        HEADER_BYTES + columns_bytes(flags, 1),
-        bool(flags & DEDUP),
-    )
-    for flags in range(ALL_FLAGS + 1)
-    if not (flags & DEDUP and flags & (DUE | EXPIRE))
+    _shape(codec, each.flags): each for codec in CODECS.values() for each in _UNCOMPRESSED_LAYOUTS.values()
 }
-"""For each shape that can be merged: where its body starts, and whether a dedup hash ends there."""
 
 
 class MergedRun(NamedTuple):
@@ -77,69 +103,110 @@ class MergedRun(NamedTuple):
     log_times: list[int]
 
 
-def merge_run(rows: Sequence[tuple[int, int, int, Buffer]], start: int) -> MergedRun | None:
-    """Merge the run that begins at `rows[start]`. Return None unless it has at least two singles.
+def may_merge(first: Row, second: Row) -> bool:
+    """Whether these may begin a run. It is cheap enough to ask for every batch."""
+    _, offset, _, data = first
+    _, next_offset, _, next_data = second
+    if next_offset != offset + 1 or max(len(data), len(next_data)) > _SINGLE_BYTES_MAX:
+        return False
+    return bytes(next_data[:_SHAPE_BYTES]) in _LAYOUTS
 
-    A row is a stored batch: its partition, base offset, log time and bytes.
+
+def merge_run(rows: Iterable[Row], first_offset: int) -> MergedRun | None:
+    """Merge the run of verified, uncompressed singles that `rows` begins with. Return None unless it has two.
+
     The loop runs for every message that is read, so it calls no Python function.
     """
-    _, first_offset, _, first = rows[start]
-    if bytes(first[_SHAPE]) not in _LAYOUTS:
-        return None
     bodies, times, log_times = [], [], []
-    keys, headers, priorities, dedup_hashes = {}, {}, {}, {}  # By position, since most messages have none.
-    known_shape, first_address, *_ = _FIELDS.unpack_from(first)
-    body_start, has_dedup_hash = _LAYOUTS[known_shape]
+    keys, headers, priorities, dedup_hashes = {}, {}, {}, {}  # By offset, since most messages have none.
+    known_shape, run_address = b"", -1
+    run_has_timers = False
     room = _RUN_BYTES_MAX
-    for position in range(len(rows) - start):
-        _, offset, log_time, data = rows[start + position]
-        shape, address, body_bytes, time, key_bytes, priority = _FIELDS.unpack_from(data)
+    unpack_fields = _FIELDS.unpack_from
+    for next_offset, (_, offset, log_time, data) in enumerate(rows, first_offset):
+        shape, address, body_bytes, time, key_bytes, priority = unpack_fields(data)
+        if shape != known_shape:
+            if shape not in _UNCOMPRESSED_LAYOUTS:
+                break
+            flags, body_start, _, known_shape = _UNCOMPRESSED_LAYOUTS[shape]
+            has_dedup_hash = bool(flags & DEDUP)
+            run_address = run_address if bodies else address
         size = len(data)
         room -= size
-        if offset != first_offset + position or address != first_address or size > _SINGLE_BYTES_MAX or room < 0:
+        if offset != next_offset or address != run_address or size > _SINGLE_BYTES_MAX or room < 0:
             break
-        if shape != known_shape:
-            if shape not in _LAYOUTS:
-                break
-            body_start, has_dedup_hash = _LAYOUTS[shape]
-            known_shape = shape
         if has_dedup_hash:
             digest = bytes(data[body_start - len(NO_DEDUP) : body_start])
-            if digest == NO_DEDUP or data[_DELAY_AND_TTL] != _NO_TIMERS:
+            has_timers = bool(flags & (DUE | EXPIRE)) or data[_DELAY_AND_TTL] != _NO_TIMERS
+            if digest == NO_DEDUP or (dedup_hashes and has_timers != run_has_timers):
                 break  # Rule 4. A split batch leaves empty hashes, which a reader takes for dedup ids too.
-            dedup_hashes[position] = digest
+            dedup_hashes[offset] = digest
+            run_has_timers = has_timers
         body_stop = body_start + body_bytes
-        key_stop = body_stop + key_bytes
-        if key_bytes:
-            keys[position] = data[body_stop:key_stop]
-        if key_stop < size:
-            headers[position] = data[key_stop:]
+        if body_stop < size:
+            key_stop = body_stop + key_bytes
+            if key_bytes:
+                keys[offset] = data[body_stop:key_stop]
+            if key_stop < size:
+                headers[offset] = data[key_stop:]
         if priority:
-            priorities[position] = priority
+            priorities[offset] = priority
         bodies.append(data[body_start:body_stop])
         times.append(time or log_time)  # A time of 0 means that the producer gave none.
         log_times.append(log_time)
     if len(bodies) < 2:
         return None
-    header = read_header(first)
-    count = len(bodies)
+    offsets = range(first_offset, first_offset + len(bodies))
+    partition, queue = divmod(run_address, 1 << 32)
     merged = encode(
         bodies,
-        queue=header.queue,
-        partition=header.partition,
-        keys=_filled(keys, count, b"") if keys else None,
-        headers=EncodedHeaders(_filled(headers, count, b"")) if headers else None,
+        queue=QueueId(queue),
+        partition=Partition(partition),
+        keys=_filled(keys, offsets, b"") if keys else None,
+        headers=EncodedHeaders(_filled(headers, offsets, b"")) if headers else None,
         times=times,
-        priorities=_filled(priorities, count, 0) if priorities else None,
-        dedup_hashes=_filled(dedup_hashes, count, NO_DEDUP) if dedup_hashes else None,
+        delay_us=int(run_has_timers),
+        priorities=_filled(priorities, offsets, 0) if priorities else None,
+        dedup_hashes=_filled(dedup_hashes, offsets, NO_DEDUP) if dedup_hashes else None,
     )
     return MergedRun(merged, log_times)
 
 
-def _filled(by_position: dict[int, Any], count: int, missing: object) -> list[Any]:
-    if len(by_position) == count:
-        return list(by_position.values())
-    return list(map(by_position.get, range(count), repeat(missing)))
+def _filled(by_offset: dict[int, Any], offsets: range, missing: object) -> list[Any]:
+    if len(by_offset) == len(offsets):
+        return list(by_offset.values())
+    return list(map(by_offset.get, offsets, repeat(missing)))
+
+
+def unpacked_singles(rows: Iterable[Row]) -> Iterator[Row]:
+    """Verify and decompress received singles for `merge_run`, one at a time.
+
+    It raises nothing, but ends before any batch that is not a small and intact single. `Batch` then reads
+    that one, or says what is wrong with it.
+    """
+    decompressors: dict[int, Decompressor] = {}
+    for partition, offset, log_time, received in rows:
+        if not HEADER_BYTES <= len(received) <= _SINGLE_BYTES_MAX:
+            return
+        data = bytes(received)
+        layout = _LAYOUTS.get(data[:_SHAPE_BYTES])
+        codec, body_bytes, key_bytes, stated_checksum = _CHECKED_FIELDS.unpack_from(data)
+        if layout is None or checksum(data[:CHECKED_BYTES], data[HEADER_BYTES:]) != stated_checksum:
+            return
+        _, body_start, header_length, uncompressed_shape = layout
+        blobs_bytes = body_bytes + key_bytes + int.from_bytes(data[header_length], "little")
+        size = body_start + blobs_bytes
+        if codec != NOT_COMPRESSED and len(data) < size <= _SINGLE_BYTES_MAX:
+            try:
+                if codec not in decompressors:
+                    decompressors[codec] = Decompressor(codec)
+                blobs = decompressors[codec].decompress(data[body_start:], blobs_bytes)
+            except RaftqError:
+                return
+            data = b"".join((uncompressed_shape, data[_SHAPE_BYTES:body_start], blobs))
+        if len(data) != size:
+            return
+        yield partition, offset, log_time, data
 
 
 def unmerged_payload_bytes(data: Buffer, header: Header) -> int:

@@ -15,13 +15,14 @@ of its `length` is set. The decoding rules of `requests.py` apply.
 """
 
 from array import array
+from collections import deque
 from collections.abc import Iterable, Sequence
 from io import BytesIO
 from itertools import chain, pairwise, repeat, starmap
 from struct import Struct
 from typing import Final, NamedTuple, cast
 
-from raftq.base.batch import merge_run
+from raftq.base.batch import CODEC_AT, RUN_SINGLES_MAX, may_merge, merge_run, unpacked_singles
 from raftq.base.ids import Micros, Offset, Partition, QueueId
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.errors import ProtocolError
@@ -67,7 +68,7 @@ BatchFields = tuple[Partition, Offset, Micros, Buffer]
 
 
 class MergedBatch(StoredBatch):
-    """Batches of one message each, which a leader has merged into one (`batch/merging.py`)."""
+    """Batches of one message each, merged into one (`batch/merging.py`)."""
 
     log_times: array[int]
     """The log time of each message. `log_time` is the first."""
@@ -90,19 +91,39 @@ def named_batches(rows: Iterable[BatchFields]) -> tuple[StoredBatch, ...]:
 
 
 def merged_batches(rows: Sequence[BatchFields]) -> tuple[StoredBatch, ...]:
-    """As `named_batches`, with a `MergedBatch` in place of each run of singles. The rows must be verified."""
+    """As `named_batches`, with a `MergedBatch` in place of each run of singles. The rows must be verified.
+
+    From the first compressed batch on, it leaves that to the client. Singles that compression did not shrink
+    lie among those that it did, and merging only the former would cut the client's runs short.
+    """
     batches: list[StoredBatch] = []
     at = 0
-    while at < len(rows):
-        run = merge_run(rows, at)
+    while at + 1 < len(rows):
+        partition, base_offset, _, data = rows[at]
+        if data[CODEC_AT]:
+            break
+        run = None
+        if may_merge(rows[at], rows[at + 1]):
+            run = merge_run(rows[at : at + RUN_SINGLES_MAX], base_offset)
         if run is None:
             batches.append(tuple.__new__(StoredBatch, rows[at]))
             at += 1
         else:
-            partition, base_offset, _, _ = rows[at]
             batches.append(_merged_batch(partition, base_offset, array("q", run.log_times), run.data))
             at += len(run.log_times)
-    return tuple(batches)
+    return (*batches, *named_batches(rows[at:]))
+
+
+def merge_first_run(received: deque[BatchFields]) -> None:
+    """Put a `MergedBatch` in place of the run of singles that a client's next batches begin with, if any."""
+    if len(received) < 2 or not may_merge(received[0], received[1]):
+        return
+    partition, base_offset, _, _ = received[0]
+    run = merge_run(unpacked_singles(received), base_offset)
+    if run is not None:
+        for _ in run.log_times:
+            received.popleft()
+        received.appendleft(_merged_batch(partition, base_offset, array("q", run.log_times), run.data))
 
 
 class ReadRequest(NamedTuple):

@@ -6,7 +6,7 @@
 
 A gap is a range of offsets that are no longer retained. Skipped offsets (`absent.py`) were left out
 in a failover to a standby, and removed ones by retention by key (`keep_last`) or `delete_key`. Neither are a gap.
-A leader may merge consecutive batches of one message each. Unlike a stored batch, the result can cross the reader's
+Consecutive batches of one message each are merged. Unlike a stored batch, the result can cross the reader's
 `end` and the edge of skipped offsets. A message is folded if its partition no longer records whether it was a
 duplicate (`duplicate_records.py`).
 A stretch is the content of one response, and a pass is one read up to a fixed end.
@@ -37,7 +37,7 @@ from raftq.base.batch import DEDUP, FLAGS_AT, HEADER_BYTES, NO_DEDUP, Batch, rea
 from raftq.base.ids import Offset, Partition, SessionId
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.limits import KIB
-from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, MergedBatch
+from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, MergedBatch, merge_first_run
 from raftq.client.encryption import Open, open_message
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, BatchSource, Settler, Target, messages_of, send_times, verify_received
@@ -385,6 +385,7 @@ class PartitionReader(Generic[AnyMessage]):
     def _take(self, batches: deque[BatchFields]) -> None:
         """Unpack the first batch into `ready`, and drop it unless it has messages for later."""
         unpacking = self._unpacking
+        merge_first_run(batches)
         stored = batches[0]
         _, base_offset, _, data = stored
         data = bytes(data)
