@@ -139,37 +139,57 @@ class RaftqAppender(RaftqPublisher):
 
 
 class RaftqConsumer(RaftqLink):
-    """Receives and acknowledges batches. The next receive overlaps with the last acknowledgement."""
+    """Receives and acknowledges batches. The next receive overlaps with the last acknowledgement.
+
+    While there is a backlog, a second receive is in flight, so that the leader and the client work at once.
+    The two share one limit on unacknowledged messages, as those of a `Consumer` share its prefetch.
+    """
 
     def __init__(self, client: AsyncClient, queue: str, subscription: str = "default") -> None:
         super().__init__(client, queue)
         self._subscription = subscription
         self._unsettled: deque[Message] = deque()
+        self._requested = 0
+        """The messages that the receives in flight ask for."""
         self._has_capacity = asyncio.Event()
-        self._receiving: asyncio.Task[None] | None = None
+        self._has_backlog = asyncio.Event()
+        self._receiving: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
-        self._receiving = self._spawn(self._receive())
+        self._receiving = [self._spawn(self._receive_always()), self._spawn(self._receive_backlog())]
+
+    async def _receive_always(self) -> None:
+        while True:
+            await self._receive()
+
+    async def _receive_backlog(self) -> None:
+        while await self._has_backlog.wait():
+            await self._receive()
 
     async def _receive(self) -> None:
-        while True:
-            if capacity := RECEIVE_MESSAGES - len(self._unsettled):
-                found = await self._client.receive(
-                    self._queue, subscription=self._subscription, max_messages=capacity, wait=_RECEIVE_SECONDS
-                )
-                self._unsettled += found
-                if found:
-                    self.received([message.body for message in found])
-            else:
-                self._has_capacity.clear()
-                await self._has_capacity.wait()
+        while not (capacity := RECEIVE_MESSAGES - len(self._unsettled) - self._requested):
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
+        wanted = min(capacity, RECEIVE_MESSAGES // 2)
+        self._requested += wanted
+        found = await self._client.receive(
+            self._queue, subscription=self._subscription, max_messages=wanted, wait=_RECEIVE_SECONDS
+        )
+        self._requested -= wanted
+        self._unsettled += found
+        if len(found) == wanted:
+            self._has_backlog.set()
+        else:
+            self._has_backlog.clear()
+        if found:
+            self.received([message.body for message in found])
 
     def settle(self, count: int) -> None:
         self._spawn(self._client.ack([self._unsettled.popleft() for _ in range(count)]))
         self._has_capacity.set()
 
     async def settled(self) -> None:
-        await asyncio.gather(*(task for task in self._tasks if task is not self._receiving))
+        await asyncio.gather(*self._tasks.difference(self._receiving))
 
 
 class RaftqReader(RaftqLink):
