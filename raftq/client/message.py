@@ -26,7 +26,7 @@ import msgspec
 from raftq.base.batch import Batch, Header, HeaderValue, decode_headers, verify
 from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
 from raftq.base.text.parsing import Duration
-from raftq.base.wire.reading import BatchFields, log_times_of, merge_first_run
+from raftq.base.wire.reading import BatchFields, StoredBatch, log_times_of, merge_first_run
 from raftq.base.wire.requests import ISOLATE, Delivered, SettleItem
 from raftq.client import tracing
 from raftq.client.hybrid_clock import HybridClock
@@ -537,7 +537,7 @@ def delivered_messages(
     return found
 
 
-def _open(batches: Sequence[BatchFields], queue: QueueId, times: HybridClock) -> dict[Partition, list[_Opened]]:
+def _open(batches: Sequence[StoredBatch], queue: QueueId, times: HybridClock) -> dict[Partition, list[_Opened]]:
     """Verify batches, which may come in any order, and sort them by partition and offset."""
     opened: dict[Partition, list[_Opened]] = {}
     contents: Batch | str

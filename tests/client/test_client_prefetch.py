@@ -59,8 +59,9 @@ def test_a_consumer_of_singles_sends_its_next_receive_before_it_handles_the_last
     def as_merged_singles(self, group, result):
         reply = stored(self, group, result)
         single = batch.encode([b"x"], queue=batch.read_header(reply.batches[0].data).queue, partition=0)
-        rows = [(0, offset, 1, single) for item in reply.items() for offset in range(item.start, item.stop)]
-        return reply._replace(batches=reading.merged_batches(rows))
+        offsets = [offset for item in reply.items() for offset in range(item.start, item.stop)]
+        rows = [reading.StoredBatch(0, offset, 1, single) for offset in offsets]
+        return reply._replace(batches=reading.merged_batches(0, rows))
 
     def recording(self, vectors):
         written = memoryview(b"".join(self._corked + vectors))

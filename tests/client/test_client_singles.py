@@ -6,7 +6,7 @@ import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
-from itertools import pairwise
+from itertools import groupby, pairwise
 from types import SimpleNamespace
 
 import pytest
@@ -69,6 +69,11 @@ def random_log(chance, number=0):
 def singles(count, *, body=b"body", **options):
     data = batch.encode([body], queue=7, partition=0, **options)
     return [reading.StoredBatch(0, offset, NOW, data) for offset in range(count)]
+
+
+def merged_batches(rows):
+    by_partition = groupby(rows, lambda row: row.partition)
+    return tuple(each for number, found in by_partition for each in reading.merged_batches(number, list(found)))
 
 
 def delivery_of(batches, count):
@@ -175,7 +180,7 @@ def client_without_merging():
         yield
 
 
-@pytest.mark.parametrize("send", [reading.merged_batches, reading.named_batches])
+@pytest.mark.parametrize("send", [merged_batches, reading.named_batches])
 @pytest.mark.parametrize("decode", [received, replayed])
 def test_merged_and_unmerged_give_equal_messages(decode, send, monkeypatch):
     saved_batches = messages = 0
@@ -215,7 +220,7 @@ def batch_counts(messages):
     ],
 )
 def test_which_singles_the_leader_and_the_client_merge(options, sent, opened):
-    merged = reading.merged_batches(singles(10, **options))
+    merged = merged_batches(singles(10, **options))
     assert [batch.verify(each.data).count for each in merged] == sent
     assert batch_counts(receive(delivery_of(merged, 10), new_clock(), {})) == opened
 
@@ -223,7 +228,7 @@ def test_which_singles_the_leader_and_the_client_merge(options, sent, opened):
 def test_singles_that_compression_did_not_shrink_do_not_cut_the_clients_run():
     compressed = singles(12, body=bytes(500), compression="lz4")
     rows = [plain if plain.base_offset % 4 else other for plain, other in zip(singles(12), compressed, strict=True)]
-    assert batch_counts(receive(delivery_of(reading.merged_batches(rows), 12), new_clock(), {})) == [12]
+    assert batch_counts(receive(delivery_of(merged_batches(rows), 12), new_clock(), {})) == [12]
 
 
 @pytest.mark.parametrize("compression", batch.CODECS)
@@ -256,11 +261,11 @@ def test_merging_does_not_hide_a_batch_of_another_queue(strays, compression):
     for at in strays:
         rows[at] = rows[at]._replace(data=batch.with_queue(rows[at].data, 8))
     with pytest.raises(ProtocolError, match="another queue"):
-        receive(delivery_of(reading.merged_batches(rows), 6), new_clock(), {})
+        receive(delivery_of(merged_batches(rows), 6), new_clock(), {})
 
 
 def test_a_merged_batch_needs_a_log_time_for_each_message():
-    (merged,) = reading.merged_batches(singles(3))
+    (merged,) = merged_batches(singles(3))
     merged.log_times.pop()
     with pytest.raises(ProtocolError, match="2 log times for 3 messages"):
         receive(delivery_of((merged,), 3), new_clock(), {})
@@ -268,7 +273,7 @@ def test_a_merged_batch_needs_a_log_time_for_each_message():
 
 @pytest.mark.parametrize("claimed", [0, 1_000])
 def test_log_times_that_do_not_fit_their_row_are_refused(claimed):
-    head, *rest = reading.encode_batches((0, 3, reading.merged_batches(singles(3)), None, ()))
+    head, *rest = reading.encode_batches((0, 3, merged_batches(singles(3)), None, ()))
     body = head + claimed.to_bytes(4, "little") + b"".join(rest)[4:]
     with pytest.raises(ProtocolError, match=f"claims {claimed} log times"):
         reading.decode_batches(memoryview(body))
@@ -283,11 +288,11 @@ def test_merging_does_not_change_a_users_usage():
         delivered = requests.encode_delivered(delivery_of(batches, 20))
         return metering.received(FrameKind.BATCHES, read), metering.received(FrameKind.DELIVERED, delivered)
 
-    assert usage(reading.merged_batches(rows)) == usage(rows)
+    assert usage(merged_batches(rows)) == usage(rows)
 
 
 def test_a_held_message_keeps_little_of_its_response():
-    reply = delivery_of(reading.merged_batches(singles(2_000, body=bytes(1_000))), 2_000)
+    reply = delivery_of(merged_batches(singles(2_000, body=bytes(1_000))), 2_000)
     tracemalloc.start()
     try:
         found = receive(reply, new_clock(), {})

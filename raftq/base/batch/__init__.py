@@ -71,7 +71,14 @@ from raftq.base.batch.headers import (
     significant_bits,
 )
 from raftq.base.batch.measuring import BatchRemainder, largest_single
-from raftq.base.batch.merging import RUN_SINGLES_MAX, may_merge, merge_run, unmerged_payload_bytes, unpacked_singles
+from raftq.base.batch.merging import (
+    RUN_SINGLES_MAX,
+    LoggedBatch,
+    may_merge,
+    merge_run,
+    unmerged_payload_bytes,
+    unpacked_singles,
+)
 from raftq.base.batch.splitting import encode_single, singles_size
 from raftq.base.ids import Offset, Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_BATCH_MESSAGES
@@ -109,6 +116,7 @@ __all__ = [
     "Header",
     "HeaderValue",
     "Headers",
+    "LoggedBatch",
     "Stamp",
     "absolute_time",
     "blobs_start",

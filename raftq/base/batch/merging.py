@@ -19,7 +19,9 @@ Rules:
 from collections.abc import Iterable, Iterator
 from itertools import repeat
 from struct import Struct, pack
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
+
+import msgspec
 
 from raftq.base.batch.builder import encode
 from raftq.base.batch.codecs import CODECS, NOT_COMPRESSED, Decompressor
@@ -42,12 +44,9 @@ from raftq.base.batch.format import (
     header_struct,
 )
 from raftq.base.batch.headers import EncodedHeaders
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import Micros, Offset, Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION, KIB
 from raftq.errors import RaftqError
-
-Row = tuple[int, int, int, Buffer]
-"""A stored batch: its partition, base offset, log time and bytes."""
 
 _SINGLE_BYTES_MAX: Final = 16 * KIB
 _RUN_BYTES_MAX: Final = 64 * KIB
@@ -68,6 +67,25 @@ _FIELDS: Final = Struct(
 _CHECKED_FIELDS: Final = header_struct("codec", "body_bytes", "key_bytes", "checksum")
 _DELAY_AND_TTL: Final = slice(64, 80)
 _NO_TIMERS: Final = bytes(16)
+
+
+class LoggedBatch(Protocol):
+    """A batch with its place in a partition, as a log returns it or as a response has it."""
+
+    @property
+    def base_offset(self) -> Offset: ...
+
+    @property
+    def log_time(self) -> Micros: ...
+
+    @property
+    def data(self) -> Buffer: ...
+
+
+class _UnpackedSingle(msgspec.Struct, frozen=True, gc=False):
+    base_offset: Offset
+    log_time: Micros
+    data: bytes
 
 
 class _Layout(NamedTuple):
@@ -100,30 +118,31 @@ class MergedRun(NamedTuple):
     """A merged batch, and the log time of each of its messages."""
 
     data: bytes
-    log_times: list[int]
+    log_times: list[Micros]
 
 
-def may_merge(first: Row, second: Row) -> bool:
+def may_merge(first: LoggedBatch, second: LoggedBatch) -> bool:
     """Whether these may begin a run. It is cheap enough to ask for every batch."""
-    _, offset, _, data = first
-    _, next_offset, _, next_data = second
-    if next_offset != offset + 1 or max(len(data), len(next_data)) > _SINGLE_BYTES_MAX:
+    if second.base_offset != first.base_offset + 1 or max(len(first.data), len(second.data)) > _SINGLE_BYTES_MAX:
         return False
-    return bytes(next_data[:_SHAPE_BYTES]) in _LAYOUTS
+    return bytes(second.data[:_SHAPE_BYTES]) in _LAYOUTS
 
 
-def merge_run(rows: Iterable[Row], first_offset: int) -> MergedRun | None:
-    """Merge the run of verified, uncompressed singles that `rows` begins with. Return None unless it has two.
+def merge_run(batches: Iterable[LoggedBatch], first_offset: int) -> MergedRun | None:
+    """Merge the verified, uncompressed singles that these batches begin with. Return None unless there are two.
 
     The loop runs for every message that is read, so it calls no Python function.
     """
-    bodies, times, log_times = [], [], []
-    keys, headers, priorities, dedup_hashes = {}, {}, {}, {}  # By offset, since most messages have none.
+    bodies: list[Buffer] = []
+    times, log_times = [], []
+    keys, headers, priorities = {}, {}, {}  # By offset, since most messages have none.
+    dedup_hashes: dict[int, bytes] = {}
     known_shape, run_address = b"", -1
     run_has_timers = False
     room = _RUN_BYTES_MAX
     unpack_fields = _FIELDS.unpack_from
-    for next_offset, (_, offset, log_time, data) in enumerate(rows, first_offset):
+    for offset, stored in enumerate(batches, first_offset):
+        data = stored.data
         shape, address, body_bytes, time, key_bytes, priority = unpack_fields(data)
         if shape != known_shape:
             if shape not in _UNCOMPRESSED_LAYOUTS:
@@ -133,7 +152,7 @@ def merge_run(rows: Iterable[Row], first_offset: int) -> MergedRun | None:
             run_address = run_address if bodies else address
         size = len(data)
         room -= size
-        if offset != next_offset or address != run_address or size > _SINGLE_BYTES_MAX or room < 0:
+        if stored.base_offset != offset or address != run_address or size > _SINGLE_BYTES_MAX or room < 0:
             break
         if has_dedup_hash:
             digest = bytes(data[body_start - len(NO_DEDUP) : body_start])
@@ -152,8 +171,8 @@ def merge_run(rows: Iterable[Row], first_offset: int) -> MergedRun | None:
         if priority:
             priorities[offset] = priority
         bodies.append(data[body_start:body_stop])
-        times.append(time or log_time)  # A time of 0 means that the producer gave none.
-        log_times.append(log_time)
+        times.append(time or stored.log_time)  # A time of 0 means that the producer gave none.
+        log_times.append(stored.log_time)
     if len(bodies) < 2:
         return None
     offsets = range(first_offset, first_offset + len(bodies))
@@ -178,17 +197,17 @@ def _filled(by_offset: dict[int, Any], offsets: range, missing: object) -> list[
     return list(map(by_offset.get, offsets, repeat(missing)))
 
 
-def unpacked_singles(rows: Iterable[Row]) -> Iterator[Row]:
+def unpacked_singles(batches: Iterable[LoggedBatch]) -> Iterator[LoggedBatch]:
     """Verify and decompress received singles for `merge_run`, one at a time.
 
     It raises nothing, but ends before any batch that is not a small and intact single. `Batch` then reads
     that one, or says what is wrong with it.
     """
     decompressors: dict[int, Decompressor] = {}
-    for partition, offset, log_time, received in rows:
-        if not HEADER_BYTES <= len(received) <= _SINGLE_BYTES_MAX:
+    for stored in batches:
+        if not HEADER_BYTES <= len(stored.data) <= _SINGLE_BYTES_MAX:
             return
-        data = bytes(received)
+        data = bytes(stored.data)
         layout = _LAYOUTS.get(data[:_SHAPE_BYTES])
         codec, body_bytes, key_bytes, stated_checksum = _CHECKED_FIELDS.unpack_from(data)
         if layout is None or checksum(data[:CHECKED_BYTES], data[HEADER_BYTES:]) != stated_checksum:
@@ -206,7 +225,7 @@ def unpacked_singles(rows: Iterable[Row]) -> Iterator[Row]:
             data = b"".join((uncompressed_shape, data[_SHAPE_BYTES:body_start], blobs))
         if len(data) != size:
             return
-        yield partition, offset, log_time, data
+        yield _UnpackedSingle(stored.base_offset, stored.log_time, data)
 
 
 def unmerged_payload_bytes(data: Buffer, header: Header) -> int:

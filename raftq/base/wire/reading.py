@@ -22,7 +22,7 @@ from itertools import chain, pairwise, repeat, starmap
 from struct import Struct
 from typing import Final, NamedTuple, cast
 
-from raftq.base.batch import CODEC_AT, RUN_SINGLES_MAX, may_merge, merge_run, unpacked_singles
+from raftq.base.batch import CODEC_AT, RUN_SINGLES_MAX, LoggedBatch, may_merge, merge_run, unpacked_singles
 from raftq.base.ids import Micros, Offset, Partition, QueueId
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.errors import ProtocolError
@@ -90,40 +90,44 @@ def named_batches(rows: Iterable[BatchFields]) -> tuple[StoredBatch, ...]:
     return tuple(map(tuple.__new__, repeat(StoredBatch), rows))
 
 
-def merged_batches(rows: Sequence[BatchFields]) -> tuple[StoredBatch, ...]:
-    """As `named_batches`, with a `MergedBatch` in place of each run of singles. The rows must be verified.
+def batch_fields(partition: Partition, found: Iterable[LoggedBatch]) -> list[BatchFields]:
+    """A partition's batches as the rows of a response."""
+    return [(partition, each.base_offset, each.log_time, each.data) for each in found]
+
+
+def merged_batches(partition: Partition, found: Sequence[LoggedBatch]) -> list[StoredBatch]:
+    """A partition's verified batches for a response, with a `MergedBatch` in place of each run of singles.
 
     From the first compressed batch on, it leaves that to the client. Singles that compression did not shrink
     lie among those that it did, and merging only the former would cut the client's runs short.
     """
     batches: list[StoredBatch] = []
     at = 0
-    while at + 1 < len(rows):
-        partition, base_offset, _, data = rows[at]
-        if data[CODEC_AT]:
-            break
+    while at + 1 < len(found) and not found[at].data[CODEC_AT]:
+        first = found[at]
         run = None
-        if may_merge(rows[at], rows[at + 1]):
-            run = merge_run(rows[at : at + RUN_SINGLES_MAX], base_offset)
+        if may_merge(first, found[at + 1]):
+            run = merge_run(found[at : at + RUN_SINGLES_MAX], first.base_offset)
         if run is None:
-            batches.append(tuple.__new__(StoredBatch, rows[at]))
+            batches.append(StoredBatch(partition, first.base_offset, first.log_time, first.data))
             at += 1
         else:
-            batches.append(_merged_batch(partition, base_offset, array("q", run.log_times), run.data))
+            batches.append(_merged_batch(partition, first.base_offset, array("q", run.log_times), run.data))
             at += len(run.log_times)
-    return (*batches, *named_batches(rows[at:]))
+    batches += named_batches(batch_fields(partition, found[at:]))
+    return batches
 
 
-def merge_first_run(received: deque[BatchFields]) -> None:
+def merge_first_run(received: deque[StoredBatch]) -> None:
     """Put a `MergedBatch` in place of the run of singles that a client's next batches begin with, if any."""
     if len(received) < 2 or not may_merge(received[0], received[1]):
         return
-    partition, base_offset, _, _ = received[0]
-    run = merge_run(unpacked_singles(received), base_offset)
+    first = received[0]
+    run = merge_run(unpacked_singles(received), first.base_offset)
     if run is not None:
         for _ in run.log_times:
             received.popleft()
-        received.appendleft(_merged_batch(partition, base_offset, array("q", run.log_times), run.data))
+        received.appendleft(_merged_batch(first.partition, first.base_offset, array("q", run.log_times), run.data))
 
 
 class ReadRequest(NamedTuple):

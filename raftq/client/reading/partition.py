@@ -37,7 +37,7 @@ from raftq.base.batch import DEDUP, FLAGS_AT, HEADER_BYTES, NO_DEDUP, Batch, rea
 from raftq.base.ids import Offset, Partition, SessionId
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.limits import KIB
-from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, MergedBatch, merge_first_run
+from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, MergedBatch, StoredBatch, merge_first_run
 from raftq.client.encryption import Open, open_message
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, BatchSource, Settler, Target, messages_of, send_times, verify_received
@@ -145,7 +145,7 @@ class PartitionReader(Generic[AnyMessage]):
         self._is_complete = beginning.is_complete
         self._retained_from = 0
         """Any offsets from `_next` up to this one are a gap."""
-        self._batches: deque[BatchFields] = deque()
+        self._batches: deque[StoredBatch] = deque()
         """The batches that are fetched and not yet used up."""
 
     @property
@@ -363,7 +363,7 @@ class PartitionReader(Generic[AnyMessage]):
             )
         return OffsetOutOfRange(text)
 
-    def _take_small(self, batches: deque[BatchFields]) -> None:
+    def _take_small(self, batches: deque[StoredBatch]) -> None:
         """Unpack the next small batches too, while only removed offsets lie between them.
 
         Otherwise a blocking reader would wait for the event loop's thread once for each message.
@@ -382,7 +382,7 @@ class PartitionReader(Generic[AnyMessage]):
                 self._next = offset
             self._take(batches)
 
-    def _take(self, batches: deque[BatchFields]) -> None:
+    def _take(self, batches: deque[StoredBatch]) -> None:
         """Unpack the first batch into `ready`, and drop it unless it has messages for later."""
         unpacking = self._unpacking
         merge_first_run(batches)

@@ -14,7 +14,7 @@ from itertools import chain, pairwise
 from typing import Final, NamedTuple, cast
 
 from raftq.base import batch
-from raftq.base.batch import Buffer
+from raftq.base.batch import Buffer, LoggedBatch
 from raftq.base.ids import Micros, Offset, Partition
 from raftq.base.limits import MAX_RECEIVE_BYTES
 from raftq.base.wire import reading, requests
@@ -51,6 +51,7 @@ _OPEN_BATCHES_MAX: Final = 32
 _OPEN_BYTES_MAX: Final = 512 * 1024
 
 _Open = tuple[StoredBatch, batch.Batch]
+_ByPartition = dict[Partition, list[LoggedBatch]]
 
 
 class OpenBatches:
@@ -128,11 +129,14 @@ def stored(
     return _delivered(deliveries, _excerpts(group, deliveries) if batches is None else batches, merges=merges)
 
 
-def _delivered(
-    deliveries: tuple[Delivery, ...], rows: Sequence[reading.BatchFields], *, merges: bool
-) -> requests.Delivered:
-    batches = reading.merged_batches(rows) if merges else reading.named_batches(rows)
-    return requests.Delivered(_as_sent(deliveries), batches)
+def _delivered(deliveries: tuple[Delivery, ...], batches: _ByPartition, *, merges: bool) -> requests.Delivered:
+    sent: list[reading.StoredBatch] = []
+    for partition, found in batches.items():
+        if merges:
+            sent += reading.merged_batches(partition, found)
+        else:
+            sent += reading.named_batches(reading.batch_fields(partition, found))
+    return requests.Delivered(_as_sent(deliveries), tuple(sent))
 
 
 def only_delivered(
@@ -146,7 +150,7 @@ def only_delivered(
     """
     if deliveries and queue is None:
         raise Busy("this node does not know the queue's name yet; retry", outcome="unknown")
-    rows: list[reading.BatchFields] = []
+    batches: _ByPartition = {}
     size = unpacked_size = 0
     for delivery in deliveries:
         partition = machine_of(group).partition_state(delivery.queue, delivery.partition)
@@ -156,10 +160,11 @@ def only_delivered(
             data = cut_own(whole, start, stop, queue=queue or "", is_other=is_other)
             size += len(data)
             unpacked_size += unpacked
-            if rows and (size > _WHOLE_BYTES_MAX or (unpacked and unpacked_size > _UNPACKED_BYTES_MAX)):
-                return _delivered(deliveries, rows, merges=merges)
-            rows.append((delivery.partition, Offset(found.base_offset + start), found.log_time, data))
-    return _delivered(deliveries, rows, merges=merges)
+            if batches and (size > _WHOLE_BYTES_MAX or (unpacked and unpacked_size > _UNPACKED_BYTES_MAX)):
+                return _delivered(deliveries, batches, merges=merges)
+            row = reading.StoredBatch(delivery.partition, Offset(found.base_offset + start), found.log_time, data)
+            batches.setdefault(delivery.partition, []).append(row)
+    return _delivered(deliveries, batches, merges=merges)
 
 
 def _is_other(subscriptions: Container[str], own: str, name: str) -> bool:
@@ -203,17 +208,17 @@ def _by_partition(deliveries: tuple[Delivery, ...]) -> list[tuple[Delivery, list
 
 def _matching_batches(
     group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, room: int
-) -> list[reading.BatchFields] | None:
+) -> _ByPartition | None:
     """The batches for a filtered subscription; None if they do not fit in `room`.
 
     They end early once enough is unpacked, and the client then requeues the other messages. That keeps the
     lowest offsets, so it returns None instead if others come first, as those of a higher priority do.
     """
-    batches: list[reading.BatchFields] = []
+    batches: _ByPartition = {}
     size = unpacked_size = 0
     for delivery, ranges in _by_partition(deliveries):
         for found, whole, wanted in _batches_of(group, delivery, ranges, recent):
-            rows = _whole_batches(delivery.partition, [found])
+            rows: list[LoggedBatch] = [found]
             if (excerpts := plan_excerpts(found.data, wanted)) is not None:
                 if whole is None and found.data[batch.CODEC_AT]:
                     unpacked_size += batch.unpacked_bytes(found.data)
@@ -226,7 +231,7 @@ def _matching_batches(
             size += _unpacked_bytes(rows)
             if size > room:
                 return None
-            batches += rows
+            batches.setdefault(delivery.partition, []).extend(rows)
     return batches
 
 
@@ -254,9 +259,9 @@ def _batches_of(
 
 def _excerpt_row(
     partition: Partition, found: StoredBatch, whole: batch.Batch, ranges: list[Positions]
-) -> reading.BatchFields:
+) -> reading.StoredBatch:
     first = Offset(found.base_offset + ranges[0][0])
-    return partition, first, found.log_time, whole.excerpt(ranges)
+    return reading.StoredBatch(partition, first, found.log_time, whole.excerpt(ranges))
 
 
 def _opened(found: StoredBatch) -> batch.Batch:
@@ -266,9 +271,9 @@ def _opened(found: StoredBatch) -> batch.Batch:
 
 def _whole_or_cut_batches(
     group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, room: int
-) -> list[reading.BatchFields] | None:
+) -> _ByPartition | None:
     """The batches for a subscription without a filter; None if they do not fit in `room`."""
-    batches: list[reading.BatchFields] = []
+    batches: _ByPartition = {}
     size = 0
     for delivery, ranges in _by_partition(deliveries):
         at = read_until = 0
@@ -284,31 +289,26 @@ def _whole_or_cut_batches(
                 continue
             read_until = read[-1].base_offset + read[-1].count
             at = max(at, last := bisect_left(ranges, (read_until,)) - 1)
-            rows = _whole_batches(delivery.partition, read)
+            rows: list[LoggedBatch] = [*read]
             # Only the first and the last batch can have messages that are not delivered.
             for edge in (0, -1)[: len(read)]:
                 found = read[edge]
                 first, data = _excerpt(found, start, ranges[last][1], whole)
                 if data is not found.data:
-                    rows[edge] = (delivery.partition, first, found.log_time, data)
+                    rows[edge] = reading.StoredBatch(delivery.partition, first, found.log_time, data)
                     if known is None and len(read) == 1:
                         recent.keep(group, delivery, found, _opened(found))
             size += _unpacked_bytes(rows)
-            batches += rows
+            batches.setdefault(delivery.partition, []).extend(rows)
             if size > room:
                 return None
     return batches
 
 
-def _whole_batches(partition: Partition, found: list[StoredBatch]) -> list[reading.BatchFields]:
-    """The batches as the rows of a response."""
-    return [(partition, each.base_offset, each.log_time, each.data) for each in found]
-
-
-def _unpacked_bytes(rows: list[reading.BatchFields]) -> int:
+def _unpacked_bytes(rows: list[LoggedBatch]) -> int:
     """The rows' uncompressed size. Only a compressed batch costs a call."""
     unpacked, codec_at = batch.unpacked_bytes, batch.CODEC_AT
-    return sum([unpacked(data) if data[codec_at] else len(data) for _, _, _, data in rows])
+    return sum([unpacked(each.data) if each.data[codec_at] else len(each.data) for each in rows])
 
 
 def _excerpt(found: StoredBatch, start: int, stop: int, whole: batch.Batch | None) -> tuple[Offset, Buffer]:
@@ -322,9 +322,10 @@ def _excerpt(found: StoredBatch, start: int, stop: int, whole: batch.Batch | Non
     return found.base_offset, found.data
 
 
-def _excerpts(group: Group, deliveries: tuple[Delivery, ...]) -> tuple[reading.StoredBatch, ...]:
+def _excerpts(group: Group, deliveries: tuple[Delivery, ...]) -> _ByPartition:
     """Partial batches with only the delivered messages, as many as fit in a response."""
-    batches: dict[tuple[int, int], reading.StoredBatch] = {}
+    batches: _ByPartition = {}
+    included: set[tuple[Partition, Offset]] = set()
     size = 0
     for delivery in deliveries:
         read: list[tuple[StoredBatch, batch.Batch | None]] = []
@@ -334,13 +335,15 @@ def _excerpts(group: Group, deliveries: tuple[Delivery, ...]) -> tuple[reading.S
             for found, whole in read:
                 first, data = cut_out(found, start, stop, whole)
                 key = (delivery.partition, first)
-                if key in batches:
+                if key in included:
                     continue
+                included.add(key)
                 size += batch.unpacked_bytes(data)
                 if batches and size > _WHOLE_BYTES_MAX:
-                    return tuple(batches.values())
-                batches[key] = reading.StoredBatch(delivery.partition, first, found.log_time, data)
-    return tuple(batches.values())
+                    return batches
+                row = reading.StoredBatch(delivery.partition, first, found.log_time, data)
+                batches.setdefault(delivery.partition, []).append(row)
+    return batches
 
 
 def _reader(found: StoredBatch) -> batch.Batch | None:

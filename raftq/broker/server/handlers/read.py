@@ -197,8 +197,8 @@ class ReadHandler:
                 raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error
             if removed:
                 found, ranges = with_removed(found, removed, range(start, end), limit)
-        rows = [(read.partition, each.base_offset, each.log_time, each.data) for each in found]
-        batches = reading.merged_batches(rows) if read.merges else rows
+        as_sent = reading.merged_batches if read.merges else reading.batch_fields
+        batches = as_sent(read.partition, found)
         request.has_nothing_skipped = self._has_nothing_skipped(group, read.queue, read.partition)
         request.answer(FrameKind.BATCHES, *reading.encode_batches((first, end, batches, ranges, jumps)))
 
