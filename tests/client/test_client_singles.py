@@ -40,7 +40,7 @@ def random_batch(chance, number, compressions):
 
     headers = column(0.4, None, {"a": chance.randrange(999)}, {"b": b"\0", "é": "x" * 30})
     data = batch.encode(
-        [chance.randbytes(3) * chance.choice([chance.randrange(40)] * 30 + [700, 6_000]) for _ in range(count)],
+        [chance.randbytes(3) * chance.choice([chance.randrange(40)] * 30 + [700, 3_000]) for _ in range(count)],
         queue=7, partition=number, producer=chance.randrange(1, 4),
         keys=column(0.4, None, b"k", chance.randbytes(30)),
         headers=MALFORMED if count == 1 and chance.random() < 0.02 else headers,
@@ -211,12 +211,12 @@ def batch_counts(messages):
         ({"keys": [b"k"], "headers": [{"a": 1}], "dedup_hashes": [b"d" * 16], "priority": 3}, [10], [10]),
         ({"delay_us": 5, "expire": [NOW]}, [10], [10]),
         ({"dedup_hashes": [b"d" * 16], "ttl_us": 5}, [10], [10]),
-        ({"body": bytes(16_000)}, [4, 4, 2], [4, 4, 2]),
-        ({"body": bytes(17_000)}, [1] * 10, [1] * 10),
+        ({"body": bytes(8_000)}, [8, 2], [8, 2]),
+        ({"body": bytes(9_000)}, [1] * 10, [1] * 10),
         ({"body": bytes(500), "compression": "zstd"}, [1] * 10, [10]),
         ({"body": bytes(500), "compression": "lz4", "keys": [b"k"], "headers": [{"a": 1}]}, [1] * 10, [10]),
-        ({"body": bytes(16_000), "compression": "zstd"}, [1] * 10, [4, 4, 2]),
-        ({"body": bytes(17_000), "compression": "zstd"}, [1] * 10, [1] * 10),
+        ({"body": bytes(8_000), "compression": "zstd"}, [1] * 10, [8, 2]),
+        ({"body": bytes(9_000), "compression": "zstd"}, [1] * 10, [1] * 10),
     ],
 )
 def test_which_singles_the_leader_and_the_client_merge(options, sent, opened):

@@ -48,7 +48,7 @@ from raftq.base.ids import Micros, Offset, Partition, QueueId
 from raftq.base.limits import FORMAT_VERSION, KIB
 from raftq.errors import RaftqError
 
-_SINGLE_BYTES_MAX: Final = 16 * KIB
+_SINGLE_BYTES_MAX: Final = 8 * KIB
 _RUN_BYTES_MAX: Final = 64 * KIB
 """A run is short, because a client that holds one of its messages keeps the whole merged batch in memory."""
 RUN_SINGLES_MAX: Final = _RUN_BYTES_MAX // HEADER_BYTES
