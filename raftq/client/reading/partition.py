@@ -6,7 +6,7 @@
 
 A gap is a range of offsets that are no longer retained. Skipped offsets (`absent.py`) were left out
 in a failover to a standby, and removed ones by retention by key (`keep_last`) or `delete_key`. Neither are a gap.
-A leader may merge consecutive batches of one message each. Unlike a stored batch, the result can cross the reader's
+Consecutive batches of one message each are merged. Unlike a stored batch, the result can cross the reader's
 `end` and the edge of skipped offsets. A message is folded if its partition no longer records whether it was a
 duplicate (`duplicate_records.py`).
 A stretch is the content of one response, and a pass is one read up to a fixed end.
@@ -37,7 +37,7 @@ from raftq.base.batch import DEDUP, FLAGS_AT, HEADER_BYTES, NO_DEDUP, Batch, rea
 from raftq.base.ids import Offset, Partition, SessionId
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.limits import KIB
-from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, MergedBatch
+from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, MergedBatch, StoredBatch, merge_first_run
 from raftq.client.encryption import Open, open_message
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, BatchSource, Settler, Target, messages_of, send_times, verify_received
@@ -145,7 +145,7 @@ class PartitionReader(Generic[AnyMessage]):
         self._is_complete = beginning.is_complete
         self._retained_from = 0
         """Any offsets from `_next` up to this one are a gap."""
-        self._batches: deque[BatchFields] = deque()
+        self._batches: deque[StoredBatch] = deque()
         """The batches that are fetched and not yet used up."""
 
     @property
@@ -363,7 +363,7 @@ class PartitionReader(Generic[AnyMessage]):
             )
         return OffsetOutOfRange(text)
 
-    def _take_small(self, batches: deque[BatchFields]) -> None:
+    def _take_small(self, batches: deque[StoredBatch]) -> None:
         """Unpack the next small batches too, while only removed offsets lie between them.
 
         Otherwise a blocking reader would wait for the event loop's thread once for each message.
@@ -382,9 +382,10 @@ class PartitionReader(Generic[AnyMessage]):
                 self._next = offset
             self._take(batches)
 
-    def _take(self, batches: deque[BatchFields]) -> None:
+    def _take(self, batches: deque[StoredBatch]) -> None:
         """Unpack the first batch into `ready`, and drop it unless it has messages for later."""
         unpacking = self._unpacking
+        merge_first_run(batches)
         stored = batches[0]
         _, base_offset, _, data = stored
         data = bytes(data)
