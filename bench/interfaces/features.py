@@ -1,24 +1,33 @@
 """Lists the features to time. Each acts once on all messages of a new queue, through every interface that has it.
 
-A client's call returns the number of messages that it has affected, which the run checks.
+A client's call returns the number of messages that it has affected, which the run checks. So does a feature's `audit`.
 """
 
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import batched
+from operator import eq
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from bench.interfaces import tasks
 from raftq import Client
 from raftq.bench.brokers.sqs_client import SqsConnection
+from raftq.jobs import Batch
 
 if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 BASELINE: Final = "send"
 KEY: Final = "customer"
+ENCRYPTION_KEY: Final = bytes(range(32))
+ENCRYPTION_KEYS: Final = f"*={ENCRYPTION_KEY.hex()}"
+"""The key for any encrypted queue, as text."""
 _SQS_BATCH: Final = 10
+_REGIONS: Final = 10
+_ENCRYPTED: Final = {"encrypted": True}
 _RECEIVE_BATCH: Final = 1_000
 _LOG: Final = {"retain": "log"}
 _KEYED_LOG: Final = {"retain": "log", "index_keys": True}
@@ -38,12 +47,21 @@ class Trial:
         return len(self.bodies)
 
     @property
+    def output(self) -> str:
+        """The queue to which transactions forward the messages."""
+        return f"{self.queue}-output"
+
+    @property
     def keys(self) -> list[bytes]:
         return [b"key-%d" % number for number in range(self.count)]
 
     @property
     def positions(self) -> list[tuple[int, int]]:
         return [(0, offset) for offset in range(self.count)]
+
+    def add_jobs(self, batch: Batch) -> None:
+        for body in self.bodies:
+            batch.add(tasks.handle, body.decode())
 
     def drawn(self, start: int, stop: int) -> list[int]:
         """A random number for each message."""
@@ -56,10 +74,15 @@ Calls = Any
 
 @dataclass(frozen=True, kw_only=True)
 class Feature:
-    """`command` has the arguments of `raftq`, of which `send` gets the bodies as lines of its input."""
+    """`command` has the arguments of `raftq`, of which `send` gets the bodies as lines of its input.
+
+    Neither `setup` nor `audit` is timed. The latter asks the cluster how many messages the feature has acted on.
+    """
 
     options: Mapping[str, Any] = field(default_factory=dict)
     state: Literal["empty", "ready", "delayed", "dead", "consumed"] = "ready"
+    setup: Callable[[Client, Trial], None] | None = None
+    audit: Callable[[Client, Trial], int] | None = None
     client: Callable[[Calls, Trial], Awaitable[int]] | None = None
     command: str | None = None
     sqs: Callable[[SqsConnection, Trial], Awaitable[int]] | None = None
@@ -68,6 +91,8 @@ class Feature:
     def prepare(self, client: Client, trial: Trial) -> None:
         """Create the queue, and bring its messages into `state`."""
         client.create_queue(trial.queue, partitions=1, **self.options)
+        if self.setup:
+            self.setup(client, trial)
         if self.state == "empty":
             return
         key = KEY.encode() if self.options.get("index_keys") else None
@@ -117,6 +142,79 @@ async def _trim(client: Calls, trial: Trial) -> int:
     return int((await client.describe_queue(trial.queue)).partitions[0].first_offset)
 
 
+def _count_encrypted(client: Client, trial: Trial) -> int:
+    """Count the bodies that decrypt to their original size. On an encrypted queue, a plain one would raise."""
+    queue = client.describe_queue(trial.queue)
+    if not queue.options.get("encrypted"):
+        return 0
+    sizes: list[int] = []
+    while len(sizes) < queue.ready:
+        messages = client.receive(trial.queue, max_messages=_RECEIVE_BATCH, wait=10)
+        sizes += [len(message.body) for message in messages]
+    return sizes.count(len(trial.bodies[0]))
+
+
+async def _decrypt(client: Calls, trial: Trial) -> int:
+    bodies: list[bytes] = []
+    while len(bodies) < trial.count:
+        messages = await client.receive(trial.queue, max_messages=_RECEIVE_BATCH, wait=10)
+        bodies += [message.body for message in messages]
+        await client.ack(messages)
+    return sum(map(eq, bodies, trial.bodies))
+
+
+def _count_settled(client: Client, trial: Trial) -> int:
+    return client.describe_queue(trial.queue).settled
+
+
+def _subscribe_by_region(client: Client, trial: Trial) -> None:
+    """Give each region two subscriptions, of which each has two regions."""
+    for number in range(_REGIONS):
+        regions = [str(number), str((number + 1) % _REGIONS)]
+        client.subscribe(trial.queue, f"service-{number}", filter={"region": regions})
+    client.unsubscribe(trial.queue, "default")
+
+
+def _count_fanned_out(client: Client, trial: Trial) -> int:
+    subscriptions = client.describe_queue(trial.queue).subscriptions
+    return sum(each.ready for each in subscriptions.values()) // 2
+
+
+async def _send_in_transaction(client: Calls, trial: Trial) -> int:
+    async with client.transaction() as transaction:
+        for body in trial.bodies:
+            await transaction.send(trial.queue, body)
+    return len(transaction.receipts)
+
+
+def _create_output(client: Client, trial: Trial) -> None:
+    client.create_queue(trial.output, partitions=1, colocate_with=trial.queue)
+
+
+async def _forward_in_transactions(client: Calls, trial: Trial) -> int:
+    forwarded = 0
+    while forwarded < trial.count:
+        async with client.transaction() as transaction:
+            messages = await transaction.receive(trial.queue, max_messages=_RECEIVE_BATCH, wait=10)
+            for message in messages:
+                await transaction.send(trial.output, message.body)
+            await transaction.ack(messages)
+        forwarded += len(transaction.receipts)
+    return forwarded
+
+
+def _connect_tasks(_client: Client, trial: Trial) -> None:
+    """Connect, and create the task's queue, with a job that does not become due."""
+    tasks.jobs.configure(trial.url)
+    tasks.handle.using(delay="1h").enqueue("")
+
+
+def _store_jobs(client: Client, trial: Trial) -> None:
+    _connect_tasks(client, trial)
+    with tasks.jobs.batch() as batch:
+        trial.add_jobs(batch)
+
+
 def _sqs_sending(fields: Callable[[int], dict[str, Any]]) -> Callable[[SqsConnection, Trial], Awaitable[int]]:
     async def send(sqs: SqsConnection, trial: Trial) -> int:
         sent = 0
@@ -146,9 +244,9 @@ async def _sqs_describe(sqs: SqsConnection, trial: Trial) -> int:
     return int(reply["Attributes"]["ApproximateNumberOfMessages"])
 
 
-def _spark_write(spark: SparkSession, trial: Trial) -> int:
+def _spark_write(spark: SparkSession, trial: Trial, **options: str) -> int:
     rows = spark.range(trial.count, numPartitions=1).selectExpr(f"rpad(id, {len(trial.bodies[0])}) AS body")
-    rows.write.save(format="raftq", mode="append", servers=trial.url, queue=trial.queue)
+    rows.write.save(format="raftq", mode="append", servers=trial.url, queue=trial.queue, **options)
     with Client(trial.url) as client:
         return client.describe_queue(trial.queue).ready
 
@@ -192,6 +290,27 @@ FEATURES: Final = {
     "send with a ttl": _sending({}, lambda trial: {"ttl": trial.drawn(600, 900)}, "--ttl 10m"),
     "send with dedup ids": _sending({"dedup_window": "1h"}, lambda trial: {"dedup_id": trial.keys}, "--dedup-id run"),
     "send compressed": _sending({"compression": "zstd"}, lambda _: {}, ""),
+    "send encrypted": _sending(
+        _ENCRYPTED,
+        lambda _: {},
+        "",
+        audit=_count_encrypted,
+        sqs=_sqs_sending(lambda _: {}),
+        spark=partial(_spark_write, encryptionKeys=ENCRYPTION_KEYS),
+    ),
+    "send to filtered subscriptions": _sending(
+        {},
+        lambda trial: {"headers": [{"region": str(each)} for each in trial.drawn(0, _REGIONS)]},
+        "--header region=7",
+        setup=_subscribe_by_region,
+        audit=_count_fanned_out,
+        sqs=_sqs_sending(
+            lambda at: {"MessageAttributes": {"region": {"DataType": "String", "StringValue": f"{at % _REGIONS}"}}}
+        ),
+    ),
+    "send in a transaction": Feature(
+        state="empty", audit=lambda client, trial: client.describe_queue(trial.queue).ready, client=_send_in_transaction
+    ),
     "append": Feature(
         options=_KEYED_LOG,
         state="empty",
@@ -200,6 +319,27 @@ FEATURES: Final = {
     "receive and ack": Feature(client=_settling("ack"), command="receive {queue} --max {count}", sqs=_sqs_drain),
     "receive and nack": Feature(client=_settling("nack", delay="1h")),
     "receive and reject": Feature(client=_settling("nack", reject=True)),
+    "receive encrypted": Feature(
+        options=_ENCRYPTED,
+        audit=_count_settled,
+        client=_decrypt,
+        command="receive {queue} --max {count}",
+        sqs=_sqs_drain,
+    ),
+    "forward in transactions": Feature(setup=_create_output, audit=_count_settled, client=_forward_in_transactions),
+    "enqueue jobs": Feature(
+        state="empty",
+        setup=_connect_tasks,
+        audit=lambda client, _: client.describe_queue(tasks.QUEUE).ready,
+        client=lambda client, trial: client.enqueue_jobs(trial),
+    ),
+    "run jobs": Feature(
+        state="empty",
+        setup=_store_jobs,
+        audit=lambda client, _: client.describe_queue(tasks.QUEUE).settled,
+        client=lambda client, _: client.run_jobs(),
+        command=f"worker --app {tasks.__name__}:jobs --burst",
+    ),
     "read a log": Feature(
         options=_LOG,
         client=lambda client, trial: client.count_read(trial.queue),

@@ -11,14 +11,15 @@ import argparse
 import asyncio
 import json
 import math
+import os
 import random
 import resource
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -27,8 +28,10 @@ from typing import Any, Final
 import psutil
 
 from bench.gateway import server
-from bench.interfaces.features import BASELINE, FEATURES, Feature, Trial
+from bench.interfaces import tasks
+from bench.interfaces.features import BASELINE, ENCRYPTION_KEY, ENCRYPTION_KEYS, FEATURES, Feature, Trial
 from raftq import AsyncClient, Client
+from raftq.base.connection_variables import KEYS_VARIABLE
 from raftq.base.env.loop import loop_factory
 from raftq.bench.brokers.links import HOST
 from raftq.bench.brokers.ours import Raftq
@@ -38,6 +41,7 @@ from raftq.bench.clusters import blocking_cluster
 from raftq.bench.results import Row
 
 _BODY_BYTES: Final = 120
+_KEYS: Final = {"*": ENCRYPTION_KEY}
 _SETTLING_SECONDS: Final = 0.06
 """In this time, the followers finish the work that the preparation has caused."""
 
@@ -52,22 +56,51 @@ class _AsyncCalls(AsyncClient):
         async with self.reader(log, start="earliest", follow=False) as reader:
             return len([message.body async for message in reader])
 
+    async def enqueue_jobs(self, trial: Trial) -> int:
+        async with tasks.jobs.batch() as batch:
+            trial.add_jobs(batch)
+        return len(batch.jobs)
 
-class _BlockingCalls:
-    """Lets a feature await the methods of the blocking client, which have finished when they return."""
+    async def run_jobs(self) -> int:
+        worker = tasks.jobs.worker(burst=True)
+        await worker.serve()
+        return worker.stats.succeeded
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
 
-    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+class _Awaitable:
+    """Lets a feature await the methods of a blocking object, which have finished when they return."""
+
+    def __init__(self, blocking: Any) -> None:
+        self._blocking = blocking
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._blocking, name)
+
         async def call(*arguments: Any, **options: Any) -> Any:
-            return getattr(self._client, name)(*arguments, **options)
+            return attribute(*arguments, **options)
 
-        return call
+        return call if callable(attribute) else attribute
+
+
+class _BlockingCalls(_Awaitable):
+    @asynccontextmanager
+    async def transaction(self) -> AsyncIterator[_Awaitable]:
+        with self._blocking.transaction() as transaction:
+            yield _Awaitable(transaction)
 
     async def count_read(self, log: str) -> int:
-        with self._client.reader(log, start="earliest", follow=False) as reader:
+        with self._blocking.reader(log, start="earliest", follow=False) as reader:
             return len([message.body for message in reader])
+
+    async def enqueue_jobs(self, trial: Trial) -> int:
+        with tasks.jobs.batch() as batch:
+            trial.add_jobs(batch)
+        return len(batch.jobs)
+
+    async def run_jobs(self) -> int:
+        worker = tasks.jobs.worker(burst=True)
+        worker.run()
+        return worker.stats.succeeded
 
 
 def _without_loop(work: Coroutine[Any, Any, int]) -> int:
@@ -85,7 +118,7 @@ async def _awaited(work: Awaitable[int]) -> int:
 @contextmanager
 def _async_client(url: str) -> Iterator[Interface]:
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
-        client = _AsyncCalls(url)
+        client = _AsyncCalls(url, encryption_keys=_KEYS)
         runner.run(client.connect())
         try:
             yield lambda feature: (call := feature.client) and (lambda trial: runner.run(_awaited(call(client, trial))))
@@ -95,31 +128,37 @@ def _async_client(url: str) -> Iterator[Interface]:
 
 @contextmanager
 def _blocking_client(url: str) -> Iterator[Interface]:
-    with Client(url) as client:
+    with Client(url, encryption_keys=_KEYS) as client:
         calls = _BlockingCalls(client)
         yield lambda feature: (call := feature.client) and (lambda trial: _without_loop(_awaited(call(calls, trial))))
 
 
-def _run_command(template: str, trial: Trial) -> None:
+def _run_command(feature: Feature, template: str, trial: Trial) -> None:
     positions = " ".join(f"{partition}:{offset}" for partition, offset in trial.positions)
     arguments = template.format(queue=trial.queue, count=trial.count, positions=positions).split()
     command = [sys.executable, "-m", "raftq", *arguments, "--url", trial.url]
     lines = b"\n".join(trial.bodies) if arguments[0] == "send" else b""
-    done = subprocess.run(command, input=lines, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, check=False)
+    # With a key, a command imports the cryptography package, which would raise the baseline.
+    variables = os.environ | ({KEYS_VARIABLE: ENCRYPTION_KEYS} if feature.options.get("encrypted") else {})
+    done = subprocess.run(
+        command, input=lines, env=variables, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, check=False
+    )
     if done.returncode:
         raise RuntimeError(f"raftq {template} has failed: {done.stderr.decode()}")
 
 
 @contextmanager
 def _command_line(_url: str) -> Iterator[Interface]:
-    yield lambda feature: partial(_run_command, feature.command) if feature.command else None
+    yield lambda feature: partial(_run_command, feature, feature.command) if feature.command else None
 
 
 @contextmanager
 def _sqs(url: str) -> Iterator[Interface]:
     stack = AsyncExitStack()
-    gateway = server(sys.executable, "-m", "raftq", "gateway", "--url", url, f"--listen={HOST}:")
-    with asyncio.Runner(loop_factory=loop_factory()) as runner:
+    with asyncio.Runner(loop_factory=loop_factory()) as runner, tempfile.NamedTemporaryFile("w") as key_file:
+        print(ENCRYPTION_KEY.hex(), file=key_file, flush=True)
+        options = ("--url", url, "--encryption-key-file", key_file.name, f"--listen={HOST}:")
+        gateway = server(sys.executable, "-m", "raftq", "gateway", *options)
         port, _ = runner.run(stack.enter_async_context(gateway))
 
         async def call(work: Callable[[SqsConnection, Trial], Awaitable[int]], trial: Trial) -> int:
@@ -163,7 +202,7 @@ def _cpu_seconds_of_descendants() -> float:
 
 
 class _Trials:
-    """Gives each trial a new queue, and deletes it afterwards."""
+    """Gives each trial a new queue, and deletes all queues afterwards."""
 
     def __init__(self, admin: Client, url: str, folder: Path) -> None:
         self._admin = admin
@@ -182,9 +221,13 @@ class _Trials:
         affected = work(trial)
         spent = time.process_time() - own_before
         spent += _cpu_seconds_of_descendants() - others_before
-        if affected not in {None, messages}:
-            raise RuntimeError(f"a trial has affected {affected} of {messages} messages")
-        self._admin.delete_queue(trial.queue, force=True)
+        audited = feature.audit and feature.audit(self._admin, trial)
+        for number in (affected, audited):
+            if number not in {None, messages}:
+                raise RuntimeError(f"a trial has affected {number} of {messages} messages")
+        tasks.jobs.close()
+        for queue in self._admin.list_queues():
+            self._admin.delete_queue(queue.name, force=True)
         return spent
 
 
@@ -193,7 +236,7 @@ def measure(*, interfaces: Sequence[str], features: Sequence[str], sizes: Sequen
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftq-interfaces-")))
         url = stack.enter_context(blocking_cluster(Raftq())).url
-        trials = _Trials(stack.enter_context(Client(url)), url, folder)
+        trials = _Trials(stack.enter_context(Client(url, encryption_keys=_KEYS)), url, folder)
         for interface in interfaces:
             with INTERFACES[interface](url) as work_of:
                 works = {name: work for name in (BASELINE, *features) if (work := work_of(FEATURES[name]))}

@@ -17,10 +17,15 @@ def test_every_feature_of_the_clients_runs():
     assert (heading, baseline.count("|")) == ("| feature | async | blocking |", 4)
 
 
-def test_a_feature_that_does_less_fails_the_run(monkeypatch):
+@pytest.mark.parametrize(
+    ("claimed", "audit"),
+    [(0, None), (2, FEATURES["send encrypted"].audit), (2, FEATURES["receive encrypted"].audit)],
+    ids=["by its own count", "not encrypted", "not settled"],
+)
+def test_a_feature_that_does_less_fails_the_run(monkeypatch, claimed, audit):
     async def nothing(_client, _trial):
-        return 0
+        return claimed
 
-    monkeypatch.setitem(FEATURES, BASELINE, Feature(client=nothing))
+    monkeypatch.setitem(FEATURES, BASELINE, Feature(client=nothing, audit=audit))
     with pytest.raises(RuntimeError, match="affected 0 of 2"):
         list(run.measure(interfaces=["async"], features=[], sizes=[2], rounds=1))
