@@ -3,7 +3,7 @@
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Self, cast, overload
 
 from raftq.base.batch import key_hash
@@ -168,15 +168,15 @@ class Receipts(Sequence[Receipt]):
         caller's write would let this caller overwrite it unseen.
         """
         versions: list[int | None] = [None] * len(keys)
-        last_offsets: dict[tuple[int | None, int], int] = {}
-        for position in reversed(range(len(keys))):
-            key = keys[position]
-            if key:
-                number, within = self._place(position)
-                sent = self.sent_batches[number]
-                queue = None if sent is None else sent.queue
-                offset = self._batches[number].base_offset + within
-                versions[position] = last_offsets.setdefault((queue, key_hash(key)), offset)
+        by_queue: dict[int | None, dict[int, int]] = {}
+        positions: Sequence[Sequence[int]] = self._positions or [range(*ends) for ends in pairwise([0, *self._ends])]
+        # A key's batches are in the order of its messages, so this meets its last message first.
+        for batch, sent, own in reversed(list(zip(self._batches, self.sent_batches, positions, strict=True))):
+            last_offsets = by_queue.setdefault(None if sent is None else sent.queue, {})
+            offsets = range(batch.base_offset, batch.base_offset + batch.count)
+            for position, offset in zip(reversed(own), reversed(offsets), strict=True):
+                if key := keys[position]:
+                    versions[position] = last_offsets.setdefault(key_hash(key), offset)
         self._versions = versions
 
     @property

@@ -10,7 +10,8 @@ Rules:
 
 from collections.abc import Callable, Container, Hashable
 from contextlib import suppress
-from typing import NamedTuple, Self
+from operator import attrgetter
+from typing import Final, NamedTuple, Self
 
 from raftq.base.batch.conditions import NONE, AppendCondition
 from raftq.base.ids import GroupId, Partition
@@ -26,6 +27,8 @@ from raftq.client.transactions.append import PreparedAppend
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import Conflict, CrossGroupTransaction, InvalidArgument, ProtocolError
 
+_size_of: Final = attrgetter("size")
+
 
 def cross_group_error(queue: str, group: GroupId) -> CrossGroupTransaction:
     """Return the error for a queue or partition outside the transaction's group."""
@@ -36,13 +39,23 @@ def cross_group_error(queue: str, group: GroupId) -> CrossGroupTransaction:
     )
 
 
-class _BufferedSend(NamedTuple):
+class _Run(NamedTuple):
+    """Consecutive messages with one destination. The lists have an item for each, and are not empty."""
+
     queue: QueueInfo
     partition: Partition | None
-    """The partition of its key or its append, if any."""
-    body: bytes
-    envelope: Envelope
-    compression: str = "none"
+    """The partition of their keys or their append, if any."""
+    compression: str
+    bodies: list[bytes]
+    envelopes: list[Envelope]
+
+
+class _PartitionBatch(NamedTuple):
+    first_run: _Run
+    partition: Partition
+    batch: OutgoingBatch
+    positions: list[int]
+    """Where its messages are among all of the buffer."""
 
 
 class TransactionBuffer:
@@ -51,12 +64,13 @@ class TransactionBuffer:
     def __init__(self, outside: Outside, times: HybridClock) -> None:
         self._outside = outside
         self._times = times
-        self._sends: list[_BufferedSend] = []
+        self._runs: list[_Run] = []
+        self._count = 0
         self.conditional: list[PreparedAppend] = []
         """The appends that expect an offset or key versions."""
 
     def __len__(self) -> int:
-        return len(self._sends)
+        return self._count
 
     def add(self, queue: QueueInfo, body: bytes, envelope: Envelope) -> None:
         """Buffer one message. Raises: InvalidArgument."""
@@ -64,32 +78,48 @@ class TransactionBuffer:
         if envelope.shared.acks not in {ACKS_QUORUM, ACKS_QUEUE}:
             raise InvalidArgument("acks cannot be set in a transaction, which always waits for a quorum")
         partition = partition_for(envelope.key, len(queue.groups)) if envelope.key else None
-        self._sends.append(_BufferedSend(queue, partition, body, envelope))
+        run = self._run_for(queue, partition, "none")
+        run.bodies.append(body)
+        run.envelopes.append(envelope)
+        self._count += 1
+
+    def _run_for(self, queue: QueueInfo, partition: Partition | None, compression: str) -> _Run:
+        """Return the last run if it has this destination, and otherwise begin one."""
+        run = self._runs[-1] if self._runs else None
+        if run is None or run.queue is not queue or run.partition != partition or run.compression != compression:
+            run = _Run(queue, partition, compression, [], [])
+            self._runs.append(run)
+        return run
 
     def append(self, append: PreparedAppend) -> None:
-        queue, partition, compression = append.queue, append.partition, append.queue.compression
-        self._sends += [
-            _BufferedSend(queue, partition, body, Envelope(key, headers), compression)
-            for body, key, headers in zip(append.bodies, append.keys, append.headers, strict=True)
-        ]
+        if append.bodies:
+            run = self._run_for(append.queue, append.partition, append.queue.compression)
+            run.bodies.extend(append.bodies)
+            run.envelopes.extend(map(Envelope, append.keys, append.headers))
+            self._count += len(append.bodies)
         if append.expected_offset is not None or append.expected_versions:
             self.conditional.append(append)
 
     def set_versions(self, receipts: Receipts) -> None:
         """Give the receipts of these messages their versions."""
-        keys = [send.envelope.key if send.queue.indexes_keys else None for send in self._sends]
+        keys: list[bytes | None] = []
+        for run in self._runs:
+            is_indexed = run.queue.indexes_keys
+            keys += [envelope.key if is_indexed else None for envelope in run.envelopes]
         if any(keys):
             receipts.set_versions(keys)
 
     def include(self, other: Self) -> None:
-        self._sends += other._sends
+        """Add the contents of another buffer. They are shared, so neither may get more messages afterwards."""
+        self._runs += other._runs
+        self._count += other._count
         self.conditional += other.conditional
 
     def size(self) -> int:
-        return sum([len(send.body) + send.envelope.size for send in self._sends])
+        return sum([sum(map(len, run.bodies)) + sum(map(_size_of, run.envelopes)) for run in self._runs])
 
     def keys(self) -> list[bytes | None]:
-        return [send.envelope.key for send in self._sends]
+        return [envelope.key for run in self._runs for envelope in run.envelopes]
 
     def destinations(self) -> Hashable:
         """Return a key that is equal for buffers that use the same partitions in the same ways.
@@ -97,7 +127,11 @@ class TransactionBuffer:
         The cluster's record of transactions tells batches with keys from those without. A batch has one
         compression.
         """
-        sends = [(send.queue.id, send.partition, bool(send.envelope.key), send.compression) for send in self._sends]
+        sends = [
+            (run.queue.id, run.partition, has_key, run.compression)
+            for run in self._runs
+            for has_key in {bool(envelope.key) for envelope in run.envelopes}
+        ]
         conditions = [(append.queue.id, append.partition) for append in self.conditional]
         return frozenset(sends), frozenset(conditions)
 
@@ -121,20 +155,20 @@ class TransactionBuffer:
 
     def follow_moves(self, latest: Callable[[QueueInfo], QueueInfo]) -> None:
         """Replace each queue's metadata with the newest, in case a partition has moved to another group."""
-        for number, each in enumerate(self._sends):
+        for number, each in enumerate(self._runs):
             if (queue := latest(each.queue)) is not each.queue:
-                self._sends[number] = each._replace(queue=queue)
+                self._runs[number] = each._replace(queue=queue)
         for number, append in enumerate(self.conditional):
             if (queue := latest(append.queue)) is not append.queue:
                 self.conditional[number] = append._replace(queue=queue)
 
     def queues(self) -> list[str]:
-        names = [each.queue.name for each in self._sends]
+        names = [each.queue.name for each in self._runs]
         return list(dict.fromkeys(names + [each.queue.name for each in self.conditional]))
 
     def infos(self) -> list[QueueInfo]:
         """Return the metadata with which the sends and appends were made, once for each queue."""
-        queues = [each.queue for each in self._sends] + [each.queue for each in self.conditional]
+        queues = [each.queue for each in self._runs] + [each.queue for each in self.conditional]
         return list({(each.name, each.id, each.created_us): each for each in queues}.values())
 
     def groups(self) -> list[GroupId]:
@@ -144,10 +178,10 @@ class TransactionBuffer:
         """
         for append in self.conditional:
             return [append.queue.groups[append.partition]]
-        for each in self._sends:
+        for each in self._runs:
             if each.partition is not None:
                 return [each.queue.groups[each.partition]]
-        first, *others = [each.queue for each in self._sends]
+        first, *others = [each.queue for each in self._runs]
         common = [group for group in first.by_group() if all(group in other.groups for other in others)]
         if not common:
             raise cross_group_error(others[-1].name, first.groups[0])
@@ -165,32 +199,31 @@ class TransactionBuffer:
         Raises: CrossGroupTransaction, MessageTooLarge.
         """
         chosen: dict[str, Partition] = {}
-        filling: dict[tuple[str, Partition], int] = {}
-        batches: list[tuple[_BufferedSend, Partition, OutgoingBatch]] = []
-        positions: list[list[int]] = []
-        for number, each in enumerate(self._sends):
-            name = each.queue.name
-            partition = each.partition
+        filling: dict[tuple[str, Partition], _PartitionBatch] = {}
+        batches: list[_PartitionBatch] = []
+        position = 0
+        for run in self._runs:
+            name = run.queue.name
+            partition = run.partition
             if partition is None:
                 if name not in chosen:
-                    chosen[name] = self._choose(each.queue, group, acked_partition)
+                    chosen[name] = self._choose(run.queue, group, acked_partition)
                 partition = chosen[name]
-            elif each.queue.groups[partition] != group:
+            elif run.queue.groups[partition] != group:
                 raise cross_group_error(name, group)
-            at = filling.get((name, partition))
-            batch = batches[at][2] if at is not None else None
-            if batch is None or batch.add(each.body, each.envelope) is None:
-                at = filling[name, partition] = len(batches)
-                batch = OutgoingBatch(until=0, shared=each.envelope.shared)
-                batch.add(each.body, each.envelope)
-                batch.sequence = 0
-                batch.time = self._times.now()
-                batches.append((each, partition, batch))
-                positions.append([])
-            assert at is not None
-            positions[at].append(number)
-        encoded = [batch.encode(each.queue.id, partition, each.compression) for each, partition, batch in batches]
-        return encoded, positions
+            last = filling.get((name, partition))
+            for body, envelope in zip(run.bodies, run.envelopes, strict=True):
+                if last is None or last.batch.add(body, envelope) is None:
+                    batch = OutgoingBatch(until=0, shared=envelope.shared)
+                    batch.add(body, envelope)
+                    batch.sequence = 0
+                    batch.time = self._times.now()
+                    last = filling[name, partition] = _PartitionBatch(run, partition, batch, [])
+                    batches.append(last)
+                last.positions.append(position)
+                position += 1
+        encoded = [batch.encode(run.queue.id, partition, run.compression) for run, partition, batch, _ in batches]
+        return encoded, [each.positions for each in batches]
 
     def _choose(self, queue: QueueInfo, group: GroupId, acked_partition: Partition | None) -> Partition:
         """Choose the partition for messages without a key."""

@@ -258,6 +258,24 @@ async def test_a_receipt_has_the_version_of_its_key(client, log, monkeypatch):
 
 
 @with_log()
+async def test_alternating_sends_and_appends_share_batches_and_versions(client, log, monkeypatch):
+    other = "alternating-log"
+    await client.create_queue(other, index_keys=True, colocate_with=log)
+    rounds, body = 300, bytes(500)
+    async with client.transaction() as tx:
+        for _ in range(rounds):
+            await tx.send(log, body, key=b"a")
+            await tx.append(log, [body], keys=b"a")
+            await tx.append(other, [b"x"], keys=b"a")
+    assert len(tx.receipts.batches) == 3  # The messages of `log` exceed one batch.
+    in_log = [each for position, each in enumerate(tx.receipts) if position % 3 != 2]
+    for receipts, count in ((in_log, 2 * rounds), (tx.receipts[2::3], rounds)):
+        first = receipts[0].offset
+        assert [each.offset for each in receipts] == list(range(first, first + count))
+        assert {each.version for each in receipts} == {receipts[-1].offset}
+
+
+@with_log()
 async def test_a_version_ignores_the_others_that_share_its_commit(client, log, monkeypatch):
     await client.append(log, [b"opens the partition"])
     keys = [b"a", b"b", b"c", b"b", b"d"]
