@@ -326,7 +326,7 @@ def read_many_options(options: Mapping[str, Any], count: int, now: int) -> ManyE
     """Like `read_options`, for `count` messages. Raises: InvalidArgument."""
     check_names(options, ManyOptions)
     _check_one_time(options)
-    if isinstance(options.get("dedup_id"), str | bytes) and count > 1:
+    if isinstance(options.get("dedup_id"), (str, bytes)) and count > 1:
         raise InvalidArgument(
             "dedup_id must be a list with an id for each message; with one id, only the first would be delivered"
         )
@@ -368,9 +368,10 @@ def _delay_us(delay: Duration | None) -> int:
 def _ttl_us(ttl: Duration | None) -> int:
     if ttl is None:
         return 0
-    if parse_duration(ttl, "ttl") == 0:
+    ttl_us = duration_us(ttl, "ttl")
+    if not ttl_us and parse_duration(ttl, "ttl") == 0:
         raise InvalidArgument("ttl must be above 0 seconds, or None for no expiry")
-    return max(duration_us(ttl, "ttl"), 1)
+    return ttl_us or 1
 
 
 def _due_us(deliver_at: Moment | None, now: int) -> int:
@@ -410,7 +411,7 @@ def each_key(keys: object, count: int) -> list[bytes | None] | None:
 
     Raises: InvalidArgument.
     """
-    if keys is None or isinstance(keys, list | tuple):
+    if keys is None or isinstance(keys, (list, tuple)):
         return each(keys, count, "keys")
     if isinstance(keys, bytes):
         return [keys] * count
@@ -422,7 +423,7 @@ def each(value: object, count: int, name: str) -> list[Any] | None:
 
     Raises: InvalidArgument.
     """
-    if not isinstance(value, list | tuple):
+    if not isinstance(value, (list, tuple)):
         return None
     if len(value) != count:
         raise InvalidArgument(f"{name} has {counted(len(value), 'item')} for {counted(count, 'message')}")

@@ -244,12 +244,13 @@ class _ColumnBuilder:
 
     def add_bounded(self, flag: int, times: Sequence[int], name: str) -> tuple[int, int]:
         values = self.values("q", times, name)
-        if not 0 <= min(values) <= max(values) <= TIMESTAMP_MICROS_MAX:
+        lowest, highest = min(times), max(times)
+        if not 0 <= lowest <= highest <= TIMESTAMP_MICROS_MAX:
             raise InvalidArgument(f"{name} is microseconds since 1970, up to the year 9999")
-        if not any(values):
+        if not highest:
             return 0, 0
         self.add(flag, values)
-        return min(filter(None, values)), max(values)
+        return lowest or min(filter(None, times)), highest
 
     def add_priorities(self, priorities: Sequence[int]) -> int:
         values = self.values("B", priorities, "priorities")

@@ -21,6 +21,8 @@ Headers = Mapping[str, HeaderValue]
 
 _VALUE_TYPES: Final = (str, bytes, int, bool, type(None))
 _INT_BITS: Final = 64
+_INT_MIN: Final = -1 << _INT_BITS
+_INT_END: Final = 1 << _INT_BITS
 _SIMPLE: Final[dict[int, HeaderValue]] = {0xF4: False, 0xF5: True, 0xF6: None}
 _SHORT_TEXT: Final = frozenset(range(0x60, 0x78))
 """The first byte of a text of 0 to 23 bytes, as most names and values are."""
@@ -42,10 +44,12 @@ def encode_headers(headers: Headers | None) -> bytes:
     for name, value in headers.items():
         if type(name) is not str or type(value) not in _VALUE_TYPES:
             raise InvalidArgument(f"headers map str to str, bytes, int, bool or None; {name!r} has {value!r}")
-        least_bytes += len(name) + (len(value) if isinstance(value, (str, bytes)) else 0)
+        least_bytes += len(name)
+        if type(value) is str or type(value) is bytes:
+            least_bytes += len(value)
         if least_bytes > MAX_HEADERS_BYTES:  # Encoding would copy them first.
             raise InvalidArgument(f"the headers of a message may take {MAX_HEADERS_BYTES} bytes, these take more")
-        if type(value) is int and not -1 << _INT_BITS <= value < 1 << _INT_BITS:
+        if type(value) is int and not _INT_MIN <= value < _INT_END:
             raise InvalidArgument(f"header {name!r} is an integer of more than {_INT_BITS} bits")
     try:
         encoded = cbor2.dumps(dict(headers))

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +27,7 @@ Size = int | str
 """Bytes, or text with a unit such as "10MB" or "1GiB"."""
 
 _LENGTH_MAX: Final = 100
+_CACHED_DURATIONS: Final = 256
 _QUANTITY: Final = re.compile(r"(?<![\d.])(\d+(?:\.\d*)?|\.\d+)\s*([a-zA-Zµμ]+)\s*")
 
 _BYTES: Final[dict[str, int]] = {"b": 1, "byte": 1, "bytes": 1} | {
@@ -61,22 +63,33 @@ def parse_duration(value: object, name: str) -> float:
 
     Raises: InvalidArgument.
     """
-    if isinstance(value, int | float):
+    if isinstance(value, (int, float)):  # A union would be built anew for each message, at ten times the cost.
         return value
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, str) and len(value) <= _LENGTH_MAX:
-        try:
-            return float(value)
-        except ValueError:
-            parts = _QUANTITY.findall(value)
-        _refuse_comma(value, name)
-        if any(unit == "M" for _, unit in parts):
-            raise InvalidArgument(f"{name} {value!r} is ambiguous: M could mean minutes or months; use m or d")
-        is_known = all(unit.lower() in UNIT_SECONDS for _, unit in parts)
-        if parts and is_known and not _QUANTITY.sub("", value).strip():
-            return float(sum(Decimal(number) * UNIT_SECONDS[unit.lower()] for number, unit in parts))
-    raise InvalidArgument(
+        return _parse_duration_text(value, name)
+    raise _not_a_duration(value, name)
+
+
+@lru_cache(_CACHED_DURATIONS)
+def _parse_duration_text(text: str, name: str) -> float:
+    """The result is cached, because a program gives the same few texts with each of its messages."""
+    try:
+        return float(text)
+    except ValueError:
+        parts = _QUANTITY.findall(text)
+    _refuse_comma(text, name)
+    if any(unit == "M" for _, unit in parts):
+        raise InvalidArgument(f"{name} {text!r} is ambiguous: M could mean minutes or months; use m or d")
+    is_known = all(unit.lower() in UNIT_SECONDS for _, unit in parts)
+    if not parts or not is_known or _QUANTITY.sub("", text).strip():
+        raise _not_a_duration(text, name)
+    return float(sum(Decimal(number) * UNIT_SECONDS[unit.lower()] for number, unit in parts))
+
+
+def _not_a_duration(value: object, name: str) -> InvalidArgument:
+    return InvalidArgument(
         f"{name} is a number of seconds or a value like 500ms, 30s, 5m, 1h30m or 7d, not {value!r:.100}"
     )
 
@@ -245,7 +258,7 @@ def parse_timestamp_us(timestamp: Moment | None, name: str) -> int:
         if timestamp.tzinfo is None:
             raise InvalidArgument(f"{name} needs a time zone: use datetime.now(UTC)")
         timestamp = timestamp.timestamp()
-    if not isinstance(timestamp, int | float) or not 0 <= timestamp < TIMESTAMP_MICROS_MAX / SECOND:
+    if not isinstance(timestamp, (int, float)) or not 0 <= timestamp < TIMESTAMP_MICROS_MAX / SECOND:
         raise InvalidArgument(
             f"{name} must be a datetime, or seconds since 1970, up to the year 9999, not {shown(timestamp)}"
         )

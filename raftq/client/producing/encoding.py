@@ -96,7 +96,7 @@ def as_bytes(body: object) -> bytes:
     """Return the body as bytes. Mutable buffers are copied. Raises: InvalidArgument, MessageTooLarge."""
     if isinstance(body, bytes):
         return body
-    if isinstance(body, bytearray | memoryview):
+    if isinstance(body, (bytearray, memoryview)):
         if (size := memoryview(body).nbytes) > MAX_MESSAGE_BYTES:  # Before it is copied.
             raise MessageTooLarge(f"a body has {size} bytes, and no max_message_bytes is above {MAX_MESSAGE_BYTES}")
         return bytes(body)
@@ -168,6 +168,6 @@ def checked_headers(headers: object) -> bytes:
     """Return the encoded headers, or empty bytes for none. Raises: InvalidArgument."""
     if headers is None:
         return b""
-    if not isinstance(headers, Mapping):
+    if type(headers) is not dict and not isinstance(headers, Mapping):
         raise InvalidArgument(f"headers must map names to values, not {shown(headers)}")
     return encode_headers(headers)

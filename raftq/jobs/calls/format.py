@@ -153,7 +153,7 @@ def other_parameters(call: Call) -> tuple[str, ...]:
 
 def _well_formed(names: object) -> tuple[str, ...]:
     """Return a list of names, or none if another program has written something else."""
-    if isinstance(names, list | tuple) and all(isinstance(name, str) for name in names):
+    if isinstance(names, (list, tuple)) and all(isinstance(name, str) for name in names):
         return tuple(names)
     return ()
 

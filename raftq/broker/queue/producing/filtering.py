@@ -141,7 +141,7 @@ def enqueue_wanted(partition: Partition, subscription: Subscription, start: int,
         return
     wanted = subscription.finished.gaps(start, stop)
     has_delays = partition.timers.scheduled.waiting.overlaps(start, stop)
-    if isinstance(subscription.ready_queue, FifoQueue | PriorityQueue) and not has_delays:
+    if isinstance(subscription.ready_queue, (FifoQueue, PriorityQueue)) and not has_delays:
         subscription.ready_queue.publish_ranges(wanted)
         return
     for part in wanted:
