@@ -70,7 +70,7 @@ class ArchiverRetries:
         if isinstance(error, UNSUPPORTED):
             return False
         if not self.has_opened_archive:
-            return self.has_reached_cluster and isinstance(error, ConnectionFailed | Timeout)
+            return self.has_reached_cluster and isinstance(error, (ConnectionFailed, Timeout))
         if isinstance(error, CredentialsExpired) or not isinstance(error, REFUSED):
             self.refused_since = None
             return True

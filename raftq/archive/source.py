@@ -44,7 +44,7 @@ class Archive:
     """
 
     def __init__(self, destination: str | Path | Store) -> None:
-        store = open_store(destination) if isinstance(destination, str | Path) else destination
+        store = open_store(destination) if isinstance(destination, (str, Path)) else destination
         self._repository = ArchiveRepository(store)
         chain = read_chain(self._repository)
         contents = chain.contents()

@@ -34,7 +34,7 @@ def redact_all(value: Any) -> Any:
     """`redact` for every string in nested mappings, lists and tuples."""
     if isinstance(value, Mapping):
         return {redact_all(name): redact_all(each) for name, each in value.items()}
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return [redact_all(each) for each in value]
     return redact(value) if isinstance(value, str) else value
 

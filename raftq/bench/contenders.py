@@ -97,9 +97,9 @@ class Contender:
         return any(map(has_ended, self.process_ids()))
 
     def _reason(self, error: Exception) -> str:
-        if isinstance(error, NotMeasured | ConnectionError | TimeoutError):
+        if isinstance(error, (NotMeasured, ConnectionError, TimeoutError)):
             return str(error) or "the workload stalled"
-        is_bug = isinstance(error, Corrupted | ProtocolError) or not isinstance(error, RaftqError)
+        is_bug = isinstance(error, (Corrupted, ProtocolError)) or not isinstance(error, RaftqError)
         if is_bug and self.broker.name.startswith(Raftq.name):
             raise error
         return repr(error)

@@ -37,7 +37,7 @@ class OperationCaller(Protocol):
 
 def is_refusal(error: RaftqError) -> bool:
     """Whether the move should be cancelled instead of retried."""
-    return not error.retriable or isinstance(error, StorageFull | QueueFull)
+    return not error.retriable or isinstance(error, (StorageFull, QueueFull))
 
 
 class PartitionCopy:

@@ -92,7 +92,7 @@ class ClientResources:
                 flushes = [consumer.flush() for consumer in self.consumers]
                 await _finish_all([self._flush_producers(), *flushes])
         except (TimeoutError, RaftqError, ExceptionGroup) as error:
-            self._has_given_up = isinstance(error, TimeoutError | ConnectionFailed | NoQuorum)
+            self._has_given_up = isinstance(error, (TimeoutError, ConnectionFailed, NoQuorum))
             _log.warning(
                 "an unclosed client could not send its last messages or acks: %s",
                 printable(error) or f"no response within {seconds:g} s",
@@ -236,7 +236,7 @@ class ManagedClient(ABC):
 
 def close_options(error: BaseException | None) -> dict[str, bool]:
     """Return the arguments of `close` for when a block ends. An interrupt or cancellation skips the flush."""
-    return {"flush": error is None or isinstance(error, Exception | SystemExit), "goodbye": not is_failure(error)}
+    return {"flush": error is None or isinstance(error, (Exception, SystemExit)), "goodbye": not is_failure(error)}
 
 
 def keeping(error: BaseException | None) -> AbstractContextManager[None]:

@@ -210,7 +210,7 @@ def visibility_us(seconds: Duration | None) -> int:
 
 def read_start(start: Start) -> str | int | dict[str, int]:
     """Convert a start position to its form in a CONTROL request. Raises: InvalidArgument."""
-    if isinstance(start, float | datetime):
+    if isinstance(start, (float, datetime)):
         return {"time": parse_timestamp_us(start, "start")}
     if isinstance(start, str) and (word := normalize_choice(start)) in ("earliest", "latest"):
         return word

@@ -87,7 +87,7 @@ class SendSpan:
 
     def __init__(self, queue: str, server: Server, headers: Any, count: int | None = None) -> None:
         _, _, trace = _api()
-        is_list = count is not None and isinstance(headers, list | tuple)
+        is_list = count is not None and isinstance(headers, (list, tuple))
         given = list(headers) if is_list else [headers]
         contexts = [_context_in(each) for each in given]
         attributes = _attributes("send", "send", queue, server)

@@ -61,7 +61,7 @@ class report:  # noqa: N801 - it is used like a function, as `contextlib.suppres
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         try:
-            if isinstance(error, Exception) and not isinstance(error, Postponed | Retry):
+            if isinstance(error, Exception) and not isinstance(error, (Postponed, Retry)):
                 _capture(error, self._message)
             elif error is not None and _has_event.get(self._message):
                 vars(error)[_REPORTED] = id(self._message)

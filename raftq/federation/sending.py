@@ -280,7 +280,7 @@ class FederatedSender:
                 continue
             if was_sent and result.outcome == "unknown":
                 call.in_doubt.update(some)
-            is_refusal = isinstance(result, InvalidArgument | MessageTooLarge)
+            is_refusal = isinstance(result, (InvalidArgument, MessageTooLarge))
             if is_refusal and isinstance(call.messages, SingleMessages):
                 call.refused.update(dict.fromkeys(some, result))
                 continue

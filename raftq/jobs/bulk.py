@@ -207,4 +207,4 @@ class BulkSend:
 
 def _is_refusal(result: SentCall | RaftqError | None) -> bool:
     """Whether nothing was stored, for a reason that may be the fault of a single call."""
-    return isinstance(result, InvalidArgument | MessageTooLarge) and result.outcome == "not_applied"
+    return isinstance(result, (InvalidArgument, MessageTooLarge)) and result.outcome == "not_applied"

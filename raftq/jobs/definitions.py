@@ -397,7 +397,7 @@ def remote_function(name: str) -> Callable[..., Any]:
 
 def exception_classes(given: object) -> tuple[type[BaseException], ...]:
     """Read `reject_on`. Raises: InvalidArgument."""
-    classes = tuple(given) if isinstance(given, tuple | list | set) else (given,)
+    classes = tuple(given) if isinstance(given, (tuple, list, set)) else (given,)
     for each in classes:
         if not (isinstance(each, type) and issubclass(each, BaseException)):
             raise InvalidArgument(f"reject_on has classes of exceptions, not {shown(each)}")

@@ -89,7 +89,7 @@ def progress_in(report: Report | None) -> Progress | None:
 def _amount(value: Any, name: str) -> float:
     if type(value) in {int, float} and 0 <= value < _AMOUNT_LIMIT:
         return value  # type: ignore[no-any-return]
-    if not isinstance(value, bool) and isinstance(value, Real | Decimal):
+    if not isinstance(value, bool) and isinstance(value, (Real, Decimal)):
         number = int(value) if isinstance(value, Integral) else float(value)
         if 0 <= number < _AMOUNT_LIMIT:
             return number

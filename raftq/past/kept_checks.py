@@ -157,7 +157,7 @@ def _check_needs(
         # Without a manifest or a state, nothing shows that the replica ever had kept files, so rule 3
         # cannot be applied. The failed replay is left to the audits, which report it themselves.
         if has_manifest:
-            if isinstance(error, Busy | FileNotFoundError):
+            if isinstance(error, (Busy, FileNotFoundError)):
                 raise  # A running node has deleted a file. The caller scans again.
             problems.append(f"{_UNCHECKED}: {error}")
 

@@ -307,7 +307,7 @@ class MessageTracker:
             return is_own_partition and self._machine.makes_room(self._queue, self._partition)
         if kind in _RANGE_COMMANDS:
             command = decode(step.header)
-            assert isinstance(command, Ack | Nack | Extend)
+            assert isinstance(command, (Ack, Nack, Extend))
             # An extend covers its whole delivery, and a nack may requeue other messages too.
             reaches_beyond_range = kind != layout.ACK
             for queue, partition, _subscription, _delivery, start, stop in command.items:

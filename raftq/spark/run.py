@@ -224,7 +224,7 @@ def _start_spark(stack: ExitStack, master: str) -> "SparkSession":
 
 
 def _listed(paths: Paths) -> list[str]:
-    return [str(paths)] if isinstance(paths, str | Path) else list(map(str, paths))
+    return [str(paths)] if isinstance(paths, (str, Path)) else list(map(str, paths))
 
 
 def _names(only: Iterable[str]) -> list[str]:

@@ -153,6 +153,6 @@ def read_table(
     Raises:
         InvalidArgument: The table or a column is unknown.
     """
-    paths = [directories] if isinstance(directories, str | Path) else directories
+    paths = [directories] if isinstance(directories, (str, Path)) else directories
     reader = spark.read.format(FORMAT).schema(schema_of(table, columns))
     return reader.options(paths=json.dumps(list(map(str, paths))), table=table, **options).load()

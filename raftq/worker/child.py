@@ -373,7 +373,7 @@ def main(parent_version: str | None = None) -> None:
             handler, hooks = _load(setup)
         except Exception as error:
             reason = str(error)
-            if not isinstance(error, RaftqError | EOFError):
+            if not isinstance(error, (RaftqError, EOFError)):
                 sys.stderr.write(escape(traceback.format_exc(), keep="\n"))
                 reason = f"{type(error).__name__}: {error}"
             _fail_to_start(connection, reason)

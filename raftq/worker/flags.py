@@ -54,7 +54,7 @@ def parse_function(text: str, *, is_needed_here: bool) -> Callable[..., Any]:
 def parse_schedules(text: str) -> list[Any]:
     if "=" not in text:
         found: object = parse_function(text, is_needed_here=True)
-        return list(found) if isinstance(found, list | tuple) else [found]
+        return list(found) if isinstance(found, (list, tuple)) else [found]
     try:
         fields = _schedule_fields(text)
     except ValueError as error:

@@ -139,7 +139,7 @@ def _listed(name: object, values: object) -> Sequence[Any]:
     if not isinstance(name, str):
         raise InvalidArgument(f"a header's name in a filter is text, not {type(name).__name__}")
     _check_size(name)
-    if not isinstance(values, list | tuple | set | frozenset):
+    if not isinstance(values, (list, tuple, set, frozenset)):
         return [values]
     if not values:
         raise InvalidArgument(f"the filter has no value for header {name!r}, so it would match nothing; give it one")

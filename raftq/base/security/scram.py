@@ -64,7 +64,7 @@ class _Scramp:
         return self._library
 
     def __exit__(self, _kind: object, raised: BaseException | None, _traceback: object) -> None:
-        if isinstance(raised, self._library.ScramException | ValueError):
+        if isinstance(raised, (self._library.ScramException, ValueError)):
             try:
                 raise self._error from None
             finally:

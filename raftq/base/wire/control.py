@@ -45,6 +45,6 @@ def check_cursor(name: object) -> str:
 
 def _check_plain(name: object, what: str) -> str:
     if not isinstance(name, str) or not _PLAIN.fullmatch(name):
-        start = name[:100] if isinstance(name, str | bytes) else name
+        start = name[:100] if isinstance(name, (str, bytes)) else name
         raise InvalidArgument(f"{repr(start)[:100]} is not a {what} name: 1 to 80 of A-Z a-z 0-9 . _ -")
     return name

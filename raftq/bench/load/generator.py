@@ -86,7 +86,7 @@ class _Generator:
                 self._preparing = self._spawn(self._fill())
             case Stop():
                 await self._stop()
-        if isinstance(request, Collect | Stop):
+        if isinstance(request, (Collect, Stop)):
             return Outcome(meter.take_tally(), meter.ledger, meter.strain)
         has_sent = self._sending is not None and all(map(_has_succeeded, self._sending))
         return Progress(meter.take_tally(), _has_succeeded(self._preparing), has_sent)

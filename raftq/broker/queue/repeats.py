@@ -27,7 +27,7 @@ def is_repeat(machine: QueueMachine, header: bytes) -> bool:
         command = decode(header)
     except RaftqError:
         return False
-    assert isinstance(command, Subscribe | Unsubscribe)
+    assert isinstance(command, (Subscribe, Unsubscribe))
     return command.by.session == NO_SESSION and any(
         _is_done(command, partition.subscriptions.get(command.subscription))
         for partition in machine.partitions_of(command.queue)

@@ -25,7 +25,7 @@ from raftq.cli.framework.options import DIRECTORY, DURATION, FILE, JsonOption
 from raftq.cli.framework.output import note_json, print_note
 
 _OUTPUT: Final = Path("-")
-_QUEUE_PEERS: Final = [name for name, peer in PEERS.items() if issubclass(peer, RabbitMQ | Nats)]
+_QUEUE_PEERS: Final = [name for name, peer in PEERS.items() if issubclass(peer, (RabbitMQ, Nats))]
 
 
 def _note_output(context: typer.Context, rows_path: Path | None) -> Path | None:

@@ -75,7 +75,7 @@ def convert(value: Any, kind: Any, settings: Any) -> Any:
     """
     if value is None:
         return None
-    if get_origin(kind) is list and isinstance(value, list | tuple):
+    if get_origin(kind) is list and isinstance(value, (list, tuple)):
         [item] = get_args(kind)
         return [convert(each, item, settings) for each in value]
     if settings.parser is not None:

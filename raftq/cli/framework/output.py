@@ -188,8 +188,8 @@ def plain(value: object) -> Any:
     # A comprehension would take a second stack frame for each level of a task's argument.
     if isinstance(value, Mapping):
         return dict(zip(map(str, value), map(plain, value.values()), strict=True))
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value).hex()
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return list(map(plain, value))
     return value

@@ -159,7 +159,7 @@ def _headers(members: Any) -> dict[str, HeaderValue]:
             raise ValueError(f"it has the header {name!r:.80} twice")
         if isinstance(value, _JsonObject) and len(value) == 1 and value[0][0] == "base64":
             headers[name] = _base64(f"header {name!r:.80}", value[0][1])
-        elif isinstance(value, list | float):
+        elif isinstance(value, (list, float)):
             raise ValueError(
                 f"header {name!r:.80} must be a string, an integer, true, false, null or "
                 '{"base64": ...}; write it as a string'

@@ -220,7 +220,7 @@ def _position(queue: str, named: Name, servers: ServerOptions | None) -> tuple[i
     """
     if servers is not None and not isinstance(named, NamedPosition):
         return with_client(servers, lambda client: find_past_position(client, queue, named))
-    if not isinstance(named, NamedPosition | JobId):
+    if not isinstance(named, (NamedPosition, JobId)):
         raise typer.BadParameter("only a cluster can look up this id; with --data, give a position")
     check_queue(named, queue)
     return named.partition, named.offset

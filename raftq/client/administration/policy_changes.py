@@ -92,6 +92,6 @@ async def update_subscription(
 
 def inherited_names(inherit: Iterable[str]) -> list[str]:
     """Read the argument `inherit`. Raises: InvalidArgument."""
-    if isinstance(inherit, str | bytes) or not isinstance(inherit, Iterable):
+    if isinstance(inherit, (str, bytes)) or not isinstance(inherit, Iterable):
         raise InvalidArgument(f"inherit must be a list of names, such as ['backoff'], not {inherit!r:.80}")
     return list(dict.fromkeys(map(str, inherit)))

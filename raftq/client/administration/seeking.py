@@ -31,7 +31,7 @@ def read_target(to: SeekTarget, partition: int | None, now: int) -> tuple[Start,
         raise InvalidArgument(
             f"to={to} is ambiguous: give an age with its unit, like '90s', a time as a datetime, or an offset as an int"
         )
-    if isinstance(to, float | datetime):
+    if isinstance(to, (float, datetime)):
         if parse_timestamp_us(to, "to") > now + SECOND:
             raise InvalidArgument("to is in the future; use 'latest' to go on with the next message")
     elif not isinstance(to, str) and not (type(to) is int and 0 <= to <= OFFSET_MAX):

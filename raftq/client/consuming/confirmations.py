@@ -50,7 +50,7 @@ class SettleAttempt:
                 state.finish_settling(receipt.offset, receipt.offset + 1)
                 continue
             state.fail_settling(receipt.offset)
-            if receipt in failures and isinstance(error, StaleReceipt | TransactionAborted):
+            if receipt in failures and isinstance(error, (StaleReceipt, TransactionAborted)):
                 state.lose(receipt.offset, ENDED)
 
 

@@ -183,7 +183,7 @@ class Reader(Generic[AnyMessage]):
                 # The caller thinks the reader is open, so resolving "latest" later would skip messages.
                 is_hidden = hides_error or (self._reconnect.enabled and error.retriable)
                 if is_hidden and self._start == "latest":
-                    is_missing = isinstance(error, QueueNotFound | InvalidArgument)
+                    is_missing = isinstance(error, (QueueNotFound, InvalidArgument))
                     self._start = 0 if is_missing else {"time": began}
                 raise
         return self._reads

@@ -127,7 +127,7 @@ def encode_many(
 ) -> MessageColumns:
     """Encode the arguments of `send_many` or `append`. Raises: InvalidArgument."""
     if type(bodies) is not list and (
-        not isinstance(bodies, Sequence) or isinstance(bodies, str | bytes | bytearray | memoryview)
+        not isinstance(bodies, Sequence) or isinstance(bodies, (str, bytes, bytearray, memoryview))
     ):
         raise InvalidArgument(f"bodies must be a list of bytes, not {shown(bodies)}")
     own_bodies = list(bodies)

@@ -23,7 +23,7 @@ class BatchPart(NamedTuple):
 def is_refused_for_contents(batch: OutgoingBatch, error: RaftqError, queue: QueueInfo) -> bool:
     """Whether no retry of this batch can succeed, although one of other messages could."""
     if not isinstance(error, QueueFull):
-        return isinstance(error, InvalidArgument | MessageTooLarge)
+        return isinstance(error, (InvalidArgument, MessageTooLarge))
 
     def exceeds_share(amount: int, limit: int | None) -> bool:
         return bool(limit and (amount - 1) * len(queue.groups) >= limit)

@@ -465,7 +465,7 @@ class SendQueue:
     def _is_too_late(self, batch: OutgoingBatch) -> bool:
         """Whether another refusal would come after the batch's deadline."""
         # A batch is bounded if a call's timeout fixes its deadline.
-        is_fixed = batch.is_bounded or isinstance(self._reason, QueueFull | Throttled)
+        is_fixed = batch.is_bounded or isinstance(self._reason, (QueueFull, Throttled))
         return is_fixed and batch.until - self._clock.monotonic() < self._backoff.needed_us
 
     def _is_hopeless(self, batch: OutgoingBatch) -> bool:
@@ -559,19 +559,19 @@ class SendQueue:
 
     def _refused(self, batch: OutgoingBatch, error: WireError) -> None:
         """The batch was not applied by this attempt."""
-        if isinstance(error, MessageTooLarge | QueueFull) and self._backoff.reason is None:
+        if isinstance(error, (MessageTooLarge, QueueFull)) and self._backoff.reason is None:
             self._router.suspect_move(self._identity.queue.name)  # Its limits may be lower now.
-        if isinstance(error, ProducerFenced | QueueNotFound):
+        if isinstance(error, (ProducerFenced, QueueNotFound)):
             self._rule_out_successors(batch)
             self._end(error)
-        elif isinstance(error, SequenceGap | SessionExpired):
+        elif isinstance(error, (SequenceGap, SessionExpired)):
             # Unless the batch is the first outstanding one, this only means that an earlier batch
             # did not arrive.
             self._renew = self._renew or batch is self._outstanding[0]
             self._recover(error)
         elif isinstance(error, RaftqError) and self._may_be_one_calls_fault(batch, error):
             self._refused_for_contents(batch, error)
-        elif isinstance(error, NotLeader | Moved) or error.retriable:
+        elif isinstance(error, (NotLeader, Moved)) or error.retriable:
             self._backoff.body_refused(error, size=len(batch.data), sent_at=batch.sent_us)
             if lacks_capacity(error):
                 self._window = 0  # The node would read and refuse a full window on every retry.
@@ -655,7 +655,7 @@ class SendQueue:
     def _note(self, error: WireError) -> None:
         """Record an error. It sets the next backoff, and may be reported at the deadline."""
         self._error = error
-        if not isinstance(error, SequenceGap | SessionExpired):
+        if not isinstance(error, (SequenceGap, SessionExpired)):
             self._reason = error
 
     def _recover(self, error: WireError | None) -> None:
@@ -692,7 +692,7 @@ class SendQueue:
                 try:
                     await self._reach()
                 except (RaftqError, NotLeader, Moved) as error:
-                    if isinstance(error, ProducerFenced | QueueNotFound):
+                    if isinstance(error, (ProducerFenced, QueueNotFound)):
                         self._end(error)
                         break
                     if isinstance(error, RaftqError) and not error.retriable:
@@ -866,7 +866,7 @@ class SendQueue:
         if self._connection is not None:
             ago = asyncio.get_running_loop().time() - self._connection.watchdog.transferred_at
             advanced_at = max(advanced_at, now - int(min(ago, self._seconds) * SECOND_US))
-        is_refused = isinstance(self._reason, QueueFull | Throttled)
+        is_refused = isinstance(self._reason, (QueueFull, Throttled))
         for batch in (*self._outstanding, *self._queued):
             if not (batch.is_bounded or is_refused):
                 batch.until = max(batch.until, advanced_at + int(self._seconds * SECOND_US))

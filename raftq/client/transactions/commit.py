@@ -159,7 +159,7 @@ class _CommitDeadline(RetryDeadline):
             must_split = bool(self._members) and may_be_one_members_fault(error)
             if must_split and not self.unknown:
                 raise error
-            is_invalid = must_split and isinstance(error, InvalidArgument | MessageTooLarge)
+            is_invalid = must_split and isinstance(error, (InvalidArgument, MessageTooLarge))
             if self.unknown and self.refusal is None and (is_invalid or is_over_limit(error)):
                 self.refusal = error
                 return 0

@@ -48,12 +48,12 @@ def leader_timeout_us(left_us: int) -> int:
 
 def is_overload(error: WireError) -> bool:
     """Whether a node has refused a write for lack of memory or time."""
-    return isinstance(error, Busy | Timeout) and error.outcome == "not_applied"
+    return isinstance(error, (Busy, Timeout)) and error.outcome == "not_applied"
 
 
 def is_over_limit(error: WireError) -> bool:
     """Whether a queue's limit, a quota or a full disk has refused a write."""
-    return isinstance(error, QueueFull | Throttled | StorageFull) and error.outcome == "not_applied"
+    return isinstance(error, (QueueFull, Throttled, StorageFull)) and error.outcome == "not_applied"
 
 
 class PendingWrite(NamedTuple):

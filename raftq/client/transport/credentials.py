@@ -42,7 +42,7 @@ class TokenFile:
     @classmethod
     def at(cls, path: object, label: str | None = None) -> "TokenFile":
         """Validate the path, and return a provider for it. Raises: InvalidArgument."""
-        if not isinstance(path, str | Path) or not (text := str(path)):
+        if not isinstance(path, (str, Path)) or not (text := str(path)):
             raise InvalidArgument("token_file must be the path of a file")
         if "\0" in text or TOKEN.fullmatch(text.strip()):
             raise InvalidArgument("a token file is given by its path; pass a token itself as token")

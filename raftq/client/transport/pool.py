@@ -292,7 +292,7 @@ class ConnectionPool(ABC):
             is_lost = all(self._mismatches.get(each, 0) >= MISMATCHES_MAX for each in known)
             for failure in failures:
                 # While some node may come back, a foreign node at one address is only an outage.
-                is_foreign = self.cluster and isinstance(failure, ClusterMismatch | TlsError)
+                is_foreign = self.cluster and isinstance(failure, (ClusterMismatch, TlsError))
                 if type(failure) is not ConnectionFailed and (is_lost or not is_foreign):
                     if not isinstance(failure, CredentialsExpired):
                         self.outage.end()
@@ -463,7 +463,7 @@ class ConnectionPool(ABC):
         try:
             connection = await self._log_in(address, partial(self._lost, address))
         except RaftqError as error:
-            if isinstance(error, ClusterMismatch | TlsError) and not is_certificate_date_error(error):
+            if isinstance(error, (ClusterMismatch, TlsError)) and not is_certificate_date_error(error):
                 self._mismatches[address] = mismatches + 1
             if isinstance(error, AuthenticationFailed):
                 self.on_login_refused()

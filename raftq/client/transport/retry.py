@@ -143,7 +143,7 @@ class RetryDeadline:
             # The last attempt may have had too little time for a handshake.
             raise self.final((self._expiry or error) if type(error) is ConnectionFailed else error)
         if type(error) is not ConnectionFailed:
-            self._expiry = error if isinstance(error, CertificateExpired | CredentialsExpired) else None
+            self._expiry = error if isinstance(error, (CertificateExpired, CredentialsExpired)) else None
         return pause
 
     def _backoff_us(self, error: WireError) -> int:
@@ -176,7 +176,7 @@ def final_error(error: WireError | None, seconds: float, *, unknown: bool, slow:
     """
     cause = f": {slow}" if slow else ""
     outcome: Outcome = "unknown" if unknown else "not_applied"
-    if isinstance(error, NotLeader | Moved):
+    if isinstance(error, (NotLeader, Moved)):
         advice = _SLOW_ADVICE if slow else "bring nodes back, then retry"
         found: RaftqError = NoQuorum(
             f"no leader could be reached within {seconds:g} s{cause}; {advice}", outcome=outcome
@@ -185,8 +185,8 @@ def final_error(error: WireError | None, seconds: float, *, unknown: bool, slow:
         advice = _SLOW_ADVICE if slow else "check `raftq cluster status`"
         found = Timeout(f"no response within {seconds:g} s{cause}; {advice}", outcome=outcome)
     else:
-        exceeds_timeout = isinstance(error, Busy | Throttled) and error.retry_after > seconds
-        if isinstance(error, QueueFull | Throttled):
+        exceeds_timeout = isinstance(error, (Busy, Throttled)) and error.retry_after > seconds
+        if isinstance(error, (QueueFull, Throttled)):
             cause = ""
         found = type(error)(
             str(error) if exceeds_timeout else f"{error} (tried for {seconds:g} s{cause})",

@@ -305,7 +305,7 @@ class Router(ConnectionPool):
                 self._mark_leaderless(self._addresses.get(leader, self._last_used))
         elif isinstance(error, Moved):  # The partition is in another group now.
             self._queues.clear()
-        elif error.retriable and not isinstance(error, QueueFull | Throttled):
+        elif error.retriable and not isinstance(error, (QueueFull, Throttled)):
             # A full queue or a spent quota says nothing against the leader.
             self._leaders.forget(group)
 

@@ -41,7 +41,7 @@ def lacks_capacity(error: WireError | None) -> bool:
 
 def is_refusal(error: WireError | None) -> bool:
     """Whether the error refuses a write that may be admitted later."""
-    return isinstance(error, NotLeader | Moved) or lacks_capacity(error)
+    return isinstance(error, (NotLeader, Moved)) or lacks_capacity(error)
 
 
 class SendBackoff:

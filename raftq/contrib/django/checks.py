@@ -44,10 +44,10 @@ def cache_problem(name: str | None) -> str | None:
     """Return why a cache would lose results, and what to do."""
     if name not in caches.settings:
         return None
-    if isinstance(caches[name], LocMemCache | DummyCache):
+    if isinstance(caches[name], (LocMemCache, DummyCache)):
         return 'is local to a process, so no other sees its results; set "results" to True, or use a shared cache'
     given = caches.settings[name]
     has_limit = "max_entries" in given or "MAX_ENTRIES" in given.get("OPTIONS", {})
-    if isinstance(caches[name], DatabaseCache | FileBasedCache) and not has_limit:
+    if isinstance(caches[name], (DatabaseCache, FileBasedCache)) and not has_limit:
         return "evicts results after about 100 tasks; set MAX_ENTRIES in its OPTIONS"
     return None

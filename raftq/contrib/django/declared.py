@@ -90,7 +90,7 @@ def _loaded(module: str, name: str) -> Any:
 def _declares(module: str, name: str) -> bool:
     for path in _sources(module):
         for node in ast.walk(ast.parse(path.read_bytes(), path)):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == name:
+            if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) and node.name == name:
                 called = (getattr(each, "func", each) for each in node.decorator_list)
                 if any(ast.unparse(each).rpartition(".")[2] == "task" for each in called):
                     return True

@@ -52,7 +52,7 @@ def revoked_by(message: Mapping[str, Any]) -> list[str]:
             case {"method": "revoke", "arguments": {"task_id": ids}} if not (
                 command.get("destination") or command.get("pattern")
             ):
-                return [str(each) for each in (ids if isinstance(ids, list | tuple) else [ids])]
+                return [str(each) for each in (ids if isinstance(ids, (list, tuple)) else [ids])]
     return []
 
 

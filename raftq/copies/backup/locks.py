@@ -118,7 +118,7 @@ class StoreLock:
         try:
             self.renew()
         except (StorageFull, OSError) as error:
-            if not (isinstance(error, StorageFull | ConnectionFailed) or error.errno in _NO_SPACE):
+            if not (isinstance(error, (StorageFull, ConnectionFailed)) or error.errno in _NO_SPACE):
                 raise
             ended = self._now()
             self._next_write_at = ended + _PAUSE_FACTOR * (ended - began)

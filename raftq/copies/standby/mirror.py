@@ -114,9 +114,9 @@ class StandbyMirror:
                 if shared.is_taken_over or not is_transient or is_late:
                     raise
                 progress.error = str(error)
-                if isinstance(error, Busy | QueueNotFound):
+                if isinstance(error, (Busy, QueueNotFound)):
                     await self._moves.cut_lost()
-                if self._run.has_ended or isinstance(error, ProducerFenced | Corrupted):
+                if self._run.has_ended or isinstance(error, (ProducerFenced, Corrupted)):
                     self._run = MirrorRun(shared)
                 await asyncio.sleep(next(pauses))
                 continue

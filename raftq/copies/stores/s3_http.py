@@ -190,7 +190,7 @@ class S3Connections:
 
     def _lost(self, error: Exception) -> RequestError:
         cause = _root_cause(error)
-        if isinstance(cause, TimeoutError | self._urllib3.exceptions.ReadTimeoutError):
+        if isinstance(cause, (TimeoutError, self._urllib3.exceptions.ReadTimeoutError)):
             return stall(self._settings)
         # What a server sent in place of HTTP may repeat the request's credentials.
         reason = str(cause) if isinstance(cause, OSError) else type(cause).__name__

@@ -103,7 +103,7 @@ def _reason(error: Exception) -> str:
     http_error = import_module("urllib3.exceptions").HTTPError
     if isinstance(error, errors.ClientError):
         return f"{error.operation_name} failed with {error.response.get('Error', {}).get('Code')}"
-    is_known = isinstance(error, errors.BotoCoreError | http_error | OSError)
+    is_known = isinstance(error, (errors.BotoCoreError, http_error, OSError))
     return str(error) if is_known else type(error).__name__
 
 

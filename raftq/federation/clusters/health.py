@@ -155,7 +155,7 @@ async def _shard_row(registry: Registry, shards: ShardMap, cluster: str) -> Shar
         seconds = min(client.allow(_PROBE_SECONDS), registry.timeout)
         found = await client.call_within(ops.SHARD_STATE(), seconds)
     except RaftqError as error:
-        is_denied = isinstance(error, AuthenticationFailed | AccessDenied)
+        is_denied = isinstance(error, (AuthenticationFailed, AccessDenied))
         row["state"], row["error"] = "denied" if is_denied else "unreachable", str(error)
         return row
     if cluster not in shards.holders:

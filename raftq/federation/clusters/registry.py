@@ -396,7 +396,7 @@ class Registry:
             cursor.end_poll(self.now(), None)
             if not owner:
                 return True
-            if isinstance(error, AccessDenied | AuthenticationFailed):
+            if isinstance(error, (AccessDenied, AuthenticationFailed)):
                 return False
             return not await self._is_served_otherwise(cursor)
         is_current = cursor is self._cursors.get(owner)

@@ -107,7 +107,7 @@ class ExactMove:
         return ended
 
     async def _was_copy_deleted(self, error: BaseException) -> bool:
-        if self._has_copy and isinstance(error, QueueNotFound | InvalidArgument):
+        if self._has_copy and isinstance(error, (QueueNotFound, InvalidArgument)):
             with suppress(RaftqError):
                 target = self._target
                 return await target.run(ending.find_queue(target, self._name)) is None

@@ -231,7 +231,7 @@ def _refuse_other_sites(request: Request) -> None:
 def _as_sqs_error(raised: Exception, request_id: str) -> SqsError:
     if isinstance(raised, ClientDisconnect):
         return SqsError("RequestAborted", "The request ended early.")
-    if not isinstance(raised, RaftqError | SqsError):
+    if not isinstance(raised, (RaftqError, SqsError)):
         _log.error("request failed", request_id=request_id, exc_info=raised)
         return SqsError("InternalFailure", "See the gateway's log for this request id.")
     error = translate(raised)

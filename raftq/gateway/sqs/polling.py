@@ -106,7 +106,7 @@ def _size_of(leases: list[Lease]) -> int:
         if len(body) > SMALL_BYTES:  # Smaller ones cannot add much, and counting takes time.
             size += _ESCAPE_BYTES * (len(body) - len(body.translate(None, _ESCAPED)))
         for value in lease.message.headers.values():
-            if isinstance(value, str | bytes):
+            if isinstance(value, (str, bytes)):
                 size += len(value)
     return size
 

@@ -414,7 +414,7 @@ class Dashboard:
         try:
             cookie = await self._sessions.log_in(user, params.get("password", ""))
         except RaftqError as error:
-            if isinstance(error, AuthenticationFailed | Throttled):
+            if isinstance(error, (AuthenticationFailed, Throttled)):
                 request.state.metrics.login_failures.inc()
             context = {"next": return_path(params), "failed": user}
             if isinstance(error, AuthenticationFailed):

@@ -97,7 +97,7 @@ class FederatedMonitor:
         self, message: BaseMessage, work: Callable[[ApplicationMonitor], Coroutine[Any, Any, _Result]]
     ) -> _Result | None:
         """Ask the cluster that has delivered the message. Return None if it is down or has no part."""
-        assert isinstance(message, FederatedMessage | BlockingFederatedMessage)
+        assert isinstance(message, (FederatedMessage, BlockingFederatedMessage))
         for member, monitor in self._monitors.items():
             if member.name == message.cluster:
                 return await _unless_down(member, work(monitor))

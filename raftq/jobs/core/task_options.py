@@ -222,4 +222,4 @@ def key_bytes(value: object, name: str) -> bytes | None:
     """Text, bytes, a whole number or a UUID as a key; None if it is empty. Raises: InvalidArgument."""
     if value is None or isinstance(value, bytes):
         return value or None
-    return text_bytes(str(value) if isinstance(value, int | UUID) else value, name) or None
+    return text_bytes(str(value) if isinstance(value, (int, UUID)) else value, name) or None

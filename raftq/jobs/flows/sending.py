@@ -192,7 +192,7 @@ class TargetQueues:
 
 def send_error(error: RaftqError) -> CannotSend | Unsent:
     """Classify a failed send: `CannotSend` if the calls are at fault, `Unsent` if this worker or an outage is."""
-    if isinstance(error, InvalidArgument | MessageTooLarge):
+    if isinstance(error, (InvalidArgument, MessageTooLarge)):
         return CannotSend(describe(error))
     return Unsent(error)
 

@@ -76,10 +76,10 @@ def _compare(sent: Any, received: Any, part: _ComparedPart) -> None:
         state = received if isinstance(received, dict) else _state(received)
         for name, item in _state(sent).items():
             _compare(item, state.get(name, msgspec.UNSET), part.field(type(sent), name))
-    elif isinstance(sent, dict | list | tuple) and len(sent) == len(received):
+    elif isinstance(sent, (dict, list, tuple)) and len(sent) == len(received):
         for item, other in zip(_parts(sent), _parts(received), strict=True):
             _compare(item, other, part)
-    elif is_exact and isinstance(sent, datetime | time) and _zone(sent) != _zone(received):
+    elif is_exact and isinstance(sent, (datetime, time)) and _zone(sent) != _zone(received):
         raise part.misfit("would lose its time zone or its fold", refusals.USE_UTC)
     elif not _is_equal(sent, received):
         may_be_rounded = part.is_serialized and not part.is_withheld and isinstance(sent, _ROUNDED)
@@ -112,7 +112,7 @@ def check_without_annotation(value: Any, *, is_extended: bool) -> None:
 
 
 def _parts_by_class(value: Any, found: dict[type, list[Any]]) -> dict[type, list[Any]]:
-    if isinstance(value, dict | list | tuple | set | frozenset):
+    if isinstance(value, (dict, list, tuple, set, frozenset)):
         for part in _parts(value):
             _parts_by_class(part, found)
     elif type(value) not in JSON_SCALARS:
@@ -139,7 +139,7 @@ def _has_same_type(sent: Any, received: Any, *, is_in_record: bool) -> bool:
     if cls is list:  # A tuple arrives as a list, but that would make a record unequal.
         return isinstance(sent, list if is_in_record else list | tuple)
     if cls is set or cls is frozenset:
-        return isinstance(sent, set | frozenset)
+        return isinstance(sent, (set, frozenset))
     # pydantic makes `Page[int]` a subclass of `Page`, and their instances are equal.
     generic = getattr(cls, "__pydantic_generic_metadata__", {}).get("origin")
     return type(sent) in (cls, generic) or _standard_type(sent) is cls
@@ -162,7 +162,7 @@ def _is_readable_form(sent: Any, received: Any) -> bool:
 
     Bytes and sets never count, because their JSON forms would pass for the values themselves.
     """
-    if isinstance(sent, bytes | set | frozenset):
+    if isinstance(sent, (bytes, set, frozenset)):
         return False
     if isinstance(sent, int | float | Enum | None) and not isinstance(received, Enum):
         # As a key, a number becomes text.

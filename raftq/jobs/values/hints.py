@@ -159,7 +159,7 @@ def _imports_for_type_checkers(path: str) -> list[tuple[str, str]]:
 
 def _single_imports(statements: list[ast.stmt]) -> Iterator[tuple[str, str]]:
     for statement in statements:
-        if isinstance(statement, ast.Import | ast.ImportFrom):
+        if isinstance(statement, (ast.Import, ast.ImportFrom)):
             for alias in list(statement.names):
                 statement.names = [alias]
                 yield alias.asname or alias.name.partition(".")[0], ast.unparse(statement)

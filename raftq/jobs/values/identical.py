@@ -47,7 +47,7 @@ def _are_identical_instances(cls: type, sent: list[Any], received: list[Any]) ->
             if not are_identical(list(map(field, sent)), list(map(field, received))):
                 return False
         return True
-    if not issubclass(cls, list | tuple | dict) or list(map(len, sent)) != list(map(len, received)):
+    if not issubclass(cls, (list, tuple, dict)) or list(map(len, sent)) != list(map(len, received)):
         return False
     if issubclass(cls, dict) and not are_identical(_values(sent), _values(received)):
         return False

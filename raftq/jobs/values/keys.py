@@ -17,7 +17,7 @@ _OTHER_THAN_TEXT: Final = JSON_SCALARS - {str}
 
 def with_annotated_keys(data: Any, hint: TypeHint) -> Any:
     """Return the JSON with numbers, booleans and None as keys where the annotation has only those."""
-    if not isinstance(data, dict | list):
+    if not isinstance(data, (dict, list)):
         return data
     with suppress(TypeError):  # The annotation cannot be evaluated.
         match [each for each in _members(hint) if each.origin not in JSON_SCALARS]:

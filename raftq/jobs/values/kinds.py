@@ -58,7 +58,7 @@ def kind_of(value: object) -> int:
     elif isinstance(value, tuple):
         kind = HINTED if hasattr(value, "_fields") else PLAIN
         items = value
-    elif isinstance(value, str | int | float):
+    elif isinstance(value, (str, int, float)):
         return HINTED if isinstance(value, Enum) else PLAIN
     else:
         return TYPED

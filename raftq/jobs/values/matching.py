@@ -98,7 +98,7 @@ class ShapeMatcher:
             if refs is None or len(refs) != len(data):
                 return _NOT
             return _worst(map(self.fit, data, refs))
-        if isinstance(data, dict | list) and node.kind != "other":
+        if isinstance(data, (dict, list)) and node.kind != "other":
             return _NOT
         return _EXACTLY if is_form_of_leaf(data, node.kind) else _LOOSELY
 

@@ -76,12 +76,12 @@ def _is_constant(value: Any) -> bool:
         return _is_constant(value.value)
     if isinstance(value, dict):
         return _is_constant(list(value.items()))
-    if isinstance(value, list | tuple | set | frozenset):
+    if isinstance(value, (list, tuple, set, frozenset)):
         return all(map(_is_constant, value))
     if isinstance(value, bytes):  # pydantic writes any others in its own way.
         return not value
     # A date does not count: `= datetime.now()` gives each process a default of its own.
-    is_text = isinstance(value, UUID | Decimal | time | timedelta)
+    is_text = isinstance(value, (UUID, Decimal, time, timedelta))
     return is_text or type(value) in JSON_SCALARS or is_path_or_url(type(value))
 
 
@@ -142,8 +142,8 @@ def _constraints_in(*parts: Any) -> Iterator[str]:
             yield from _constraints_in(*part.metadata)
         elif arguments := get_args(part):
             yield from (f"[{each}]" for each in _constraints_in(*arguments))
-        elif not isinstance(part, type | Enum):
+        elif not isinstance(part, (type, Enum)):
             for name in _BOUNDS:
                 bound = getattr(part, name, None)
-                if isinstance(bound, int | float | str | Decimal):
+                if isinstance(bound, (int, float, str, Decimal)):
                     yield f"{name}={bound}"

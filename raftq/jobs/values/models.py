@@ -102,7 +102,7 @@ def _declared(cls: type) -> frozenset[str]:
 
 @cached_by_class
 def _may_hold_model(cls: type) -> bool:
-    return is_model(cls) or issubclass(cls, list | tuple | dict)
+    return is_model(cls) or issubclass(cls, (list, tuple, dict))
 
 
 def _entries(value: Any) -> Iterable[tuple[Any, Any]]:

@@ -217,7 +217,7 @@ def _one_of(members: list[_AnnotationReader], data: Any, state: _ReadState) -> A
             except Exception as failure:
                 state.tried[key] = data, None, failure.with_traceback(None)
         # Equal scalars can be one object, and their values must not be.
-        _, value, error = state.tried[key] if isinstance(data, dict | list) else state.tried.pop(key)
+        _, value, error = state.tried[key] if isinstance(data, (dict, list)) else state.tried.pop(key)
         if error is None:
             values.append(value)
         else:

@@ -24,7 +24,7 @@ def retyped(data: Any, sent: ShapeNode, own: ShapeNode, *, is_in_model: bool) ->
     if is_plain_value(data, sent):
         if _stays_equal(data, own) or _keeps_text(data, own, is_in_model=is_in_model):
             return data
-        if own.kind == "int" and isinstance(data, bool | float) and float(data).is_integer():
+        if own.kind == "int" and isinstance(data, (bool, float)) and float(data).is_integer():
             return int(data)
         if own.kind == "Literal":
             raise Misfit("the Literal has no such value")

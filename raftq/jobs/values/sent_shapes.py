@@ -106,7 +106,7 @@ def _annotation_of_instances(cls: type, instances: list[Any]) -> Any:
     if issubclass(cls, dict):
         values = _annotation_of(item for each in instances for item in each.values())
         return GenericAlias(dict, (items, values))
-    return GenericAlias(set if issubclass(cls, set | frozenset) else list, items)
+    return GenericAlias(set if issubclass(cls, (set, frozenset)) else list, items)
 
 
 def _has_fields(cls: type) -> bool:
@@ -173,7 +173,7 @@ def _annotation_by_place(cls: type, instances: list[Any]) -> Any:
     if issubclass(cls, dict):
         has_places = all(type(key) is str for key in columns)
     else:
-        has_places = issubclass(cls, list | tuple) and len(set(map(len, instances))) == 1
+        has_places = issubclass(cls, (list, tuple)) and len(set(map(len, instances))) == 1
     if not has_places or len(columns) > _PLACES_MAX:
         return None
     annotations = tuple(map(_annotation_of, columns.values()))

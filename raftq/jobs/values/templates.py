@@ -14,7 +14,7 @@ from raftq.jobs.values.writing import write
 
 class _Formatter(Formatter):
     def convert_field(self, value: Any, conversion: str | None) -> Any:
-        is_collection = isinstance(value, dict | list | tuple | set | frozenset)
+        is_collection = isinstance(value, (dict, list, tuple, set, frozenset))
         has_parts = is_collection or is_record(type(value))
         format_method: object = type(value).__format__
         has_own_text = format_method is not object.__format__
@@ -46,7 +46,7 @@ def numbered_enum(value: object, *, is_nested: bool = False) -> type[Enum] | Non
         value = fields_of(value)
     if isinstance(value, dict):
         value = list(value.items())
-    parts = value if isinstance(value, list | tuple | set | frozenset) else ()
+    parts = value if isinstance(value, (list, tuple, set, frozenset)) else ()
     return next(filter(None, (numbered_enum(part, is_nested=True) for part in parts)), None)
 
 
@@ -55,9 +55,9 @@ def _contents(value: Any) -> str:
         return type(value).__name__ + _contents(fields_of(value))
     if isinstance(value, dict):
         parts = sorted(f"{_contents(key)}:{_contents(item)}" for key, item in value.items())
-    elif isinstance(value, set | frozenset):
+    elif isinstance(value, (set, frozenset)):
         parts = sorted(map(_contents, value))
-    elif isinstance(value, list | tuple):
+    elif isinstance(value, (list, tuple)):
         parts = list(map(_contents, value))
     else:
         try:

@@ -19,7 +19,7 @@ def parser_of(cls: type) -> Callable[[str], Any]:
         return partial(_annotated_time, cls.__name__, parser_of(behind))
     if issubclass(cls, datetime):
         return partial(_datetime, cls)
-    if issubclass(cls, date | time):
+    if issubclass(cls, (date, time)):
         return cls.fromisoformat
     if is_path_or_url(cls):
         return cls

@@ -286,7 +286,7 @@ class _Translation:
         """Pass a value whose type has changed if it keeps its meaning (rule 2). Raises: Misfit otherwise."""
         if self._sent.is_inferred:
             is_scalar = own.kind in LEAF_CLASSES or (own.kind in ENUMS and data not in own.members.values())
-            if is_scalar and isinstance(data, dict | list) and not position.is_in_own_model:
+            if is_scalar and isinstance(data, (dict, list)) and not position.is_in_own_model:
                 # Otherwise another member of a union would read the value without its translation.
                 raise Misfit(f"expected {own.label}, but the JSON has {type(data).__name__}")
             return data

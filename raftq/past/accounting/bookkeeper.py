@@ -202,7 +202,7 @@ class Bookkeeper:
         """Enter what a command that was not refused says about deliveries."""
         if step.kind == layout.DELIVER:
             receives.enter_deliver(step, self._partitions)
-        elif isinstance(step.reply, Settled | PartlySettled):
+        elif isinstance(step.reply, (Settled, PartlySettled)):
             sessions.enter_items(step, self._partitions)
         elif step.kind == layout.LEASE:
             receives.enter_lease(step, self._partitions)
@@ -285,7 +285,7 @@ class Bookkeeper:
 
     def _conclude(self, step: Step, addressed: PartitionBooks | None, broker: Broker) -> None:
         command = step.command
-        if isinstance(step.reply, Settled | Committed):
+        if isinstance(step.reply, (Settled, Committed)):
             if step.kind in {layout.ACK, layout.COMMIT, layout.NACK}:
                 sessions.check_settled(step, self._partitions)
             return

@@ -50,7 +50,7 @@ def _offered(name: str, headers: Mapping[str, object]) -> list[object]:
         items = json.loads(value, parse_int=float)
     except ValueError, RecursionError:
         return [value]
-    if not isinstance(items, list) or any(isinstance(each, list | dict) for each in items):
+    if not isinstance(items, list) or any(isinstance(each, (list, dict)) for each in items):
         return [value]
     return [value, *(each for each in items if isinstance(each, str))]
 

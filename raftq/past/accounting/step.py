@@ -107,7 +107,7 @@ class Step:
 
     def not_named(self, change: MessageChange) -> list[tuple[int, int]]:
         """The parts of a change that no item of this ack, commit or nack names with its delivery."""
-        if not isinstance(self.command, Ack | Commit | Nack):
+        if not isinstance(self.command, (Ack, Commit, Nack)):
             return [(change.start, change.stop)]
         items = self.command.items
         delivery = (change.queue, change.partition, change.subscription, change.delivery)

@@ -172,7 +172,7 @@ class QueueModel:
         handler = self._handlers.get(type(command))
         if handler is None:
             return
-        if isinstance(command, commands.Deliver | leases.TakeLeases):
+        if isinstance(command, (commands.Deliver, leases.TakeLeases)):
             for partition in self.partitions.values():
                 partition.note_receive(meta.log_time)
         by = getattr(command, "by", None)  # The sender's session and command number.

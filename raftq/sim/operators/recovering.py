@@ -172,7 +172,7 @@ async def _call(
             async with AsyncClient(cluster.url, outside=environment) as client:
                 return await call(client)
         except RaftqError as error:
-            if not (error.retriable or isinstance(error, InvalidArgument | ClusterMismatch)):
+            if not (error.retriable or isinstance(error, (InvalidArgument, ClusterMismatch))):
                 raise
             return None
 

@@ -135,7 +135,7 @@ async def retry_change(call: Callable[[], Awaitable[object]]) -> None:
         try:
             await call()
         except RaftqError as error:
-            if not (error.retriable or isinstance(error, InvalidArgument | UnsupportedVersion)):
+            if not (error.retriable or isinstance(error, (InvalidArgument, UnsupportedVersion))):
                 raise
             await asyncio.sleep(0.2)
         else:

@@ -40,7 +40,7 @@ def overwriting(
 
 def _overwrite(value: object) -> None:
     """Put in wrong values of valid types, which the client would store instead of refusing them."""
-    if isinstance(value, bytearray | memoryview):
+    if isinstance(value, (bytearray, memoryview)):
         value[:] = b"!" * len(value)
     elif isinstance(value, dict):
         for name, old in value.items():

@@ -95,7 +95,7 @@ def analyze(
     Raises: InvalidArgument, QueueNotFound, SparkUnavailableError, SparkQueryError, OSError; with a URL,
     what a client raises; Busy when a node stops or compacts a file during the analysis.
     """
-    places = [source] if isinstance(source, str | Path) else list(source)
+    places = [source] if isinstance(source, (str, Path)) else list(source)
     described = ", ".join(map(_describe, places))
     # Durations before now are resolved once, because Spark takes a while to start.
     span = TimeSpan.parse(since, until)

@@ -33,7 +33,7 @@ def reader_options(source: Source, queues: str | Iterable[str] | None, options: 
             raise InvalidArgument(
                 f"the option {name} does not apply here; use the arguments source, queues and allow_gaps"
             )
-    places = [source] if isinstance(source, str | os.PathLike) else list(source)
+    places = [source] if isinstance(source, (str, os.PathLike)) else list(source)
     if not places or not all(map(str, places)):
         raise InvalidArgument("give a source: a log archive, data directories or a cluster's URL")
     is_cluster = str(places[0]).lower().startswith(("raftq://", "raftqs://"))
@@ -49,7 +49,7 @@ def reader_options(source: Source, queues: str | Iterable[str] | None, options: 
 
 
 def _text(value: object) -> str:
-    return json.dumps(list(value)) if isinstance(value, list | tuple) else str(value)
+    return json.dumps(list(value)) if isinstance(value, (list, tuple)) else str(value)
 
 
 def within(options: Mapping[str, str], span: TimeSpan) -> dict[str, str]:

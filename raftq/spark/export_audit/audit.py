@@ -88,7 +88,7 @@ def audit_export(
     engine = engine_for_session(engine, spark) if spark else engine_for_master(engine, master)
     span = TimeSpan.parse(since, until)
     queues = [queues] if isinstance(queues, str) else queues
-    ledger_paths = [ledger] if isinstance(ledger, str | Path) else ledger
+    ledger_paths = [ledger] if isinstance(ledger, (str, Path)) else ledger
     ledgers = read_ledgers(ledger_paths) if ledger_paths else None
     folder = open_folder(export)
     if engine == "auto":

@@ -137,7 +137,7 @@ def _summary(certificate: x509.Certificate) -> CertificateSummary:
     for extension in certificate.extensions:
         value = extension.value
         if isinstance(value, x509.SubjectAlternativeName):
-            hosts = [str(each.value) for each in value if isinstance(each, x509.DNSName | x509.IPAddress)]
+            hosts = [str(each.value) for each in value if isinstance(each, (x509.DNSName, x509.IPAddress))]
         elif isinstance(value, x509.ExtendedKeyUsage):
             is_for_nodes = all(usage in list(value) for usage in NODE_USAGES)
             is_for_servers = ExtendedKeyUsageOID.SERVER_AUTH in list(value)

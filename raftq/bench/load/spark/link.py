@@ -105,7 +105,7 @@ class Link:
         """Read until the connection fails, and give the exchanges about time to `on_time` at once."""
         while True:
             message = await self._stream.read()
-            if isinstance(message, TimeRequest | TimeResponse):
+            if isinstance(message, (TimeRequest, TimeResponse)):
                 on_time(message)
             else:
                 self._inbox.put_nowait(message)

@@ -30,7 +30,7 @@ def behind_their_keys(
     keys = partition.traits.keys
     if partition.config.ordering != BY_KEY or keys is None:
         return
-    assert isinstance(ready_queue, PerKeyQueue | FairQueue), "only these keep order by key"
+    assert isinstance(ready_queue, (PerKeyQueue, FairQueue)), "only these keep order by key"
     behind = []
     first_by_key: dict[int, int] = {}
     for message in sorted(messages, key=attrgetter("start")):

@@ -198,7 +198,7 @@ def _status(partition: Partition, subscription: Subscription) -> SubscriptionSta
 
 def _blocked(partition: Partition, subscription: Subscription) -> BlockedMessages | None:
     ready_queue = subscription.ready_queue
-    if not isinstance(ready_queue, PerKeyQueue | FairQueue) or not ready_queue.messages or ready_queue.deliverable:
+    if not isinstance(ready_queue, (PerKeyQueue, FairQueue)) or not ready_queue.messages or ready_queue.deliverable:
         return None
 
     def outstanding(key: int, offset: int) -> Iterator[tuple[int, int]]:

@@ -225,7 +225,7 @@ def _sort_backlog(state: QueueGroupState, _: Meta, due: Deadline, most: int) -> 
     partition, subscription = subscription_of(state, due)
     state.touch(partition)
     ready_queue = subscription.ready_queue
-    assert isinstance(ready_queue, TimestampQueue | FairQueue), "only timestamps and keys are sorted"
+    assert isinstance(ready_queue, (TimestampQueue, FairQueue)), "only timestamps and keys are sorted"
     work = ready_queue.sort_some(most) if isinstance(ready_queue, TimestampQueue) else ready_queue.index_some(most)
     state.watch_unsorted(partition, subscription)
     return work, list(subscription.available)

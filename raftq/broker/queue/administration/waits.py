@@ -52,7 +52,7 @@ def key_holder(partition: Partition, subscription: Subscription, offset: int) ->
     """
     keys = partition.traits.keys
     ready_queue = subscription.ready_queue
-    if keys is None or not isinstance(ready_queue, PerKeyQueue | FairQueue):
+    if keys is None or not isinstance(ready_queue, (PerKeyQueue, FairQueue)):
         return None
     key = keys.get(offset)
     if not key:

@@ -481,7 +481,7 @@ def _read_open_producer(header: bytes) -> core.OpenProducer:
 def _read_open_as(header: bytes) -> core.OpenSession | core.OpenProducer:
     tenant, opening = split_open_as(header)  # The requesting user, and the wrapped command.
     command = decode(opening)
-    assert isinstance(command, core.OpenSession | core.OpenProducer)
+    assert isinstance(command, (core.OpenSession, core.OpenProducer))
     return command._replace(tenant=tenant)
 
 

@@ -134,5 +134,5 @@ class PendingSettles:
             elif isinstance(command, Release):
                 self._found((layout.RELEASE, command.session), index)
             else:
-                assert isinstance(command, Drop | Unsubscribe), "an ending command is not read"
+                assert isinstance(command, (Drop, Unsubscribe)), "an ending command is not read"
                 self._found((layout.DROP, command.queue, command.partition), index)

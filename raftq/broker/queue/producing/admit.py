@@ -213,7 +213,7 @@ class QueueAdmission:
             self._fence((command.queue, command.partition), index)
         elif isinstance(command, ForgetKeys):
             self._conditions.note_forgetting(command, index)
-        elif isinstance(command, ActivateLevel | JumpGroup):
+        elif isinstance(command, (ActivateLevel, JumpGroup)):
             self._activation = index
         self._transactions.pending_settles.note(header, index, log_time)
         self._budget.charge(command_micros(self._state, header, command), index)
@@ -383,7 +383,7 @@ class QueueAdmission:
             if refused is not None:
                 # A retry gets its receipt, even if an option has changed since it was stored.
                 earlier = batch.producer and self._check_producer(batch, body, partition, tail, gap)
-                return earlier if isinstance(earlier, DuplicateOf | Later) else refused
+                return earlier if isinstance(earlier, (DuplicateOf, Later)) else refused
             size = sum(message_sizes(batch, body, config)[1])
             is_past = batch.max_expire > DELAY_MICROS_MAX and batch.min_expire <= self._log_time
             # With KEEPS_AGE, retention counts from an earlier time, as for a forwarded dead letter.

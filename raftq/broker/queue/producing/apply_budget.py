@@ -112,7 +112,7 @@ def command_micros(state: QueueGroupState, header: bytes, command: Command | Non
         partition = state.partitions.get((command.queue, command.partition))
         subscriptions = len(partition.subscriptions) if partition else 0
         micros = command.messages * subscriptions * _REQUEUED_MICROS
-    elif isinstance(command, Skip | Redeliver):
+    elif isinstance(command, (Skip, Redeliver)):
         micros = len(command.offsets) * _REMOVED_RANGE_MICROS
     elif isinstance(command, ForgetKeys):
         micros = len(command.rows) * _VERSION_MICROS

@@ -37,7 +37,7 @@ class LazyTuple(Sequence[Row]):
         return self._all()[at]
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, tuple | list | LazyTuple) and self._all() == tuple(other)
+        return isinstance(other, (tuple, list, LazyTuple)) and self._all() == tuple(other)
 
     def __hash__(self) -> int:
         return hash(self._all())

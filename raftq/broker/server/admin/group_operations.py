@@ -78,7 +78,7 @@ async def _propose(call: ServerCall, fields: ops.Propose) -> ops.Count:
         fields = fields | {"header": await with_matches(call.group, fields["header"])}
     reply = await _apply(call, fields)
     # Not getattr: every reply is a tuple, and has a `count` method.
-    return {"count": reply.count if isinstance(reply, Purged | Redriven) else 0}
+    return {"count": reply.count if isinstance(reply, (Purged, Redriven)) else 0}
 
 
 @serves(ops.GROUP_SWEEP)

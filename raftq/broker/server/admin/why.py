@@ -148,7 +148,7 @@ class _SituationCollector:
                 rows += reply["partitions"]
                 group_statuses.append(reply["outlooks"])  # The status of each subscription.
                 names.update(reply.get("subscriptions", ()))
-            elif isinstance(reply, Busy | QueueNotFound):
+            elif isinstance(reply, (Busy, QueueNotFound)):
                 raise reply
             else:
                 leaderless.append(self._leaderless(part["group"], part["partitions"]))

@@ -27,7 +27,7 @@ _STANDBY_MICROS: Final = 180 * SECOND
 
 def applied_level(group: Group) -> int:
     """The level that this replica has applied."""
-    assert isinstance(group.machine, MetadataMachine | QueueMachine)
+    assert isinstance(group.machine, (MetadataMachine, QueueMachine))
     return group.machine.level
 
 

@@ -380,7 +380,7 @@ class Reconciler:
                 )
                 self._report(("refused", work.queue, work.partition, work.version), refused)
             # QueueNotFound: the partition was dropped by a deletion that a recovery of group 0 lost.
-            elif isinstance(reply, RaftqError | DropWaits) and not isinstance(reply, QueueNotFound):
+            elif isinstance(reply, (RaftqError, DropWaits)) and not isinstance(reply, QueueNotFound):
                 self._retry_soon()
             else:
                 key = ("done", work.queue, work.partition, work.version)

@@ -49,7 +49,7 @@ class SettleHandler:
                 return
 
         def settled(reply: object, _position: LogPosition) -> None:
-            assert isinstance(reply, Settled | PartlySettled)
+            assert isinstance(reply, (Settled, PartlySettled))
             # The ranges that are no longer in their delivery, as after a visibility timeout.
             stale = tuple(
                 requests.SettleItem(partition, delivery, Offset(start), Offset(stop))

@@ -69,7 +69,7 @@ def _restored(environment: Environment, wall_micros: int) -> Identity:
 def jump_command(group: Group, floor: int) -> bytes | None:
     """Return the command that takes the group to the floor; None if it is there, or its level has no jumps."""
     machine = group.machine
-    assert isinstance(machine, MetadataMachine | QueueMachine)
+    assert isinstance(machine, (MetadataMachine, QueueMachine))
     if not levels.JUMPS.at(machine.level):
         return None
     if isinstance(machine, MetadataMachine):

@@ -66,7 +66,7 @@ class EagerTask:
             awaited = self._work.send(None) if error is None else self._work.throw(error)
         except BaseException as end:
             del self._tasks.running[self]
-            if isinstance(end, StopIteration | asyncio.CancelledError):
+            if isinstance(end, (StopIteration, asyncio.CancelledError)):
                 return
             raise
         if awaited is None:  # `asyncio.sleep(0)` yields no future.

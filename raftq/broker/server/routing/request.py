@@ -285,6 +285,6 @@ def as_wire_error(error: BaseException) -> errors.WireError:
         if error.outcome == "not_applied":
             return errors.NotLeader(error.leader)
         return ConnectionFailed("the leader changed while the request was in its log; retry it", outcome="unknown")
-    if isinstance(error, RaftqError | errors.NotLeader | errors.Moved):
+    if isinstance(error, (RaftqError, errors.NotLeader, errors.Moved)):
         return error
     return RaftqError(f"internal error: {type(error).__name__}", outcome="unknown")

@@ -135,7 +135,7 @@ class SubscriptionCoordinator:
             except RaftqError as error:
                 # After a temporary error, undoing would probably fail too. The caller's retry, or the
                 # leaders of the pending copies, finish the change later (`upkeep.py`).
-                is_temporary = isinstance(error, Busy | NoQuorum)
+                is_temporary = isinstance(error, (Busy, NoQuorum))
                 is_pending = change.has_begun
                 if is_pending and not is_temporary:
                     # One partition has refused the change, so it is undone in the others.

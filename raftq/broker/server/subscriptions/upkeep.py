@@ -439,7 +439,7 @@ def _for_receiver(error: WireError) -> RaftqError:
     """
     if not isinstance(error, RaftqError):
         return Busy("the group has a new leader; retry", retry_after=RETRY_SOON_SECONDS)
-    if isinstance(error, Busy | NoQuorum | ConnectionFailed):
+    if isinstance(error, (Busy, NoQuorum, ConnectionFailed)):
         return Busy(str(error), retry_after=RETRY_SOON_SECONDS, reason=error.reason)
     return error.with_traceback(None)  # The traceback would keep the job's frames in memory.
 

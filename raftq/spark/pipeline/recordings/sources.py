@@ -68,7 +68,7 @@ def open_recording(
         found = opened.call(lambda client: _open_cluster(client, opened, queues, failures))
     elif isinstance(opened, BackupLocation):
         found = open_backup(opened, queues)
-    elif isinstance(opened, Path | S3Path):
+    elif isinstance(opened, (Path, S3Path)):
         found = export_files.open_export(opened, queues, allow_gaps=allow_gaps)
     else:
         found = log_files.open_directories(opened, queues)
@@ -77,11 +77,11 @@ def open_recording(
 
 def _opened(source: Source) -> Connection | ArchiveRepository | BackupLocation | Path | S3Path | list[Path]:
     """Identify the source. Returns a single path for an export, and a list for data directories."""
-    if isinstance(source, Connection | BackupLocation):
+    if isinstance(source, (Connection, BackupLocation)):
         return source
     if is_url(source):
         return Connection.resolve(str(source))
-    paths = _resolved([source] if isinstance(source, str | Path) else source)
+    paths = _resolved([source] if isinstance(source, (str, Path)) else source)
     stored = open_source(paths)
     if isinstance(stored, BackupLocation) and is_s3(paths[0]):
         # Any other `s3://` URL passes for a backup, even that of an export.

@@ -47,7 +47,7 @@ def _is_written(name: str, kind: types.DataType) -> bool:
                 "column headers must be a map from string to string, binary, integer or boolean, "
                 f"not {kind.simpleString()}"
             )
-        case "deliver_at" if not isinstance(kind, types.TimestampType | types.NullType):
+        case "deliver_at" if not isinstance(kind, (types.TimestampType, types.NullType)):
             raise InvalidArgument(f"column deliver_at must be a timestamp, not {kind.simpleString()}; cast or drop it")
         case "priority":
             return isinstance(kind, types.IntegralType)
@@ -65,8 +65,8 @@ def _is_headers(kind: types.DataType) -> bool:
             return False
         key, value = (each.dataType for each in kind.elementType)
     else:
-        return isinstance(kind, types.BinaryType | types.NullType)
-    return isinstance(key, types.StringType | types.NullType) and isinstance(value, _HEADER_VALUES)
+        return isinstance(kind, (types.BinaryType, types.NullType))
+    return isinstance(key, (types.StringType, types.NullType)) and isinstance(value, _HEADER_VALUES)
 
 
 def messages_of(rows: pa.RecordBatch, columns: Mapping[str, int], *, has_text_headers: bool) -> pa.RecordBatch:
