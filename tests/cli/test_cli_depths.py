@@ -36,7 +36,7 @@ def test_lists_from_unconfirmed_metadata_are_refused(tmp_path, run, monkeypatch)
         client.create_queue("jobs")
         monkeypatch.setattr(ServerCall, "catch_up", unconfirmed)
         for command in ("queue", "list"), ("top",), ("job", "list"), ("job", "schedules"):
-            result = run(*command, "--url", cluster.url, "--timeout", "0.3")
+            result = run(*command, "--url", cluster.url, "--timeout", "1")
             assert (result.exit_code, "jobs" in result.stdout) == (1, command == ("top",))
             assert "possibly incomplete" in result.stderr
 

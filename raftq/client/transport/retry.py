@@ -10,6 +10,8 @@ Rules:
 4. At the deadline the last error is raised if it names the cause (no quorum, no connection, busy),
    and otherwise Timeout. Its outcome is "unknown" if any attempt may have been applied.
    Timeout and NoQuorum also say what was slow, if anything was.
+5. No retry begins just before the deadline. Its response could not arrive, so Timeout would hide the cause,
+   and make the outcome unknown.
 """
 
 import asyncio
@@ -43,6 +45,8 @@ Renewal = Callable[[RaftqError], Awaitable[None]]
 
 _BACKOFF_US: Final = Backoff(first=10_000, limit=500_000)
 _REDIRECT_BACKOFF_US: Final = Backoff(first=10_000, limit=80_000)
+_LAST_ATTEMPT_US: Final = 100_000
+"""The least time for a retry, unless that is more than a tenth of the timeout."""
 _SLOW_ADVICE: Final = "raise `timeout`, or check `raftq cluster status`"
 _REFUSALS: Final = (AccessDenied, AuthenticationFailed, ClusterMismatch, ProtocolError, TlsError)
 
@@ -139,12 +143,19 @@ class RetryDeadline:
         self.full = error if isinstance(error, QueueFull) else None
         pause = self._backoff_us(error)
         self._tries += 1
-        if self._outside.clock.monotonic() + pause >= self.until:
+        if self._outside.clock.monotonic() + pause >= self._last_start():
             # The last attempt may have had too little time for a handshake.
             raise self.final((self._expiry or error) if type(error) is ConnectionFailed else error)
         if type(error) is not ConnectionFailed:
             self._expiry = error if isinstance(error, (CertificateExpired, CredentialsExpired)) else None
         return pause
+
+    def _last_start(self) -> int:
+        """Return the time by which a retry must begin (rule 5)."""
+        if self.backoff_reason is not None:
+            return self.until  # The backoff of a write has already left time for its last attempt.
+        least_us = min(_LAST_ATTEMPT_US, int(self._seconds * SECOND_US) // 10)
+        return min(self.until, self._call_until - least_us)
 
     def _backoff_us(self, error: WireError) -> int:
         return pause_before(self._outside, self._tries, error)
