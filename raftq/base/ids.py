@@ -4,6 +4,7 @@ Each kind of number that crosses a module boundary has its own type, so mypy ref
 an index is expected. At run time they are plain ints, at no cost.
 """
 
+from collections.abc import Iterable
 from typing import Final, NewType
 
 ClusterId = NewType("ClusterId", int)
@@ -71,3 +72,11 @@ MAX_GENERATION = 2_000
 
 DEFAULT_SUBSCRIPTION: Final = "default"
 """The subscription that a call means if it names none."""
+
+
+def ranges_of_offsets(offsets: Iterable[int]) -> list[tuple[int, int]]:
+    """Return the fewest (start, stop) pairs that cover exactly these offsets, ascending. Offsets may repeat."""
+    members = set(offsets)
+    starts = sorted(offset for offset in members if offset - 1 not in members)
+    stops = sorted(offset + 1 for offset in members if offset + 1 not in members)
+    return list(zip(starts, stops, strict=True))

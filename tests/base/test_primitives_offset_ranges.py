@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.base.offset_ranges import ranges_of_offsets
+from raftq.base.ids import ranges_of_offsets
 
 
 @pytest.mark.parametrize(

@@ -19,10 +19,9 @@ from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 from raftq.base.batch import Batch, key_hash
-from raftq.base.ids import Micros, Offset, Partition
+from raftq.base.ids import Micros, Offset, Partition, ranges_of_offsets
 from raftq.base.jumps import Jumps
 from raftq.base.limits import MAX_KEY_BYTES, OFFSET_MAX
-from raftq.base.offset_ranges import ranges_of_offsets
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.parsing import shown
 from raftq.base.text.plurals import counted

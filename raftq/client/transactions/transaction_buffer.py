@@ -39,7 +39,7 @@ def cross_group_error(queue: str, group: GroupId) -> CrossGroupTransaction:
     )
 
 
-class _Run(NamedTuple):
+class _SendRun(NamedTuple):
     """Consecutive messages with one destination. The lists have an item for each, and are not empty."""
 
     queue: QueueInfo
@@ -51,7 +51,7 @@ class _Run(NamedTuple):
 
 
 class _PartitionBatch(NamedTuple):
-    first_run: _Run
+    first_run: _SendRun
     partition: Partition
     batch: OutgoingBatch
     positions: list[int]
@@ -64,7 +64,7 @@ class TransactionBuffer:
     def __init__(self, outside: Outside, times: HybridClock) -> None:
         self._outside = outside
         self._times = times
-        self._runs: list[_Run] = []
+        self._runs: list[_SendRun] = []
         self._count = 0
         self.conditional: list[PreparedAppend] = []
         """The appends that expect an offset or key versions."""
@@ -83,11 +83,11 @@ class TransactionBuffer:
         run.envelopes.append(envelope)
         self._count += 1
 
-    def _run_for(self, queue: QueueInfo, partition: Partition | None, compression: str) -> _Run:
+    def _run_for(self, queue: QueueInfo, partition: Partition | None, compression: str) -> _SendRun:
         """Return the last run if it has this destination, and otherwise begin one."""
         run = self._runs[-1] if self._runs else None
         if run is None or run.queue is not queue or run.partition != partition or run.compression != compression:
-            run = _Run(queue, partition, compression, [], [])
+            run = _SendRun(queue, partition, compression, [], [])
             self._runs.append(run)
         return run
 

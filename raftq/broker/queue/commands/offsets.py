@@ -3,8 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
-from raftq.base.offset_ranges import ranges_of_offsets
+from raftq.base.ids import Partition, QueueId, ranges_of_offsets
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.origin import CommandSender, encode_named, session_prefix
 from raftq.broker.queue.commands.packing import packed, packed_names, packed_ranges
