@@ -58,6 +58,20 @@ def test_a_lagging_mirror_leaves_out_a_deleted_key_and_deletes_what_it_had_copie
     world.play(scenario)
 
 
+def test_a_trim_inside_a_batch_is_a_gap_for_a_lagging_mirror(world):
+    async def scenario(client):
+        await client.create_queue("log", **LOG)
+        assert await mirrored(client) == []
+        await fill(client, 2, 5)
+        await client.trim("log", before=4, force=True)
+        with pytest.raises(OffsetOutOfRange, match="removed 4 messages "):
+            await mirrored(client)
+        await Mirror(client, client, "log", "copy", allow_gaps=True).run(once=True)
+        assert [int(message.body) async for message in client.reader("copy", follow=False)] == [4, 5, 6]
+
+    world.play(scenario)
+
+
 def test_a_mirror_that_is_interrupted_between_the_parts_of_a_batch_continues(world):
     async def scenario(client):
         await client.create_queue("log", **LOG)

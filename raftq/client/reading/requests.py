@@ -94,6 +94,13 @@ class Stretch(NamedTuple):
     retained_from: int = 0
     """A trim or retention has removed the messages below it, even those that the first batch has."""
 
+    def untrimmed_offsets(self) -> range:
+        """Return `offsets` without the start of a batch that a trim has cut. The caller finds a gap there."""
+        if self.batches and self.batches[0].base_offset < self.retained_from:
+            trimmed = max(self.retained_from - self.offsets.start, 0)
+            return self.offsets[trimmed:]
+        return self.offsets
+
 
 class QueueReads:
     """Sends requests for the queue `info`, and retries each for `seconds`. A slow download may take longer."""

@@ -154,7 +154,7 @@ class RepublishingCopy:
 
     async def _copy_stretch(self, stretch: Stretch, duplicates: set[int]) -> None:
         batches = list(stretch.batches)
-        offsets = stretch.offsets
+        offsets = stretch.untrimmed_offsets()
         unpassed = range(self.position, offsets.stop)
         self._removed = self._removed.overlapping(unpassed) | stretch.removed
         if stretch.removed:

@@ -189,9 +189,7 @@ async def fetch_runs(
 
 
 def _decoded_runs(stretch: Stretch) -> Iterator[BlockRun]:
-    if stretch.batches and stretch.batches[0].base_offset < stretch.retained_from:
-        trimmed = max(stretch.retained_from - stretch.offsets.start, 0)
-        stretch = stretch._replace(offsets=stretch.offsets[trimmed:])
+    stretch = stretch._replace(offsets=stretch.untrimmed_offsets())
     if stretch.removed:
         for run in _runs_in(stretch):
             yield BlockRun(run, _sparse_blocks(stretch, run))
