@@ -231,6 +231,16 @@ def test_exports_and_replays_keep_the_delay_that_a_queue_gave_each_message(clust
 
 
 @pytest.mark.parametrize("kind", SOURCES)
+def test_a_replay_does_not_delay_what_was_sent_before_the_queue_had_a_delay(cluster, kind):
+    name = cluster.queue(1, partitions=1)
+    cluster.client.update_queue(name, delay="30d")
+    cluster.client.send(name, b"1")
+    assert replay(recorded(cluster, kind), cluster.url, speed="max", queues=[name], prefix="copy-").verified
+    copy = cluster.client.describe_queue(f"copy-{name}")
+    assert (copy.ready, copy.delayed) == (1, 1)
+
+
+@pytest.mark.parametrize("kind", SOURCES)
 def test_a_replay_runs_into_its_own_source_only_if_asked(cluster, kind):
     name = cluster.queue(3)
     source = recorded(cluster, kind)

@@ -574,7 +574,7 @@ def _notes(recording: Recording, target: ReplayTarget, consumed: Collection[str]
             yield f"queue {info.name!r} has another ordering than its source"
         delay = ours.get("delay_us")
         # Played consumers get each message after its recorded delay.
-        if delay and name not in consumed:
+        if delay and name not in consumed and fitting.unrecorded_delay(source, info) is None:
             yield f"queue {info.name!r} delivers each message without a due time {delay / SECOND:g} s after its replay"
         if ttl := ours.get("message_ttl_us"):
             yield f"queue {info.name!r} expires each message {ttl / SECOND:g} s after its replay"

@@ -29,11 +29,18 @@ def for_target(rows: pa.RecordBatch, source: RecordedQueue, target: QueueInfo, *
     # A queue stores a priority above its highest, and takes it for that one.
     priorities = np.minimum(rows["priority"].to_numpy(), highest_priority(source.config))
     rows = rows.set_column(rows.schema.get_field_index("priority"), "priority", pa.array(priorities, pa.int32()))
-    # What releases before 0.10.0 have exported lacks the due times that the queue's delay gave.
-    if source.unfiltered and (delay := source.config.get("delay_us", 0)) > target.config.get("delay_us", 0):
+    if (delay := unrecorded_delay(source, target)) is not None:
         own = blocks.due_micros(rows)
         rows = blocks.with_due(rows, np.where(own == 0, blocks.micros(rows["log_time"]) + delay, own))
     return fitted(rows, target, now_us=now_us, advice=_ADVICE)
+
+
+def unrecorded_delay(source: RecordedQueue, target: QueueInfo) -> int | None:
+    """How long after its send a message without a due time is due. None leaves it to the target's `delay`."""
+    delay: int = source.config.get("delay_us", 0)
+    if source.unfiltered:  # What releases before 0.10.0 have exported lacks the due times that the delay gave.
+        return delay if delay > target.config.get("delay_us", 0) else None
+    return 0 if delay else None  # It was sent before the queue had its delay.
 
 
 def refuse_unfit(executors: TaskRunner, recording: Recording, targets: Mapping[str, QueueInfo]) -> None:
