@@ -124,6 +124,7 @@ def test_the_id_of_numbers_uuids_dates_and_words_is_their_text(option, template)
         ("{:%H:%M}:{}", (NOON, ID)),
         ("{:%Y%m%d}{}", (DAY, 7)),
         ("{}{:02}", (2030, 1)),
+        ("{:05d}-{:03d}", (-1, -2)),
         ("{}{}", (ID, DAY)),
         ("{:0{}}-{}", (7, 3, "a")),
     ],

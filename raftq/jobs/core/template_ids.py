@@ -75,7 +75,7 @@ def _formatted_pattern(spec: str) -> str:
     if re.search("%[a-zA-Z]", spec):
         return r"\w".join(map(re.escape, re.split(r"\w", format(_SAMPLE_TIME, spec))))
     if width := re.fullmatch(r"0(\d+)[dxX]?", spec):
-        return rf"\w{{{width[1]}}}"
+        return rf"[-\w]\w{{{max(int(width[1]) - 1, 0)}}}"  # A sign counts towards the width.
     return ""
 
 
