@@ -275,6 +275,7 @@ def test_what_was_sent_for_later_can_be_cancelled():
                 group.tick()
             assert await client.cancel("orders", later) == 2
             assert await client.cancel("orders", later) == 2, "who asks again is told the same"
+            assert await client.cancel("orders", [*later] * 500) == 2
             assert await client.cancel("orders", now) == 0
             last = await client.send("orders", b"4", delay=60)
             assert await client.cancel("orders", [(last.partition, last.offset)]) == 1

@@ -47,8 +47,8 @@ class LocatedMessages(NamedTuple):
     positions: list[QueuePosition | None]
 
     def pairs(self) -> list[list[int]]:
-        """Return the positions of the messages that are there, in the form that a request takes."""
-        return [list(position) for position in self.positions if position is not None]
+        """Return the positions of the messages that are there, each once, in the form that a request takes."""
+        return [list(position) for position in dict.fromkeys(self.positions) if position is not None]
 
 
 def read_references(messages: Receipt | Iterable[NamedMessage]) -> list[MessageReference]:
