@@ -224,7 +224,7 @@ DEAD_HEADER_PREFIX: Final = _declare(ReservedName(
     is_copied=False,
 ))
 RETURNED_HEADER: Final = _declare(ReservedName(
-    "header", "raftq-dead-returned", owner="calls.returning",
+    "header", "raftq-dead-returned", owner="client.internal.dead_letter_return",
     meaning="This dead letter was sent back for one subscription. "
             "The consumers of all others acknowledge it without handling it.",
     is_copied=False,
@@ -247,7 +247,7 @@ REPORTED_HEADER: Final = _declare(ReservedName(
     is_copied=False,
 ))
 FIRST_JOB_HEADER: Final = _declare(ReservedName(
-    "header", "raftq-first-job", owner="calls.returns",
+    "header", "raftq-first-job", owner="client.internal.dead_letter_return",
     meaning="This job was sent back from a dead-letter queue. The queue, partition, offset and timestamp "
             "with which it was first enqueued lead to its progress.",
     is_copied=True,

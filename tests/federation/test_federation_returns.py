@@ -7,6 +7,7 @@ import pytest
 from federation_world import bodies, numbered, simulate, take_all
 
 from raftq.errors import QueueFull
+from raftq.federation.internal.requests import clusters_with
 from raftq.jobs.calls.returns import DeadLetterReturner
 
 
@@ -32,6 +33,9 @@ def test_a_return_makes_no_part_drop_a_message():
                 clock=lambda: 0,
                 publish=partial(impatient.send_many, "q"),
                 shown_id=lambda _: asyncio.sleep(0),
+                clusters=partial(clusters_with, impatient, "q"),
+                added_headers=lambda _: {},
+                priority_in=lambda _body, _levels: 0,
             )
             with pytest.raises(QueueFull, match="would drop"):
                 await returner.run(letters, remove)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from raftq.base.schedules import ScheduleRecord
 from raftq.client.encryption import Keyring
 from raftq.jobs import cluster
-from raftq.jobs.calls import aborts, finding, returns
+from raftq.jobs.calls import aborts, finding, forwarded
 from raftq.jobs.calls.finding import JobFinder
 from raftq.jobs.calls.flows.state import FailedMember
 from raftq.jobs.calls.job_state import JobState
@@ -143,7 +143,7 @@ RELEASED_BUGS = {
         JobControl, "raise_if_lost", returning(None), "a superseded run stops", TaskRun.takeover
     ),
     "a copy starts without progress": PlantedBug(
-        returns, "first_job_header", returning({}), "a run resumes", TaskRun.deploy
+        forwarded, "first_job_header", returning({}), "a run resumes", TaskRun.deploy
     ),
     "the tools take an early ack for a success": PlantedBug(
         ResultLogs, "state_of", state_in_queue, "a job has one state", seed=3

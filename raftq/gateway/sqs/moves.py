@@ -47,8 +47,7 @@ from raftq.gateway.sqs.kept_letters import HeldDeadLetters, UnmovedDeadLetters, 
 from raftq.gateway.sqs.queues import MAX_LABELS
 from raftq.gateway.sqs.returning import return_between
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.jobs.calls.forwarded import KeyOrder, check_removal, return_from_log
-from raftq.jobs.calls.returns import DeadLetterReturner, Sent
+from raftq.jobs.calls.returns import DeadLetterReturner, KeyOrder, Sent, check_removal, return_from_log
 
 HISTORY: Final = 10
 STALE_SECONDS: Final = 30

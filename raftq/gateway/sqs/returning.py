@@ -8,10 +8,13 @@ from functools import partial
 
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
 from raftq.client.internal.messages import BaseMessage
+from raftq.federation.internal.requests import clusters_with
 from raftq.gateway.sqs.call import SqsCall
 from raftq.gateway.sqs.message_ids import original_id
 from raftq.gateway.sqs.publishing import publish_bodies
 from raftq.gateway.sqs.sqs_queue import SqsQueue
+from raftq.jobs.calls.progress import first_job_header
+from raftq.jobs.calls.reading import level_in
 from raftq.jobs.calls.returns import DeadLetterReturner
 
 
@@ -33,4 +36,7 @@ def return_between(call: SqsCall, *, source: SqsQueue, target: SqsQueue) -> Dead
         clock=lambda: time.time_ns() // 1_000,
         publish=partial(publish_bodies, call.client, target),
         shown_id=shown_id,
+        clusters=partial(clusters_with, call.client, target.name),
+        added_headers=first_job_header,
+        priority_in=level_in,
     )

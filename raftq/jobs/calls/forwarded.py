@@ -12,7 +12,7 @@ Rules:
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
@@ -24,18 +24,24 @@ from raftq.base.reserved_names import DEAD_HEADER_PREFIX
 from raftq.client.internal.message_walk import MessageWalker, WalkedMessage, WalkStep
 from raftq.client.internal.messages import BaseMessage
 from raftq.client.internal.state import keyring_of, next_timestamp
-from raftq.errors import InvalidArgument
+from raftq.federation.internal.requests import clusters_with
 from raftq.jobs.calls.names import sqs_id_at
-from raftq.jobs.calls.reading import flows_in
-from raftq.jobs.calls.returns import SHOWN_DEDUP_ID, DeadLetterReturner, Kept, NamedQueue, Sent
+from raftq.jobs.calls.progress import first_job_header
+from raftq.jobs.calls.reading import flows_in, level_in
+from raftq.jobs.calls.returns import (
+    SHOWN_DEDUP_ID,
+    DeadLetterReturner,
+    KeyOrder,
+    Sent,
+    check_removal,
+    return_from_log,
+    sole_subscription,
+)
 from raftq.jobs.calls.seen import DeadLetterOrigin
 from raftq.worker.grants import NeededGrant
 
 _RETURNED_TOGETHER: Final = 100
 """A crash between the send and the removal can duplicate this many dead letters."""
-_NO_MESSAGE: Final = (0, 1 << 60)
-"""A request for this position checks permissions, and changes no message."""
-_BEHIND: Final = "an earlier message with its key is in flight, is delayed or cannot be decrypted"
 
 
 async def open_return(client: AsyncClient, *, holder: str, queue: str) -> DeadLetterReturner:
@@ -49,6 +55,9 @@ async def open_return(client: AsyncClient, *, holder: str, queue: str) -> DeadLe
         clock=partial(next_timestamp, client),
         publish=partial(client.send_many, queue, acks="quorum"),
         shown_id=_shown_id,
+        clusters=partial(clusters_with, client, queue),
+        added_headers=first_job_header,
+        priority_in=level_in,
     )
 
 
@@ -68,76 +77,6 @@ def grants_to_return(*, holder: str, queue: str) -> list[NeededGrant]:
         NeededGrant("manage", holder, DEFAULT_SUBSCRIPTION),
         NeededGrant("send", queue),
     ]
-
-
-async def check_removal(client: AsyncClient, holder: str) -> None:
-    """Check that dead letters can be removed from `holder`. Raises: RaftqError.
-
-    Call this before sending copies. A failed removal would leave each message in both queues.
-    """
-    subscription = await _sole_subscription(client, holder)
-    await client.redrive(holder, subscription=subscription, offsets=[_NO_MESSAGE], dry_run=True)
-    await client.cancel(holder, [_NO_MESSAGE], ready=True)
-
-
-async def _sole_subscription(client: AsyncClient, holder: str) -> str:
-    """Return the name of the dead-letter queue's only subscription. Raises: RaftqError."""
-    [stats] = await client.queue_stats(holder)
-    if len(stats.subscriptions) > 1:
-        raise InvalidArgument(
-            f"the dead-letter queue {holder!r} has other subscriptions, which would lose these letters; "
-            "redrive them from that queue's page in the dashboard"
-        )
-    return next(iter(stats.subscriptions), DEFAULT_SUBSCRIPTION)
-
-
-async def return_from_log(
-    client: AsyncClient,
-    returner: DeadLetterReturner,
-    letters: Sequence[WalkedMessage],
-    on_removed: Callable[[Sent], None],
-) -> Kept:
-    """Send back and remove dead letters that were read from the log. Call `check_removal` first.
-
-    Returns those that stay dead. Raises: RaftqError.
-    """
-    receipts = {each.message: each.receipt for each in letters}
-
-    async def remove(sent: Sent) -> None:
-        await client.cancel(returner.source.name, [receipts[each] for each in sent], ready=True)
-        on_removed(sent)
-
-    return await returner.run(list(receipts), remove)
-
-
-class KeyOrder:
-    """Finds the dead letters that would overtake an earlier one of their key, in a queue ordered by key (rule 4)."""
-
-    def __init__(self, holder: NamedQueue) -> None:
-        self._is_ordered = holder.config.get("ordering") == "key"
-        self._first_left: dict[tuple[int, bytes], int] = {}
-        """By partition and key, the lowest offset that the pass has left."""
-
-    def leave(self, letters: Iterable[WalkedMessage]) -> None:
-        """Note dead letters that this pass cannot return, and a later one can."""
-        for each in letters:
-            message = each.message
-            if self._is_ordered and message.key:
-                place = (message.partition, message.key)
-                self._first_left[place] = min(message.offset, self._first_left.get(place, message.offset))
-
-    def split(self, letters: Iterable[WalkedMessage]) -> tuple[list[WalkedMessage], Kept]:
-        """Return the dead letters that may return, and those that must stay behind one that was left."""
-        free: list[WalkedMessage] = []
-        behind: Kept = {}
-        for each in letters:
-            message = each.message
-            first_left = self._first_left.get((message.partition, message.key or b""))
-            if first_left is not None and first_left < message.offset:
-                behind[message] = _BEHIND
-            else:
-                free.append(each)
-        return free, behind
 
 
 @dataclass(slots=True)
@@ -164,7 +103,7 @@ class SubscriptionReturn:
         """
         returner = await open_return(self.client, holder=self.holder, queue=self.origin.queue)
         returner = replace(returner, is_exclusive=True)
-        subscription = await _sole_subscription(self.client, self.holder)
+        subscription = await sole_subscription(self.client, self.holder)
         messages = await MessageWalker.open(self.client, self.holder, only=self.origin.has, subscription=subscription)
         rows = (await self.client.describe_queue(self.holder)).partitions
         total = sum(_stored_below(row, row.next_offset) for row in rows)

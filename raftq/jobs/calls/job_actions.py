@@ -22,9 +22,9 @@ from raftq.client.internal.message_walk import MessageWalker
 from raftq.errors import AccessDenied
 from raftq.jobs.calls.flows.overview import has_begun, holds_plan
 from raftq.jobs.calls.flows.retry import FlowRetry, grants_to_retry, plan_retry, prepare_retry
-from raftq.jobs.calls.forwarded import check_removal, open_return, return_from_log
+from raftq.jobs.calls.forwarded import open_return
 from raftq.jobs.calls.ids import JobId
-from raftq.jobs.calls.returns import Sent
+from raftq.jobs.calls.returns import Sent, check_removal, return_from_log
 from raftq.jobs.calls.scan import JobScan, JobSelection, ScanLeg
 from raftq.jobs.calls.seen import WAITING, MessageLocation, SeenJob
 from raftq.worker.grants import NeededGrant, require_grants

@@ -17,7 +17,7 @@ from raftq.base.limits import MAX_DECODED_VALUES, MAX_SHOWN_NAME
 from raftq.base.text.display import is_plain, shortened
 from raftq.jobs.calls.decoding import abridged, decode_record, is_large
 from raftq.jobs.calls.flow_queues import holds_flows
-from raftq.jobs.calls.format import Call, MalformedTask, decode
+from raftq.jobs.calls.format import Call, MalformedTask, decode, level_of
 
 ATTEMPTS_SPENT: Final = "attempts spent"
 
@@ -71,6 +71,12 @@ def call_in(body: bytes) -> Call | None:
     if call.flow is not None and not 0 <= call.flow["step"] < _STEP_LIMIT:
         call = msgspec.structs.replace(call, flow=None)
     return call
+
+
+def level_in(body: bytes, levels: int) -> int:
+    """Return which of a queue's `levels` priorities the call in a body has, or 0 if the body is no call."""
+    call = call_in(body) if levels > 1 else None
+    return 0 if call is None else level_of(call.priority, levels)
 
 
 def flows_in(bodies: Iterable[bytes]) -> list[str]:

@@ -7,13 +7,11 @@ would be removed all the same.
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import Self
 
-from raftq import AsyncClient, Message, QueueClient
 from raftq.base.wire import operations as ops
+from raftq.client.client import AsyncClient
 from raftq.client.internal.requests import ControlRequests
 from raftq.errors import QueueFull
-from raftq.federation.internal.requests import clusters_with
 
 
 class ReturnCapacity:
@@ -24,11 +22,6 @@ class ReturnCapacity:
         self._clusters = [ControlRequests(each, seconds) for each in clusters]
         self._back_off = self._clusters[0].start_retries()
         self._queue = queue
-
-    @classmethod
-    async def open(cls, client: QueueClient[Message], queue: str) -> Self:
-        """Prepare to ask every cluster that has a part of the queue. Raises: RaftqError."""
-        return cls(await clusters_with(client, queue), queue, client.timeout)
 
     async def wait_for_some(self, sizes: Sequence[int]) -> int:
         """Return how many of the first messages fit, once one does. Raises: QueueFull, RaftqError."""

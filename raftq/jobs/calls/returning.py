@@ -1,8 +1,8 @@
 """Builds the copies that are sent when dead letters return from a dead-letter queue to a target queue.
 
-`raftq.jobs.calls.returns` sends these copies, for every tool. A copy is a new message, which every subscription
-would get. So it can be *marked* with a header that names the one subscription in which it had died. To all
-others it is then *foreign*, and they drop it (`raftq.base.batch.returned`).
+A copy is a new message, which every subscription would get. So it can be *marked* with a header that names the
+one subscription in which it had died. To all others it is then *foreign*, and they drop it
+(`raftq.base.batch.returned`).
 
 Rules:
 
@@ -20,16 +20,16 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftq import QueueDescription
 from raftq.base.batch import HeaderValue, encode_headers
 from raftq.base.batch.returned import marker_for
 from raftq.base.filters import Matcher, encode_filter
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import FILTERS_KEY
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, FOREIGN_HEADER, RETURNED_HEADER, is_copied
-from raftq.client.internal.messages import BaseMessage
+from raftq.client import legacy
+from raftq.client.message import BaseMessage
+from raftq.client.results import QueueDescription
 from raftq.errors import RaftqError
-from raftq.jobs.calls import legacy
 
 _DESCRIBE_SECONDS: Final = 1.0
 """Describing a queue needs all of its Raft groups, and a return must not wait for one that it does not use."""
@@ -73,7 +73,7 @@ class _SubscriptionFilters:
         self._matcher = Matcher(texts.get(name, "") for name in self.names)
 
     def check_filters(self, copy: DeadLetterCopy, *, is_exclusive: bool) -> DeadLetterCopy:
-        """Return the copy with a refusal if no subscription would get it (rule 4), or with its receiver."""
+        """Return the copy with a refusal if no subscription would get it, or with its receiver."""
         queue = self._queue.name
         mask = self._matcher.match(copy.headers)
         matching = [name for bit, name in enumerate(self.names) if mask >> bit & 1]
@@ -126,7 +126,7 @@ def _build_copies(
     now_us: int,
     is_exclusive: bool,
 ) -> dict[BaseMessage, DeadLetterCopy]:
-    """Apply the module's rules without any I/O. `filters` is None if the subscriptions are unknown."""
+    """Apply the rules of `copies_of` without any I/O. `filters` is None if the subscriptions are unknown."""
     existing = None if filters is None else filters.names
     copies = {}
     for letter in letters:
@@ -153,8 +153,10 @@ def _subscription_of(letter: BaseMessage, queue: str) -> str | None:
 
 
 def _died_as_foreign(letter: BaseMessage, queue: str, subscription: str, existing: Collection[str]) -> bool:
-    is_flagged = letter.headers.get(FOREIGN_HEADER) is True
-    return is_flagged or legacy.died_as_foreign(letter, queue, subscription, existing)
+    if letter.headers.get(FOREIGN_HEADER) is True:
+        return True
+    time_us = letter.source.time_us(letter.offset)
+    return legacy.died_as_foreign(letter.headers, queue, subscription, existing, time_us=time_us)
 
 
 async def _filters_if_available(describe: Describe, queue: str) -> _SubscriptionFilters | None:

@@ -19,25 +19,40 @@ Rules:
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
-from raftq import AsyncClient, Message, QueueClient, Receipt
 from raftq.base.endings import FILTERED, SETTLED_BEFORE
+from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.queue_options import wants_marked_bodies
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_HEADER_PREFIX
 from raftq.base.task_groups import shielded
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.settings import OVERHEAD_BYTES, Keyring
+from raftq.client.api import QueueClient
+from raftq.client.client import AsyncClient
+from raftq.client.encryption import OVERHEAD_BYTES, Keyring
+from raftq.client.internal.message_walk import WalkedMessage
+from raftq.client.message import BaseMessage, Message
+from raftq.client.producing.receipts import Receipt
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.jobs.calls.format import level_of
-from raftq.jobs.calls.progress import first_job_header
-from raftq.jobs.calls.reading import call_in
 from raftq.jobs.calls.return_capacity import ReturnCapacity
 from raftq.jobs.calls.returning import DeadLetterCopy, copies_of, filter_refusal, missing_refusal
 
+__all__ = [
+    "SHOWN_DEDUP_ID",
+    "DeadLetterReturner",
+    "Kept",
+    "KeyOrder",
+    "Sent",
+    "check_removal",
+    "return_from_log",
+    "sole_subscription",
+]
+
 SHOWN_DEDUP_ID: Final = SQS_HEADER_PREFIX + "MessageDeduplicationId"
+_NO_MESSAGE: Final = (0, 1 << 60)
+"""A request for this position checks permissions, and changes no message."""
+_BEHIND: Final = "an earlier message with its key is in flight, is delayed or cannot be decrypted"
 
 Sent = dict[BaseMessage, Receipt | None]
 """Dead letters that can be removed, each with the receipt of its copy.
@@ -72,6 +87,12 @@ class DeadLetterReturner:
     """Sends bodies to the target, with the options of `send_many`, and waits for a quorum."""
     shown_id: Callable[[BaseMessage], Awaitable[str | None]]
     """Returns the deduplication id that SQS clients see on a dead letter, if its copy is to show it."""
+    clusters: Callable[[], Awaitable[Sequence[AsyncClient]]]
+    """Returns a client of each cluster that has a part of the target."""
+    added_headers: Callable[[BaseMessage], Mapping[str, str]]
+    """Returns further headers for a dead letter's copy, such as the one that names a job's first send."""
+    priority_in: Callable[[bytes, int], int]
+    """Returns the priority that a body asks for, among the target's number of them. Dead-lettering drops it."""
     is_exclusive: bool = False
     """Whether the dead letters of a deleted subscription are kept. Otherwise all others get them."""
 
@@ -130,10 +151,11 @@ class DeadLetterReturner:
         for letter, copy in copies.items():
             if shown_id := await self.shown_id(letter):
                 copy.headers[SHOWN_DEDUP_ID] = shown_id
-            copy.headers.update(first_job_header(letter))
+            copy.headers.update(self.added_headers(letter))
         stored: dict[BaseMessage, Receipt] = {}
         part: list[BaseMessage] = []
         capacity = await self._capacity()
+        levels = self.target.config.get("priorities", 1)
         try:
             while part := list(copies)[len(stored) :]:
                 if capacity is not None:
@@ -144,7 +166,7 @@ class DeadLetterReturner:
                     keys=[letter.key for letter in part],
                     headers=[copies[letter].headers for letter in part],
                     timestamp=[copies[letter].timestamp for letter in part],
-                    priority=[self._priority_of(letter) for letter in part],
+                    priority=[self.priority_in(letter.body, levels) for letter in part],
                     dedup_id=list(map(self._dedup_id_of, part)) if deduplicates else None,
                 )
                 stored.update(zip(part, receipts, strict=True))
@@ -158,7 +180,7 @@ class DeadLetterReturner:
     async def _capacity(self) -> ReturnCapacity | None:
         """Return what enforces rule 5, if it applies."""
         if self.target.config.get("overflow") == "drop_oldest":
-            return await ReturnCapacity.open(self.client, self.target.name)
+            return ReturnCapacity(await self.clusters(), self.target.name, self.client.timeout)
         return None
 
     def _size_of(self, letter: BaseMessage, copy: DeadLetterCopy) -> int:
@@ -173,12 +195,6 @@ class DeadLetterReturner:
         if self.keyring is not None and wants_marked_bodies(self.target.config):
             return self.keyring.seal_marked(self.target.name, letter.body)
         return letter.body
-
-    def _priority_of(self, letter: BaseMessage) -> int:
-        """Return a copy's priority. Dead-lettering drops it, but a job has its priority in its body too."""
-        levels = self.target.config.get("priorities", 1)
-        call = call_in(letter.body) if levels > 1 else None
-        return 0 if call is None else level_of(call.priority, levels)
 
     def _dedup_id_of(self, letter: BaseMessage) -> str:
         cluster = getattr(letter, "cluster", None)
@@ -214,3 +230,73 @@ class DeadLetterReturner:
 
 def _refused(copies: dict[BaseMessage, DeadLetterCopy]) -> Kept:
     return {letter: copy.refusal for letter, copy in copies.items() if copy.refusal}
+
+
+async def check_removal(client: AsyncClient, holder: str) -> None:
+    """Check that dead letters can be removed from `holder`. Raises: RaftqError.
+
+    Call this before sending copies. A failed removal would leave each message in both queues.
+    """
+    subscription = await sole_subscription(client, holder)
+    await client.redrive(holder, subscription=subscription, offsets=[_NO_MESSAGE], dry_run=True)
+    await client.cancel(holder, [_NO_MESSAGE], ready=True)
+
+
+async def sole_subscription(client: AsyncClient, holder: str) -> str:
+    """Return the name of the dead-letter queue's only subscription. Raises: RaftqError."""
+    [stats] = await client.queue_stats(holder)
+    if len(stats.subscriptions) > 1:
+        raise InvalidArgument(
+            f"the dead-letter queue {holder!r} has other subscriptions, which would lose these letters; "
+            "redrive them from that queue's page in the dashboard"
+        )
+    return next(iter(stats.subscriptions), DEFAULT_SUBSCRIPTION)
+
+
+async def return_from_log(
+    client: AsyncClient,
+    returner: DeadLetterReturner,
+    letters: Sequence[WalkedMessage],
+    on_removed: Callable[[Sent], None],
+) -> Kept:
+    """Send back and remove dead letters that were read from the log. Call `check_removal` first.
+
+    Returns those that stay dead. Raises: RaftqError.
+    """
+    receipts = {each.message: each.receipt for each in letters}
+
+    async def remove(sent: Sent) -> None:
+        await client.cancel(returner.source.name, [receipts[each] for each in sent], ready=True)
+        on_removed(sent)
+
+    return await returner.run(list(receipts), remove)
+
+
+class KeyOrder:
+    """Finds the dead letters that would overtake an earlier one of their key, in a queue ordered by key."""
+
+    def __init__(self, holder: NamedQueue) -> None:
+        self._is_ordered = holder.config.get("ordering") == "key"
+        self._first_left: dict[tuple[int, bytes], int] = {}
+        """By partition and key, the lowest offset that the pass has left."""
+
+    def leave(self, letters: Iterable[WalkedMessage]) -> None:
+        """Note dead letters that this pass cannot return, and a later one can."""
+        for each in letters:
+            message = each.message
+            if self._is_ordered and message.key:
+                place = (message.partition, message.key)
+                self._first_left[place] = min(message.offset, self._first_left.get(place, message.offset))
+
+    def split(self, letters: Iterable[WalkedMessage]) -> tuple[list[WalkedMessage], Kept]:
+        """Return the dead letters that may return, and those that must stay behind one that was left."""
+        free: list[WalkedMessage] = []
+        behind: Kept = {}
+        for each in letters:
+            message = each.message
+            first_left = self._first_left.get((message.partition, message.key or b""))
+            if first_left is not None and first_left < message.offset:
+                behind[message] = _BEHIND
+            else:
+                free.append(each)
+        return free, behind
