@@ -106,13 +106,13 @@ class GeneratedLog:
             yield last
 
     @staticmethod
-    def _following(last: Entry, command: Command, pause_micros: int) -> Entry:
+    def _following(last: Entry, command: Command, pause_us: int) -> Entry:
         return build(
             previous_chain=last.chain,
             index=Index(last.index + 1),
             term=last.term,
             kind=COMMANDS,
-            log_time=Micros(last.log_time + pause_micros),
+            log_time=Micros(last.log_time + pause_us),
             commands=[command],
         )
 

@@ -28,7 +28,7 @@ SITUATIONS = ("scheduled", "retrying", "hot-keys", "urgent")
 QUEUE = QueueId(1)
 PARTITION = Partition(0)
 NOW = Micros(1_800_000_000 * SECOND)
-DELAY_MICROS = 3_600 * SECOND
+DELAY_US = 3_600 * SECOND
 BATCH = 1_000
 
 
@@ -66,7 +66,7 @@ class Group:
     def retry_later(self, delivery: Delivery) -> None:
         where = (QUEUE, PARTITION, DEFAULT_SUBSCRIPTION, delivery.delivery)
         items = [commands.DeliveryItem(*where, each.start, each.stop) for each in delivery.ranges]
-        self.apply(commands.encode_nack(self._by(), items, delay_us=DELAY_MICROS))
+        self.apply(commands.encode_nack(self._by(), items, delay_us=DELAY_US))
 
 
 def filled(situation: str, messages: int) -> Group:
@@ -74,7 +74,7 @@ def filled(situation: str, messages: int) -> Group:
     keys = 2 if situation == "hot-keys" else messages
     for first in range(0, messages, BATCH):
         batch = [b"%d" % (number % keys) for number in range(first, first + BATCH)]
-        group.send(batch, delay_us=DELAY_MICROS if situation == "scheduled" else 0)
+        group.send(batch, delay_us=DELAY_US if situation == "scheduled" else 0)
         if situation == "retrying":
             group.retry_later(*group.receive(BATCH))
     if situation == "hot-keys":

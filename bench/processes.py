@@ -41,8 +41,8 @@ class Round(NamedTuple):
     """The figures of one round."""
 
     idle_cores: float
-    single_micros: float
-    batched_micros: float
+    single_us: float
+    batched_us: float
     largest_megabytes: float
 
 
@@ -114,11 +114,11 @@ def main() -> None:
                 machines.start(name, processes, "--election-timeout", "1s")
             rounds = asyncio.run(measure(machines, processes, options))
         median = Round(*map(statistics.median, zip(*rounds, strict=True)))
-        singles = [each.single_micros for each in rounds]
+        singles = [each.single_us for each in rounds]
         print(
             f"{3 * processes} processes: idle {median.idle_cores:.1%} of a core; "
-            f"a single message {median.single_micros:,.0f} µs ({min(singles):,.0f} to {max(singles):,.0f}); "
-            f"one of a batch {median.batched_micros:.1f} µs; largest process {median.largest_megabytes:.0f} MB; "
+            f"a single message {median.single_us:,.0f} µs ({min(singles):,.0f} to {max(singles):,.0f}); "
+            f"one of a batch {median.batched_us:.1f} µs; largest process {median.largest_megabytes:.0f} MB; "
             f"load average {os.getloadavg()[0]:.1f}",
             flush=True,
         )

@@ -56,7 +56,7 @@ from raftq.errors import AccessDenied, Busy, InvalidArgument
 
 REFUSALS: Final = (AccessDenied, InvalidArgument, PermissionError)
 """What a store raises if it may not delete or replace a file."""
-_CHECK_VALID_MICROS: Final = SECOND
+_CHECK_VALID_US: Final = SECOND
 """Uploads within this time share one check of the tip, which costs two reads.
 
 If the volume is swapped meanwhile, it only gains files that none of its records name.
@@ -71,9 +71,9 @@ It grows with the archive, so at a fixed rate the bytes uploaded for it would gr
 class JournalPace(NamedTuple):
     """How often the journal writes."""
 
-    idle_micros: int = 60 * SECOND
+    idle_us: int = 60 * SECOND
     """After this long without steps, an empty draft shows that the archiver runs and nothing is missing."""
-    record_micros: int = 600 * SECOND
+    record_us: int = 600 * SECOND
     """The average time between records, once the `spare_records` are used up."""
     spare_records: int = 60
     """How many records a run may write ahead of that pace, so that a short run's digest does not lag."""
@@ -179,7 +179,7 @@ class Journal:
     def may_record(self) -> bool:
         """Whether a record now keeps to the pace."""
         elapsed = self._clock.monotonic() - self._opened_at
-        allowed = self._pace.spare_records + elapsed // self._pace.record_micros
+        allowed = self._pace.spare_records + elapsed // self._pace.record_us
         return self._records_written < allowed
 
     async def resume(self, sizes: dict[str, int]) -> None:
@@ -201,7 +201,7 @@ class Journal:
         """Store a file of interval `number`. It becomes part of the archive once a committed step names it."""
         async with self._tip_lock:
             now = self._clock.monotonic()
-            if self._checked_at is None or now - self._checked_at >= _CHECK_VALID_MICROS:
+            if self._checked_at is None or now - self._checked_at >= _CHECK_VALID_US:
                 await offload(self._check_tip)
                 self._checked_at = now
         # The upload does not move the tip, so groups can upload in parallel.
@@ -223,7 +223,7 @@ class Journal:
                 del self._uncommitted[: len(steps)]
                 self._free_inline_pieces()
                 await offload(self._tidy_after_record, is_final)
-            elif steps or self._clock.monotonic() - self._written_at >= self._pace.idle_micros:
+            elif steps or self._clock.monotonic() - self._written_at >= self._pace.idle_us:
                 await offload(self._write_draft, self._next_record(steps))
                 del self._uncommitted[: len(steps)]
             return committed

@@ -33,7 +33,7 @@ from raftq.errors import (
 REFUSED: Final = (AccessDenied, AuthenticationFailed, InvalidArgument)
 """From the cluster these are final, and from a store they are retried for a while."""
 UNSUPPORTED: Final = (NotInstalled, UnsupportedVersion)
-_RETRY_REFUSALS_MICROS: Final = 300 * SECOND
+_RETRY_REFUSALS_US: Final = 300 * SECOND
 
 
 class FinalRefusal(Exception):
@@ -76,4 +76,4 @@ class ArchiverRetries:
             return True
         if self.refused_since is None:
             self.refused_since = now
-        return now - self.refused_since < _RETRY_REFUSALS_MICROS
+        return now - self.refused_since < _RETRY_REFUSALS_US

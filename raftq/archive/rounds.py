@@ -214,8 +214,8 @@ class ArchiverRounds:
         if not self._options.keep_for:
             return sizes
         # An interval is pruned whole, so a longer one would keep entries far beyond `keep_for`.
-        interval_micros = int(min(sizes.interval_micros, self._options.keep_for * SECOND))
-        return sizes._replace(interval_micros=interval_micros)
+        interval_us = int(min(sizes.interval_us, self._options.keep_for * SECOND))
+        return sizes._replace(interval_us=interval_us)
 
     def _oldest_kept_time(self, metadata_extent: ReplayableRange) -> int:
         assert self._options.keep_for is not None, "the archive is pruned"
@@ -251,7 +251,7 @@ class ArchiverRounds:
                 if interval.number < step.firsts.get(interval.group, 0):
                     self._stats.pruned += 1
             journal.add(step)
-            self._next_prune_at = now + self._options.pace.record_micros
+            self._next_prune_at = now + self._options.pace.record_us
 
     def _forget_queues(self, metadata_extent: ReplayableRange) -> None:
         """Drop the deleted queues of which no interval may have entries. Only the copying shows which those are."""
@@ -289,7 +289,7 @@ class ArchiverRounds:
         except REFUSALS as error:
             if is_final:
                 raise
-            self._next_delete_at = now + self._options.pace.record_micros
+            self._next_delete_at = now + self._options.pace.record_us
             self._warn(f"pruned files stay, and nothing more is pruned until they can go: {error}")
 
     async def _commit(self, *, is_final: bool = False) -> None:

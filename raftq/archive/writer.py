@@ -44,7 +44,7 @@ from raftq.log.storage.batch_index import stamped
 from raftq.past.cluster import LiveLog
 from raftq.past.record import BEGINNING, ReplayableRange, Start, begin, replay_to, utc
 
-_COMPARE_IDLE_MICROS: Final = 60 * SECOND
+_COMPARE_IDLE_US: Final = 60 * SECOND
 """How often the last entry of an idle group is fetched, to compare it with the archive's."""
 _LARGE_STATE_FACTOR: Final = 24
 """An interval with fewer bytes of entries than of snapshot may last this many times as long.
@@ -58,7 +58,7 @@ class IntervalSizes(NamedTuple):
 
     interval_bytes: int = 64 * MIB
     interval_entries: int = 200_000
-    interval_micros: int = 3_600 * SECOND
+    interval_us: int = 3_600 * SECOND
     chunk_bytes: int = 8 * MIB
     """At this size, the buffered entries are stored as a file and committed."""
     merge_bytes: int = MIB
@@ -158,7 +158,7 @@ class GroupWriter:
             if start.index == end.index:
                 return start.chain == end.chain
         micros_since_comparison = extent.until - self._compared_at
-        if 0 <= micros_since_comparison < _COMPARE_IDLE_MICROS:
+        if 0 <= micros_since_comparison < _COMPARE_IDLE_US:
             return True
         is_same = await self._log.chain_at(end.index) == end.chain
         if is_same:
@@ -213,13 +213,13 @@ class GroupWriter:
         age = entry.log_time - first_entry_at
         entry_bytes = current.entry_bytes + buffered_bytes
         if current.snapshot and entry_bytes < current.snapshot.size:
-            return age >= _LARGE_STATE_FACTOR * sizes.interval_micros
+            return age >= _LARGE_STATE_FACTOR * sizes.interval_us
         if self._is_interval_from_earlier_run:
             # An audit may have saved its result for that interval, and would have to check a longer one again.
             return True
         return (
             entry_bytes >= sizes.interval_bytes
-            or age >= sizes.interval_micros
+            or age >= sizes.interval_us
             or entry.index - current.start.index > sizes.interval_entries
         )
 

@@ -14,7 +14,7 @@ OFFSETS_PER_MICROSECOND: Final = 4
 """How fast the floor rises. A partition that averaged more since its last jump would be above the next floor."""
 FIRST_FLOOR: Final = (MAX_GENERATION + 1) * GENERATION_OFFSETS
 """Above every offset of a group that was abandoned below feature level 10."""
-FIRST_FLOOR_MICROS: Final = 1_735_689_600_000_000
+FIRST_FLOOR_US: Final = 1_735_689_600_000_000
 """The start of 2025. The floor stays below 2**53, and so exact as a JSON number, until 2080."""
 LAST_FLOOR: Final = 2**53 - 10 * GENERATION_OFFSETS
 """A clock that is far ahead gets no higher floor, because offsets never come back."""
@@ -127,6 +127,6 @@ def stop_after(end: int, floor: int) -> int:
     return end + GENERATION_OFFSETS + floor % GENERATION_OFFSETS
 
 
-def floor_at(wall_micros: int) -> int:
+def floor_at(wall_us: int) -> int:
     """The lowest offset or delivery number that no history can have used before that time."""
-    return min(FIRST_FLOOR + max(wall_micros - FIRST_FLOOR_MICROS, 0) * OFFSETS_PER_MICROSECOND, LAST_FLOOR)
+    return min(FIRST_FLOOR + max(wall_us - FIRST_FLOOR_US, 0) * OFFSETS_PER_MICROSECOND, LAST_FLOOR)

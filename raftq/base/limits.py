@@ -34,7 +34,7 @@ MAX_BATCH_BYTES = MAX_MESSAGE_BYTES + 128 * KIB
 """Bytes in one batch's uncompressed payload."""
 MAX_COMPRESSED_BYTES = 8 * MIB
 """Bytes in a compressed payload. Brokers cannot split it, so it must fit in one response whole."""
-TIMESTAMP_MICROS_MAX = 253_402_300_800 * SECOND - 1
+TIMESTAMP_US_MAX = 253_402_300_800 * SECOND - 1
 """The latest timestamp, in microseconds: the end of year 9999. Adding a duration fits 64 bits."""
 MAX_PARTITIONS = 1_024
 """Partitions of one queue. A receive visits them one by one, so this bounds its work."""
@@ -67,20 +67,20 @@ PENDING_BYTES_MAX = 8 * MIB
 """Bytes of a group's proposals waiting for an entry, above which proposers get Busy."""
 SMALL_WRITE_BYTES = 16 * KIB
 """Bytes up to which a send or transaction passes the larger ones that wait for an overloaded group."""
-ROOM_WAIT_MICROS_MAX = 60_000_000
+ROOM_WAIT_US_MAX = 60_000_000
 """Microseconds for which one call of `wait_for_room` may wait."""
 HOLD_BYTES = 1 * MIB
 """Bytes of pending proposals at which group commit stops waiting for a sync or more proposals."""
-HOLD_MICROS = 5_000
+HOLD_US = 5_000
 """Microseconds after which group commit stops waiting for a sync or more proposals."""
-LAZY_ACK_MICROS = 40_000
+LAZY_ACK_US = 40_000
 """Microseconds for which a leader defers a consumer's ack, so that it can share a log entry.
 
-It is below `IDLE_MARK_MICROS`, so that after a short job no replica writes a sync mark between delivery and ack.
+It is below `IDLE_MARK_US`, so that after a short job no replica writes a sync mark between delivery and ack.
 """
-STALLED_SYNC_MICROS = 20_000
+STALLED_SYNC_US = 20_000
 """Microseconds in one sync after which writes are queued, so that they cannot block the loop."""
-IDLE_MARK_MICROS = 50_000
+IDLE_MARK_US = 50_000
 """Microseconds after its last sync at which an idle group writes a mark that records the sync."""
 IOV_MAX = 1_024
 """Vectors in one writev call, as on Linux."""
@@ -92,7 +92,7 @@ SNAPSHOT_CHUNK_BYTES = 256 * KIB
 """Bytes of a snapshot in one message to a peer."""
 SNAPSHOT_MAX_BYTES = 1024 * MIB
 """Bytes of a snapshot that the limits on state aim to stay below. A larger one is written too."""
-SNAPSHOT_KEPT_MICROS = 30 * SECOND
+SNAPSHOT_KEPT_US = 30 * SECOND
 """Microseconds that a snapshot is kept after a peer last requested a chunk of it."""
 CATCH_UP_CHUNK_BYTES = 256 * KIB
 """Bytes in one append to a lagging replica that the quorum does not need; keeps reads short."""
@@ -114,19 +114,19 @@ PATCH_BYTES_MAX = 16 * MIB
 """Bytes of repaired entries to collect at most, which bounds memory and the length of a write."""
 PATCH_SHARE = 4
 """Between those bounds, a patch is the bytes repaired so far divided by this, to keep files few."""
-REPAIR_TIMEOUT_MICROS = 1_000_000
+REPAIR_TIMEOUT_US = 1_000_000
 """Microseconds to wait for a repair response."""
-REPAIR_PAUSE_MICROS_MIN = 250_000
+REPAIR_PAUSE_US_MIN = 250_000
 """The first retry delay when no peer has the lost entries, in microseconds."""
-REPAIR_PAUSE_MICROS_MAX = 30_000_000
+REPAIR_PAUSE_US_MAX = 30_000_000
 """The longest such delay, in microseconds."""
-READ_RETRY_MICROS = 5 * SECOND
+READ_RETRY_US = 5 * SECOND
 """Microseconds for which a file is read again after an error, before it is replaced or counts as damaged."""
-UNREADABLE_EXIT_MICROS = 90 * SECOND
+UNREADABLE_EXIT_US = 90 * SECOND
 """Microseconds after which a node exits if it can neither read its data nor get it from a connected peer."""
-RETENTION_EVERY_MICROS = 300 * SECOND
+RETENTION_EVERY_US = 300 * SECOND
 """Microseconds between a log's compaction checks, unless a snapshot triggers one sooner."""
-EXPIRE_EVERY_MICROS = 10 * SECOND
+EXPIRE_EVERY_US = 10 * SECOND
 """Microseconds between checks of the age and size limits of queues that are logs."""
 PARTITION_BYTES = 25_000_000
 """Target bytes per second for an elastic queue's partition: a fifth of a group's on two cores."""
@@ -138,7 +138,7 @@ LOG_ENTRIES = 20_000_000
 """Entries in a group's log, beyond which the oldest are truncated whatever their audit retention."""
 DISK_PRESSED_BYTES = 256 * MIB
 """Free bytes below which history is compacted whatever its age, well before publishes stop."""
-SCRUB_EVERY_MICROS = 24 * 3_600 * SECOND
+SCRUB_EVERY_US = 24 * 3_600 * SECOND
 """Microseconds between scrubs, which find corruption while another replica has a good copy."""
 SCRUB_BYTES_PER_SECOND = 16 * MIB
 """Bytes per second that a scrub reads."""
@@ -153,49 +153,49 @@ DISK_RESERVE_BYTES = 64 * MIB
 
 # --- Time --------------------------------------------------------------------------------------
 
-HEARTBEAT_MICROS = 50_000
+HEARTBEAT_US = 50_000
 """Microseconds between a leader's heartbeats."""
-IDLE_HEARTBEAT_MICROS = 100_000
+IDLE_HEARTBEAT_US = 100_000
 """Microseconds between the heartbeats of an idle group, and between the per-link heartbeats that replace them."""
-QUIET_HEARTBEAT_MICROS = 1 * SECOND
+QUIET_HEARTBEAT_US = 1 * SECOND
 """Microseconds between an idle group's own heartbeats, which compare clocks and digests, while per-link ones run."""
-IDLE_GROUP_MICROS = 1 * SECOND
+IDLE_GROUP_US = 1 * SECOND
 """Microseconds without an entry after which a group is idle."""
-ELECTION_MICROS_MIN = 300_000
+ELECTION_US_MIN = 300_000
 """The shortest election timeout, in microseconds."""
-ELECTION_MICROS_MAX = 600_000
+ELECTION_US_MAX = 600_000
 """The longest election timeout, in microseconds."""
-SLOW_MICROS = 100_000
+SLOW_US = 100_000
 """Microseconds from which a sync, a round trip or a peer's pause counts as slow, and stretches timeouts."""
-SLOW_MEMORY_MICROS = 25 * SECOND
+SLOW_MEMORY_US = 25 * SECOND
 """Microseconds for which a slow sync, round trip or pause stretches timeouts."""
-DELAY_MEASURED_MICROS_MAX = 5 * SECOND
+DELAY_MEASURED_US_MAX = 5 * SECOND
 """The longest sync, round trip or pause that timeouts allow for, in microseconds."""
-STEADY_LAG_MICROS_MAX = 10 * SECOND
+STEADY_LAG_US_MAX = 10 * SECOND
 """Microseconds by which a slow replica may steadily lag, and still become a voter."""
-DEFERRAL_MICROS = 10_000
+DEFERRAL_US = 10_000
 """Microseconds by which new entries may be deferred for a follower that the quorum does not need."""
-REBALANCE_DELAY_MICROS = 10 * SECOND
+REBALANCE_DELAY_US = 10 * SECOND
 """Microseconds without a leader change or lost link before leaders are rebalanced."""
-FAST_ELECTION_BASE_MICROS = 5_000
+FAST_ELECTION_BASE_US = 5_000
 """Microseconds that a follower waits before campaigning after its link to the leader breaks."""
-FAST_ELECTION_RANK_MICROS = 30_000
+FAST_ELECTION_RANK_US = 30_000
 """Microseconds added to that wait per rank, which staggers the followers to avoid a split vote."""
-FAST_ELECTION_JITTER_MICROS = 10_000
+FAST_ELECTION_JITTER_US = 10_000
 """The most random jitter added to that wait, in microseconds."""
-PREVOTE_GRANTED_PAUSE_MICROS = 50_000
+PREVOTE_GRANTED_PAUSE_US = 50_000
 """Microseconds that a replica does not campaign after granting a pre-vote."""
-CLOCK_STEP_MICROS = 2 * SECOND
+CLOCK_STEP_US = 2 * SECOND
 """The largest wall clock jump that a node follows at once, in microseconds."""
-LEVEL_WAIT_MICROS = 3 * 86_400 * SECOND
+LEVEL_WAIT_US = 3 * 86_400 * SECOND
 """Microseconds without a program of the last release after which a cluster takes the newest feature level."""
-CLOCK_CONFIRM_MICROS = 30 * SECOND
+CLOCK_CONFIRM_US = 30 * SECOND
 """Microseconds that a larger jump must last before it takes effect."""
 LOG_TIME_SLEW = 1_000
 """Log time that is ahead of the clocks loses one microsecond in this many."""
-LOG_TIME_ALARM_MICROS = 10 * SECOND
+LOG_TIME_ALARM_US = 10 * SECOND
 """Microseconds by which log time may differ from the leader's clocks before an alarm is raised."""
-DEADLINE_FLOOR_MICROS = 5 * SECOND
+DEADLINE_FLOOR_US = 5 * SECOND
 """Microseconds by which a new leader postpones a delivery's expiry, at most and only once."""
 
 # --- Wire --------------------------------------------------------------------------------------
@@ -212,9 +212,9 @@ MAX_CBOR_DEPTH = 16
 """Levels of nesting in a CBOR map."""
 MAX_STREAMS = 4_096
 """Requests in flight on one connection."""
-HANDSHAKE_MICROS = 5 * SECOND
+HANDSHAKE_US = 5 * SECOND
 """Microseconds to complete a handshake, or one step of a client's login."""
-FRAME_MICROS = 30 * SECOND
+FRAME_US = 30 * SECOND
 """Microseconds in which a client must finish a frame, or keep up the minimum rate."""
 CLIENT_BYTES_PER_SECOND_MIN = 4 * KIB
 """The minimum rate of a client's transfer, so that one that trickles cannot hold memory forever."""
@@ -239,25 +239,25 @@ MAX_SESSIONS = 100_000
 """Sessions of one group. From feature level 2, the least recently used is evicted."""
 SESSION_REPLIES = 64
 """Stored replies of one session, and therefore its commands in flight."""
-SESSION_EXPIRES_MICROS = 3_600 * SECOND
+SESSION_EXPIRES_US = 3_600 * SECOND
 """Microseconds after which an idle session expires."""
-PRODUCER_EXPIRES_MICROS = 7 * 24 * 3_600 * SECOND
+PRODUCER_EXPIRES_US = 7 * 24 * 3_600 * SECOND
 """Microseconds after which an idle named producer expires."""
-UNNAMED_PRODUCER_EXPIRES_MICROS = 25 * 3_600 * SECOND
+UNNAMED_PRODUCER_EXPIRES_US = 25 * 3_600 * SECOND
 """Microseconds after which an idle unnamed producer expires. Its process retries for a day at most."""
-REQUEUE_DELAY_MICROS = 1 * SECOND
+REQUEUE_DELAY_US = 1 * SECOND
 """Microseconds after a connection closes without a GOODBYE until its deliveries are requeued."""
-VISIBILITY_MICROS_MAX = 24 * 3_600 * SECOND
+VISIBILITY_US_MAX = 24 * 3_600 * SECOND
 """The longest visibility timeout, in microseconds."""
-DELAY_MICROS_MAX = 10 * 365 * 24 * 3_600 * SECOND
+DELAY_US_MAX = 10 * 365 * 24 * 3_600 * SECOND
 """The longest `delay` or `ttl`, in microseconds."""
 MAX_PRIORITIES = 10
 """Priorities of a queue. Each has its own ready queue, and a receive checks them all."""
-REORDER_MICROS_MAX = 3_600 * SECOND
+REORDER_US_MAX = 3_600 * SECOND
 """The longest `reorder_window` of a queue ordered by timestamp, in microseconds."""
-DEDUP_MICROS_MAX = 7 * 24 * 3_600 * SECOND
+DEDUP_US_MAX = 7 * 24 * 3_600 * SECOND
 """The longest `dedup_window`, in microseconds. Each remembered id takes about 200 bytes of memory."""
-BACKOFF_MICROS_MAX = 24 * 3_600 * SECOND
+BACKOFF_US_MAX = 24 * 3_600 * SECOND
 """The longest `backoff`, in microseconds, which is also where its doubling stops."""
 MAX_CURSORS = 256
 """Cursors (readers' stored offsets) in one partition."""
@@ -271,7 +271,7 @@ MAX_CHOSEN_MESSAGES = 128
 """Messages in one request that skips or redelivers them. Clients send as many requests as they need."""
 MAX_WOKEN_MESSAGES = 128
 """Messages in one request that ends their delay. `raftq job run` sends as many requests as it needs."""
-APPLY_BUDGET_MICROS = 15_000
+APPLY_BUDGET_US = 15_000
 """Estimated time to apply a group's unapplied commands, at which further costly ones wait."""
 MAX_LEASES = 1_000
 """Leases (deliveries of one message without a session) that one request takes or settles."""
@@ -317,9 +317,9 @@ MAX_SWEEPS = 16
 """Purges and redrives in progress on one subscription of a partition."""
 MAX_REASON_BYTES = 1 * KIB
 """Bytes in the reason of a nack."""
-MAX_WAIT_MICROS = 3_600 * SECOND
+MAX_WAIT_US = 3_600 * SECOND
 """The longest wait of a receive or read, in microseconds."""
-RETENTION_MICROS_MAX = 10 * 365 * 24 * 3_600 * SECOND
+RETENTION_US_MAX = 10 * 365 * 24 * 3_600 * SECOND
 """The longest retention of a queue's messages, settled or not, in microseconds."""
 AUDIT_BYTES_PER_PARTITION = 1024 * MIB
 """Bytes of settled messages that a partition keeps for audits, unless `--audit-retention-bytes` is set."""

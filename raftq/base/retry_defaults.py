@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from raftq.base import levels
-from raftq.base.limits import BACKOFF_MICROS_MAX, SECOND
+from raftq.base.limits import BACKOFF_US_MAX, SECOND
 from raftq.base.queue_options import DEFAULTS
 
 BACKOFF_SECONDS: Final = 0.5
@@ -29,9 +29,9 @@ DELIVERY_LIMIT: Final = 70
 UNCAPPED_DELIVERY_LIMIT: Final = 14
 """The attempts that span half an hour if the pause never stops doubling (rule 5)."""
 
-_BACKOFF_MICROS: Final = round(BACKOFF_SECONDS * SECOND)
-_MAX_BACKOFF_MICROS: Final = round(MAX_BACKOFF_SECONDS * SECOND)
-DEFAULT_PAUSE_MICROS: Final = (_BACKOFF_MICROS, _MAX_BACKOFF_MICROS)
+_BACKOFF_US: Final = round(BACKOFF_SECONDS * SECOND)
+_MAX_BACKOFF_US: Final = round(MAX_BACKOFF_SECONDS * SECOND)
+DEFAULT_PAUSE_US: Final = (_BACKOFF_US, _MAX_BACKOFF_US)
 """The stored `backoff` and `max_backoff` of rule 1."""
 _UNNAMED_LIMITS: Final = (DEFAULTS["delivery_limit"], UNCAPPED_DELIVERY_LIMIT, DELIVERY_LIMIT)
 """What a queue may have without having named it, depending on the release and the level that created it."""
@@ -68,9 +68,9 @@ def with_defaults_of(options: Mapping[str, Any], present: Mapping[str, Any]) -> 
     defaults: dict[str, Any] = {}
     first = present.get("backoff_us", 0)
     longest = present.get("max_backoff_us", 0)
-    if "backoff" not in options and first in {0, _BACKOFF_MICROS}:
+    if "backoff" not in options and first in {0, _BACKOFF_US}:
         defaults["backoff"] = first / SECOND
-    if longest == default_cap_micros(first):
+    if longest == default_cap_us(first):
         defaults["max_backoff"] = longest / SECOND
     limit = present.get("delivery_limit", DEFAULTS["delivery_limit"])
     is_unnamed = limit in _UNNAMED_LIMITS if limit else _spares_messages(options)
@@ -80,9 +80,9 @@ def with_defaults_of(options: Mapping[str, Any], present: Mapping[str, Any]) -> 
     return {**defaults, **options}
 
 
-def default_cap_micros(backoff_micros: int) -> int:
+def default_cap_us(backoff_us: int) -> int:
     """The `max_backoff` that goes with this backoff and the default limit (rule 3)."""
-    return max(_MAX_BACKOFF_MICROS, backoff_micros) if backoff_micros else 0
+    return max(_MAX_BACKOFF_US, backoff_us) if backoff_us else 0
 
 
 def _spares_messages(options: Mapping[str, Any]) -> bool:
@@ -91,15 +91,15 @@ def _spares_messages(options: Mapping[str, Any]) -> bool:
     return is_of_kind and not options.get("dead_letter_queue")
 
 
-def longest_pause_micros(config: Mapping[str, Any]) -> int:
+def longest_pause_us(config: Mapping[str, Any]) -> int:
     """The pause at which the backoff of a stored configuration stops growing."""
-    longest: int = max(config.get("max_backoff_us") or BACKOFF_MICROS_MAX, config.get("backoff_us", 0))
+    longest: int = max(config.get("max_backoff_us") or BACKOFF_US_MAX, config.get("backoff_us", 0))
     return longest
 
 
 def has_default_pause(config: Mapping[str, Any]) -> bool:
     """Whether a stored configuration has the pause of rule 1."""
-    return (config.get("backoff_us"), config.get("max_backoff_us")) == DEFAULT_PAUSE_MICROS
+    return (config.get("backoff_us"), config.get("max_backoff_us")) == DEFAULT_PAUSE_US
 
 
 def limit_of(config: Mapping[str, Any], *, has_key: bool) -> int:

@@ -16,7 +16,7 @@ from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from raftq.base.queue_options import OPTIONS, SubscriptionPolicy
-from raftq.base.retry_defaults import default_cap_micros
+from raftq.base.retry_defaults import default_cap_us
 from raftq.errors import InvalidArgument
 
 POLICY_OPTIONS: Final = ("paused", "visibility_timeout", "delivery_limit", "backoff", "max_in_flight", "delivery_rate")
@@ -36,7 +36,7 @@ def overrides(config: Mapping[str, Any], policy: SubscriptionPolicy) -> dict[str
         values["implicit_limit"] = False
     is_limit_implicit = values.get("implicit_limit", config.get("implicit_limit"))
     if "backoff_us" in values and is_limit_implicit and not config.get("max_backoff_us"):
-        values["max_backoff_us"] = default_cap_micros(values["backoff_us"])
+        values["max_backoff_us"] = default_cap_us(values["backoff_us"])
     if "delivery_rate" in values:
         values["delivery_burst"] = 0
     return values

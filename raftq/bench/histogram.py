@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from raftq.bench.extra import library
 
-_MICROS_MAX: Final = 3_600_000_000
+_US_MAX: Final = 3_600_000_000
 _DIGITS: Final = 3
 """Significant digits."""
-_LOAD_MICROS_MAX: Final = 7 * 24 * _MICROS_MAX
+_LOAD_US_MAX: Final = 7 * 24 * _US_MAX
 _LOAD_DIGITS: Final = 2
 """A load makes and sends several histograms a second, so they are small. A bucket is less than 1% wide."""
 
@@ -21,45 +21,45 @@ class Histogram:
     """The latencies of a load. It can be pickled, unlike the library's own."""
 
     def __init__(self, encoded: bytes | None = None) -> None:
-        self._micros = library("hdrh.histogram").HdrHistogram(1, _LOAD_MICROS_MAX, _LOAD_DIGITS)
+        self._us = library("hdrh.histogram").HdrHistogram(1, _LOAD_US_MAX, _LOAD_DIGITS)
         if encoded is not None:
-            self._micros.decode_and_add(encoded)
+            self._us.decode_and_add(encoded)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Histogram, (self._micros.encode() if self.count else None,)
+        return Histogram, (self._us.encode() if self.count else None,)
 
     @property
     def count(self) -> int:
-        return int(self._micros.get_total_count())
+        return int(self._us.get_total_count())
 
     def record(self, seconds: float, count: int = 1) -> None:
-        self._micros.record_value(int(max(seconds, 0) * 1e6), count)
+        self._us.record_value(int(max(seconds, 0) * 1e6), count)
 
     def add(self, other: "Histogram") -> None:
         if other.count:
-            self._micros.add(other._micros)  # noqa: SLF001 - of this class.
+            self._us.add(other._us)  # noqa: SLF001 - of this class.
 
     def percentile_ms(self, percentile: float) -> float | None:
         """Return the latency at a percentile from 0 to 100, or None if nothing was recorded."""
-        return percentile_ms(self._micros, percentile) if self.count else None
+        return percentile_ms(self._us, percentile) if self.count else None
 
     def row(self) -> dict[str, Any]:
         """Return the percentiles, and each bucket as its highest milliseconds and its count."""
         percentiles = {f"{name}_ms": self.percentile_ms(at) for name, at in PERCENTILES.items()}
-        recorded = self._micros.get_recorded_iterator()
+        recorded = self._us.get_recorded_iterator()
         buckets = [[each.value_iterated_to / 1_000, each.count_at_value_iterated_to] for each in recorded]
         return {"count": self.count, **percentiles, "histogram": buckets}
 
 
 def _empty() -> Any:
-    return library("hdrh.histogram").HdrHistogram(1, _MICROS_MAX, _DIGITS)
+    return library("hdrh.histogram").HdrHistogram(1, _US_MAX, _DIGITS)
 
 
 def encode(latencies: Sequence[float]) -> str:
     """Encode latencies in seconds as a histogram of microseconds, in HdrHistogram's text format."""
     histogram = _empty()
     for micros, count in Counter(round(latency * 1e6) for latency in latencies).items():
-        histogram.record_value(min(max(micros, 1), _MICROS_MAX), count)
+        histogram.record_value(min(max(micros, 1), _US_MAX), count)
     text: bytes = histogram.encode()
     return text.decode("ascii")
 

@@ -20,7 +20,7 @@ from raftq.errors import Busy, QueueFull, RaftqError, StorageFull, UnsupportedVe
 
 FRAGMENT_BYTES: Final = 1_000 * KIB
 """What fits in a request. Only a chunk with one large batch needs several."""
-SAME_CLOCK_MICROS: Final = 100_000
+SAME_CLOCK_US: Final = 100_000
 """Log times that differ by less are taken as equal, so that timers keep their absolute times."""
 _PASSES_MAX: Final = 8
 """If producers outrun the copy, the source is fenced after this many passes, and the pause is longer."""
@@ -184,7 +184,7 @@ class PartitionCopy:
 def _shift(before: ops.ImportProgress, source_time: int, after: ops.ImportProgress) -> int:
     """The target's log time less the source's, which was read between two readings of the target's."""
     low, high = before["log_time"], after["log_time"]
-    if low - SAME_CLOCK_MICROS <= source_time <= high + SAME_CLOCK_MICROS:
+    if low - SAME_CLOCK_US <= source_time <= high + SAME_CLOCK_US:
         return 0
     return (low + high) // 2 - source_time
 

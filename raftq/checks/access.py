@@ -123,7 +123,7 @@ def login_refused(facts: Facts, remedies: Remedies) -> Iterator[Risk]:
     for host, name in _refused_logins(facts):
         text = (
             f"A program on {host}, such as a gateway, has repeatedly failed to log in {_login(name)} in "
-            f"the last {ops.RECENT_LOGIN_MICROS // SECOND} s."
+            f"the last {ops.RECENT_LOGIN_US // SECOND} s."
         )
         if not isinstance(facts.cluster, Missing):
             for token in facts.cluster["tokens"]:

@@ -17,7 +17,7 @@ from raftq.checks.remedies import Remedies
 from raftq.checks.report import SHOWN_MAX, Finding, Risk
 from raftq.checks.storage import backup_command
 from raftq.checks.survival import critical_domains
-from raftq.checks.thresholds import CLOCK_ERROR_MICROS
+from raftq.checks.thresholds import CLOCK_ERROR_US
 
 _SET_CLOCK: Final = "sudo timedatectl set-ntp true"
 
@@ -105,14 +105,14 @@ def wrong_clock(facts: Facts, _remedies: Remedies) -> Iterator[Risk]:
     known(facts.cluster)
     asked = known(facts.asked)
     clocks = {name: machine["clock"] for name, machine in facts.machine_facts.items()}
-    allowed = CLOCK_ERROR_MICROS + asked.duration
+    allowed = CLOCK_ERROR_US + asked.duration
     # How far each node is from this machine at least.
     offsets = {
         name: clock - min(max(clock, asked.began), asked.began + asked.duration) for name, clock in clocks.items()
     }
     if clocks and max(clocks.values()) - min(clocks.values()) > allowed:
         yield from _disagreeing(facts, clocks, offsets, allowed)
-    elif clocks and all(abs(offset) > CLOCK_ERROR_MICROS for offset in offsets.values()):
+    elif clocks and all(abs(offset) > CLOCK_ERROR_US for offset in offsets.values()):
         text = (
             f"The clock of {_names(list(clocks))} is {_difference(min(offsets.values(), key=abs))} "
             "that of the machine that runs this check. On whichever is wrong, run:"

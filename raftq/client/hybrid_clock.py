@@ -20,11 +20,11 @@ from typing import Final
 from raftq.base.env import Clock
 from raftq.base.limits import SECOND
 
-AHEAD_MICROS_MAX: Final = 10 * SECOND
+AHEAD_US_MAX: Final = 10 * SECOND
 """Synchronized clocks differ by less than this; see rule 2."""
 
 
-JUMP_MICROS: Final = 60 * SECOND
+JUMP_US: Final = 60 * SECOND
 """A difference above this counts as a jump; see rule 1."""
 
 
@@ -42,9 +42,9 @@ class HybridClock:
     def now(self) -> int:
         """Return a time in microseconds since 1970, later than those issued or seen before (rule 1)."""
         wall, last = self._clock.wall(), self._last
-        if wall > last + JUMP_MICROS:
+        if wall > last + JUMP_US:
             self._before_jump = last
-        elif 0 < self._before_jump < wall < last - JUMP_MICROS:
+        elif 0 < self._before_jump < wall < last - JUMP_US:
             last = self._before_jump
         self._last = max(wall, last + 1)
         return self._last
@@ -52,7 +52,7 @@ class HybridClock:
     def now_if_steady(self) -> int | None:
         """Like `now`, but safe on any thread. Return None unless the wall clock alone gives the time."""
         wall = self._clock.wall()
-        if not self._last < wall <= self._last + JUMP_MICROS:
+        if not self._last < wall <= self._last + JUMP_US:
             return None
         self._last = wall
         return wall
@@ -64,7 +64,7 @@ class HybridClock:
     def saw(self, *times: int) -> None:
         """Advance the clock to the times of received messages."""
         if (latest := max(times)) > self._last:
-            limit = self._clock.wall() + AHEAD_MICROS_MAX
+            limit = self._clock.wall() + AHEAD_US_MAX
             if latest > limit:
                 latest = max([self._last, *(time for time in times if time <= limit)])
             self._last = latest

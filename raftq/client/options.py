@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, NamedTuple, TypedDict, cast
 
 from raftq.base.env.clock import mocked_offset
 from raftq.base.labels import check_user_labels, user_labels
-from raftq.base.limits import DELAY_MICROS_MAX, OFFSET_MAX, VISIBILITY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX, OFFSET_MAX, VISIBILITY_US_MAX
 from raftq.base.queue_options import OPTIONS, options_of
 from raftq.base.text.parsing import (
     Duration,
@@ -205,7 +205,7 @@ def visibility_us(seconds: Duration | None) -> int:
     """
     if seconds is None:
         return 0
-    return max(duration_us(seconds, "visibility_timeout", high_us=VISIBILITY_MICROS_MAX), 1)
+    return max(duration_us(seconds, "visibility_timeout", high_us=VISIBILITY_US_MAX), 1)
 
 
 def read_start(start: Start) -> str | int | dict[str, int]:
@@ -378,12 +378,12 @@ def _due_us(deliver_at: Moment | None, now: int) -> int:
     due = parse_timestamp_us(deliver_at, "deliver_at")
     if due:  # Under a test's frozen clock, an hour after its `now()` is an hour from now.
         due = max(due - mocked_offset(), 1)
-    if due > now + DELAY_MICROS_MAX:
+    if due > now + DELAY_US_MAX:
         raise InvalidArgument(
-            f"deliver_at must be at most {DELAY_MICROS_MAX // SECOND_US} seconds from now, not {deliver_at}"
+            f"deliver_at must be at most {DELAY_US_MAX // SECOND_US} seconds from now, not {deliver_at}"
         )
     # A small number would be read as a delay. Such times are all in the past, so round up.
-    return max(due, DELAY_MICROS_MAX + 1) if due else 0
+    return max(due, DELAY_US_MAX + 1) if due else 0
 
 
 def _priority(priority: object) -> int:

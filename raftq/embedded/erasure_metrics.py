@@ -30,7 +30,7 @@ def erasure_metrics(replicas: Iterable[ReplicaErasure]) -> list[Metric]:
     )
     for replica in replicas:
         labels = [str(replica.group)]
-        within.add_metric(labels, replica.within_micros / SECOND)
+        within.add_metric(labels, replica.within_us / SECOND)
         erased_before.add_metric(labels, (replica.erased_before or 0) / SECOND)
-        lag.add_metric(labels, replica.lag_micros / SECOND)
+        lag.add_metric(labels, replica.lag_us / SECOND)
     return [within, erased_before, lag]

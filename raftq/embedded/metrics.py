@@ -13,7 +13,7 @@ from raftq.base.env.container import memory_limit
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.limits import SECOND
 from raftq.base.observability.admin_port import METRICS_TYPE, HttpResponse, PageHandler
-from raftq.base.observability.histogram import BOUNDS_MICROS, Histogram
+from raftq.base.observability.histogram import BOUNDS_US, Histogram
 from raftq.broker.server import Node
 from raftq.broker.server.replicas.manifest import moved_aside
 from raftq.broker.server.stats.queue_metrics import QueueMetrics
@@ -211,7 +211,7 @@ class NodeCollector(Collector):
         )
         for operation, stats in sorted(self._node.listener.request_stats.operations.items()):
             requests.add_metric([operation], stats.requests)
-            seconds = stats.durations.sum_micros / SECOND
+            seconds = stats.durations.sum_us / SECOND
             durations.add_metric([operation], _buckets(stats.durations), seconds)
             for error, count in sorted(stats.errors.items()):
                 errors.add_metric([operation, error], count)
@@ -301,7 +301,7 @@ class NodeCollector(Collector):
             "Bytes of messages that this node has copied to other groups.",
             value=node.partition_mover.copied_bytes,
         )
-        ages = node.move_control.watch.fenced_micros()
+        ages = node.move_control.watch.fenced_us()
         yield GaugeMetricFamily(
             "raftq_partitions_fenced",
             "Partitions that a move has taken out of service, in the groups that this node leads.",
@@ -340,7 +340,7 @@ class NodeCollector(Collector):
                 "raftq_group_last_index": group.raft.last_index,
                 "raftq_group_is_leader": group.leading,
                 "raftq_group_has_leader": group.leader_node is not None,
-                "raftq_group_log_time_lead_seconds": (group.raft.lead_micros() / SECOND if group.leading else 0),
+                "raftq_group_log_time_lead_seconds": (group.raft.lead_us() / SECOND if group.leading else 0),
                 "raftq_group_lost_entries": sum(hole.last - hole.first + 1 for hole in group.log.holes),
                 "raftq_group_is_incomplete": not group.log.kept.is_complete,
                 "raftq_group_kept_bytes": group.log.kept.stored_bytes,
@@ -362,12 +362,12 @@ class NodeCollector(Collector):
 
 
 def _buckets(histogram: Histogram) -> list[tuple[str, int]]:
-    bounds = [*(str(bound / SECOND) for bound in BOUNDS_MICROS), "+Inf"]
+    bounds = [*(str(bound / SECOND) for bound in BOUNDS_US), "+Inf"]
     return list(zip(bounds, accumulate(histogram.counts), strict=True))
 
 
 def _histogram(name: str, text: str, histogram: Histogram) -> Metric:
-    return HistogramMetricFamily(name, text, _buckets(histogram), histogram.sum_micros / SECOND)
+    return HistogramMetricFamily(name, text, _buckets(histogram), histogram.sum_us / SECOND)
 
 
 def metrics_page(node: Node, *others: Collector) -> PageHandler:

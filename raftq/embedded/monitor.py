@@ -11,8 +11,8 @@ from raftq.embedded.readiness import not_ready
 _log = logger("raftq.server")
 
 CHECK_SECONDS: Final = 0.5
-PROGRESS_MICROS: Final = 2 * SECOND
-UNCHANGED_MICROS: Final = 60 * SECOND
+PROGRESS_US: Final = 2 * SECOND
+UNCHANGED_US: Final = 60 * SECOND
 
 
 class ReadinessLog:
@@ -32,7 +32,7 @@ class ReadinessLog:
         reasons, now = not_ready(node), node.environment.clock.monotonic()
         is_unchanged = reasons == self._logged
         if reasons:
-            if now - self._quiet_since < (UNCHANGED_MICROS if is_unchanged else PROGRESS_MICROS):
+            if now - self._quiet_since < (UNCHANGED_US if is_unchanged else PROGRESS_US):
                 return
             _log.info("node not ready", node=node.config.name, reasons=reasons)
         elif not is_unchanged:

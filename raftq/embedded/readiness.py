@@ -17,7 +17,7 @@ from raftq.broker.server.stats.replication import replica_problem
 from raftq.broker.server.stats.space import space_wait
 from raftq.errors import NoQuorum
 
-REFUSAL_MICROS: Final = 30 * SECOND
+REFUSAL_US: Final = 30 * SECOND
 """A refused peer retries sooner than this, so an older refusal no longer applies."""
 
 _NODES_FOR_REPLICAS: Final = 3
@@ -102,7 +102,7 @@ def _recent_refusal(node: Node) -> str:
     if node.host.last_refusal is None:
         return ""
     at, reason = node.host.last_refusal
-    is_recent = node.environment.clock.monotonic() - at < REFUSAL_MICROS
+    is_recent = node.environment.clock.monotonic() - at < REFUSAL_US
     return f"; a peer connection was refused: {reason}" if is_recent else ""
 
 

@@ -16,7 +16,7 @@ from typing import Self
 from raftq.base import levels
 from raftq.base.env.disk import RealDisk
 from raftq.base.ids import METADATA_GROUP, GroupId
-from raftq.base.limits import READ_RETRY_MICROS, SECOND
+from raftq.base.limits import READ_RETRY_US, SECOND
 from raftq.base.text.commands import raftq_command
 from raftq.base.text.parsing import parse_path
 from raftq.broker.server.replicas import manifest, recover, rejoin
@@ -92,7 +92,7 @@ class QuorumRecovery:
 
     def _retrying_reads(self) -> AbstractContextManager[None]:
         """Repeat failed reads, so that a passing error is not taken for damage."""
-        return self._disk.retrying_reads(READ_RETRY_MICROS / SECOND)
+        return self._disk.retrying_reads(READ_RETRY_US / SECOND)
 
     def inspect(self) -> tuple[str, list[ReplicaReport]]:
         """The node's name, and a report on each of its replicas.

@@ -29,7 +29,7 @@ from raftq.base.limits import (
     LOWEST_LIVE_LEVEL,
     MAX_NODE_NAME,
     MIB,
-    READ_RETRY_MICROS,
+    READ_RETRY_US,
     SECOND,
 )
 from raftq.base.observability.logs import logger
@@ -375,7 +375,7 @@ class LoopRuntime:
 
     async def _start(self, config: NodeConfig) -> None:
         disk = RealDisk(str(self._options.data))
-        with disk.retrying_reads(READ_RETRY_MICROS / SECOND):
+        with disk.retrying_reads(READ_RETRY_US / SECOND):
             await self._start_on(disk, config)
 
     async def _start_on(self, disk: RealDisk, config: NodeConfig) -> None:
@@ -383,7 +383,7 @@ class LoopRuntime:
         if self._options.clock is not None:
             environment = replace(environment, clock=self._options.clock)
             # A test moves its clock on purpose.
-            config = replace(config, tuning=replace(config.tuning, clock_confirm_micros=0))
+            config = replace(config, tuning=replace(config.tuning, clock_confirm_us=0))
         secured = self._tls.secure(environment) if self._tls else environment
         self._node = ServerNode(secured, config, on_failure=self._on_failure, dial=self._dial)
         # The most peer connections that may be in their handshake.

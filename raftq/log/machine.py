@@ -276,8 +276,8 @@ class PartitionRetention(NamedTuple):
     """The retention requirements of one partition.
 
     No body below offset `needed_from` will be read again; `Retaining.settled` finds more such ranges above it.
-    Those bodies are kept for audits until `audit_micros` after their publish. A partition with retain="log"
-    expires messages older than `expire_micros` or beyond the newest `expire_bytes`; None means no limit.
+    Those bodies are kept for audits until `audit_us` after their publish. A partition with retain="log"
+    expires messages older than `expire_us` or beyond the newest `expire_bytes`; None means no limit.
 
     A truncation may go beyond messages that are still needed. Replicas first copy those to kept files, beside the log.
     """
@@ -285,8 +285,8 @@ class PartitionRetention(NamedTuple):
     queue: QueueId
     partition: Partition
     needed_from: Offset
-    audit_micros: Micros
-    expire_micros: Micros | None
+    audit_us: Micros
+    expire_us: Micros | None
     expire_bytes: int | None
     released: Offset = Offset(0)
     """Its truncation point: the messages below this offset are no longer needed, and may be compacted."""
@@ -297,7 +297,7 @@ class PartitionRetention(NamedTuple):
     arrival: int = 0
     """The placement number, which rises each time that the partition is moved or imported into this group."""
     is_moving: bool = False
-    """It needs all its batches for now, and `audit_micros` says nothing about the time after its move."""
+    """It needs all its batches for now, and `audit_us` says nothing about the time after its move."""
     splits_first: bool = False
     """A kept batch may be split even if its first message is needed: from level 10, or with removal or erasure."""
     keeps_last: bool = False

@@ -32,7 +32,7 @@ Told = Callable[[int, int], None]
 
 PROGRESS_EVERY_ENTRIES: Final = 1_000
 
-LOG_TIME_BEHIND_MICROS: Final = 1 * SECOND
+LOG_TIME_BEHIND_US: Final = 1 * SECOND
 """A request for a time at most this far ahead of the log waits for it. Log time lags and clocks
 differ, so a request for the present would otherwise fail as being in the future."""
 
@@ -168,9 +168,9 @@ async def replay_to(
     """
     extent = await record.extent()
     if moment is not None:
-        ahead_micros = moment - extent.until
-        if 0 < ahead_micros <= LOG_TIME_BEHIND_MICROS:
-            await asyncio.sleep(ahead_micros / SECOND)
+        ahead_us = moment - extent.until
+        if 0 < ahead_us <= LOG_TIME_BEHIND_US:
+            await asyncio.sleep(ahead_us / SECOND)
             extent = await record.extent()
     stop = extent.last if index is None else index
     start = extent.before(stop) if moment is None else extent.before_time(moment)

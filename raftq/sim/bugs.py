@@ -52,8 +52,8 @@ from raftq.sim.scenario import Scenario, ScenarioDriver
 from raftq.sim.workloads.hogs import SLOW, STALLED, UPLOADING, HogLoad
 
 SMALL_SEGMENTS = Tuning(sizes=Sizes(segment_bytes_first=64 * KIB, segment_bytes_max=64 * KIB))
-QUICK_ERASURE = replace(SMALL_SEGMENTS, erase_within_micros=2 * SECOND)
-QUICK_EXPIRY = replace(QUICK_ERASURE, expire_micros=SECOND // 10)
+QUICK_ERASURE = replace(SMALL_SEGMENTS, erase_within_us=2 * SECOND)
+QUICK_EXPIRY = replace(QUICK_ERASURE, expire_us=SECOND // 10)
 SHORT_AGEING = AgeingPlan(("jobs",), rounds=16, rounds_max=16)
 QUEUE_CHURN = SHORT_AGEING._replace(kinds=("queues",), has_old_messages=False)
 

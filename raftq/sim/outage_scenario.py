@@ -40,7 +40,7 @@ LOSS_SECONDS: Final = (0.002, 0.02, 0.2, 1.0)
 REPAIR_STALL_SECONDS: Final = 2.0
 
 _SEGMENTS: Final = Sizes(segment_bytes_first=16 * KIB, segment_bytes_max=16 * KIB, reserve_bytes=RESERVE_BYTES)
-_TUNING: Final = Tuning(snapshot_entries=10, retention_micros=SECOND // 10, sizes=_SEGMENTS)
+_TUNING: Final = Tuning(snapshot_entries=10, retention_us=SECOND // 10, sizes=_SEGMENTS)
 
 _Result = TypeVar("_Result")
 
@@ -167,7 +167,7 @@ def run_outages(seed: int, plan: OutagePlan, *, table: bool = False) -> SimResul
         simulation(seed, table=table, small_cache=True, short_pins=True) as loop,
     ):
         cluster = SimCluster(loop, seed, nodes=3, clients=1, groups=plan.groups, tuning=_TUNING)
-        cluster.monitor.redundancy.delay_micros = 0
+        cluster.monitor.redundancy.delay_us = 0
         cluster.start()
         stage = OutageStage(cluster, ScenarioDriver(cluster, generator(seed, "stage")))
 

@@ -13,7 +13,7 @@ from raftq.log.host import Group
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.scenario import ScenarioDriver
 
-_SLACK_MICROS: Final = 10_000
+_SLACK_US: Final = 10_000
 _SETTLE_SECONDS: Final = 10
 _POLL_SECONDS: Final = 0.1
 
@@ -37,7 +37,7 @@ async def quiet_leader_fails(driver: ScenarioDriver) -> None:
         term, number = leader.raft.term, leader.group
         limit = max(each.raft.silence_limit(leader.replica) for each in replicas.values())
         fault(node, leader)
-        await asyncio.sleep((limit + _SLACK_MICROS) / SECOND)
+        await asyncio.sleep((limit + _SLACK_US) / SECOND)
         for name, replica in replicas.items():
             if replica.raft.is_quiet and replica.raft.term == term:
                 raise ViolationError(f"{name} stays quiet in group {number} without a leader")

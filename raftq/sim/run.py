@@ -101,7 +101,7 @@ MIX_PACE = 1.4
 PROBE_SECONDS = 1.0
 MESSAGE_BYTES = 200
 SMALL_CACHE_BYTES = 16_384
-SHORT_PIN_MICROS = 500_000
+SHORT_PIN_US = 500_000
 INDEX_ROWS = (4, 16, 64)
 PAGE_MESSAGES = (4, 16, 500)
 """Small, so that key indexes are written and merged, and reads take several pages."""
@@ -684,7 +684,7 @@ def simulation(seed: int, *, table: bool, small_cache: bool = False, short_pins:
     loop = SimLoop(seed=seed, timer_slack=TIMER_SLACK, trace=trace)  # type: ignore[abstract]
     cache = patch("raftq.log.raft.log.CACHED_LOG_BYTES", SMALL_CACHE_BYTES) if small_cache else contextlib.nullcontext()
     pins = (
-        patch("raftq.log.host.snapshots.transfers.SNAPSHOT_KEPT_MICROS", SHORT_PIN_MICROS)
+        patch("raftq.log.host.snapshots.transfers.SNAPSHOT_KEPT_US", SHORT_PIN_US)
         if short_pins
         else contextlib.nullcontext()
     )

@@ -16,12 +16,12 @@ from xxhash import xxh3_64_intdigest
 from raftq.base import batch
 from raftq.base.batch import HEADER_BYTES, HEADERS, KEYS, TIMES, Buffer, Header
 from raftq.base.limits import (
-    DELAY_MICROS_MAX,
+    DELAY_US_MAX,
     FORMAT_VERSION,
     KIB,
     MAX_BATCH_BYTES,
     MAX_BATCH_MESSAGES,
-    TIMESTAMP_MICROS_MAX,
+    TIMESTAMP_US_MAX,
 )
 from raftq.errors import ProtocolError
 
@@ -87,9 +87,9 @@ class BatchArrays:
             (self._headers_at <= self.sizes) & (self.sizes <= MAX_BATCH_BYTES),
             (self._headers_at == self.sizes) | self._have(HEADERS),
             (header["key_bytes"] == 0) | self._have(KEYS),
-            (earliest <= latest) & (latest <= TIMESTAMP_MICROS_MAX),
+            (earliest <= latest) & (latest <= TIMESTAMP_US_MAX),
             (earliest == latest) | self._have(TIMES),
-            (header["delay"] <= DELAY_MICROS_MAX) & (header["ttl"] <= DELAY_MICROS_MAX),
+            (header["delay"] <= DELAY_US_MAX) & (header["ttl"] <= DELAY_US_MAX),
             *(header[name] == 0 for name in ("min_due", "max_due", "min_expire", "max_expire")),
         ]
         return np.asarray(np.logical_and.reduce(checks))
@@ -131,7 +131,7 @@ class BatchArrays:
         """
         own = self.column("due", "<i8")
         due = np.where(own == 0, self.spread(self.headers["delay"].astype(np.int64)), own)
-        is_delay = (due > 0) & (due <= DELAY_MICROS_MAX)
+        is_delay = (due > 0) & (due <= DELAY_US_MAX)
         return optional_times(np.where(is_delay, due + log_times, due))
 
     def dedup_hashes(self) -> pa.Array:

@@ -8,7 +8,7 @@ from difflib import get_close_matches
 from typing import Any, Final, NamedTuple
 
 from raftq.base.connection_variables import read_keys
-from raftq.base.limits import TIMESTAMP_MICROS_MAX
+from raftq.base.limits import TIMESTAMP_US_MAX
 from raftq.base.text.parsing import normalize_choice, parse_local_timestamp, parse_timestamp_us
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.errors import InvalidArgument
@@ -44,18 +44,18 @@ def is_live(options: Mapping[str, str]) -> bool:
 
 
 class TimestampOption(NamedTuple):
-    """A time from an option. A text without an offset is a `local_time`, and `utc_micros` takes it as UTC."""
+    """A time from an option. A text without an offset is a `local_time`, and `utc_us` takes it as UTC."""
 
-    utc_micros: int
+    utc_us: int
     local_time: datetime | None = None
 
     def micros(self, zone: tzinfo) -> int:
         """Microseconds since 1970. As in Spark, a change of the clocks leaves the earlier offset."""
         offset = None if self.local_time is None else zone.utcoffset(self.local_time)
         if not offset:
-            return self.utc_micros
-        shifted = self.utc_micros - offset // timedelta(microseconds=1)
-        return min(max(shifted, 1), TIMESTAMP_MICROS_MAX)
+            return self.utc_us
+        shifted = self.utc_us - offset // timedelta(microseconds=1)
+        return min(max(shifted, 1), TIMESTAMP_US_MAX)
 
 
 class DataSourceOptions:

@@ -79,7 +79,7 @@ def _moment(value: Moment, flag: str) -> int:
     if isinstance(value, str) and _LOOKS_LIKE_DURATION.fullmatch(value[:_MATCHED_CHARACTERS_MAX]):
         # A timestamp without separators, such as 20300101T000000Z, looks like a duration too.
         with suppress(InvalidArgument):
-            return max(RealClock().wall() - positive_micros(value, flag), 0)
+            return max(RealClock().wall() - positive_us(value, flag), 0)
     try:
         parse = parse_recent_timestamp if isinstance(value, str) else parse_timestamp
         timestamp = value if isinstance(value, datetime) else parse(str(value))
@@ -91,7 +91,7 @@ def _moment(value: Moment, flag: str) -> int:
     return max(round(seconds * SECOND), 0)
 
 
-def positive_micros(value: Duration, flag: str) -> int:
+def positive_us(value: Duration, flag: str) -> int:
     seconds = parse_duration(value, flag)
     if not 0 < seconds * SECOND < math.inf:
         raise InvalidArgument(f"{flag} must be a positive duration, such as 1h")

@@ -18,7 +18,7 @@ from raftq.base.env.service_output import dropped_lines
 from raftq.base.limits import SECOND
 from raftq.base.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse, health_pages
 from raftq.base.observability.dropped_lines import DroppedLinesCollector
-from raftq.base.observability.histogram import BOUNDS_MICROS
+from raftq.base.observability.histogram import BOUNDS_US
 from raftq.base.security.pending_connections import small_port_limit
 from raftq.client.internal.threads import Bridge
 from raftq.errors import InvalidArgument
@@ -92,10 +92,10 @@ def _ended_metrics(
         f"raftq_worker_{noun}s", f"{what.capitalize()} that have ended.", labels=[*labels, "outcome"]
     )
     durations = HistogramMetricFamily(f"raftq_worker_{noun}_seconds", f"Duration of {what}.", labels=labels)
-    bounds = [*(str(bound / SECOND) for bound in BOUNDS_MICROS), "+Inf"]
+    bounds = [*(str(bound / SECOND) for bound in BOUNDS_US), "+Inf"]
     for values, jobs in by_labels.items():
         for outcome, count in jobs.ended.items():
             ended.add_metric([*values, outcome], count)
         buckets = list(zip(bounds, accumulate(jobs.durations.counts), strict=True))
-        durations.add_metric(values, buckets, jobs.durations.sum_micros / SECOND)
+        durations.add_metric(values, buckets, jobs.durations.sum_us / SECOND)
     return ended, durations

@@ -32,11 +32,11 @@ class WorkerNotifier:
     def reporting_to(self, service: ServiceManager, *, runs_handlers_here: bool) -> Iterator[None]:
         """Enter it on the main thread, the only one on which gevent can start a process."""
         self._service = service
-        if service.address is None or not service.watchdog_micros or not runs_handlers_here:
+        if service.address is None or not service.watchdog_us or not runs_handlers_here:
             yield
             return
         # A handler that computes with the GIL stops every thread, so only another process can vouch for it.
-        self._watchdog = ProcessWatchdog("busy", service.address, service.watchdog_micros)
+        self._watchdog = ProcessWatchdog("busy", service.address, service.watchdog_us)
         self._watchdog.socket.setblocking(False)
         with closing(self._watchdog):
             yield

@@ -19,7 +19,7 @@ from raftq.base.retry_defaults import (
     MAX_BACKOFF_SECONDS,
     has_default_pause,
     limit_of,
-    longest_pause_micros,
+    longest_pause_us,
 )
 from raftq.client.internal.messages import BaseMessage
 from raftq.worker.jobs import JobOptions
@@ -63,7 +63,7 @@ def _lacks_default_cap(config: Mapping[str, Any], job: JobOptions, max_backoff: 
 def queue_pause(config: Mapping[str, Any], message: BaseMessage) -> float:
     """The longest pause that the queue chooses if this attempt fails, in seconds; 0 if it has no backoff."""
     first: float = config.get("backoff_us", 0) / SECOND
-    return Backoff(first=first, limit=longest_pause_micros(config) / SECOND).pause(message.failures)
+    return Backoff(first=first, limit=longest_pause_us(config) / SECOND).pause(message.failures)
 
 
 def queue_limit(config: Mapping[str, Any], message: BaseMessage) -> int:

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, tzinfo
 from typing import Any, Final
 
 from raftq import QueueSummary
-from raftq.base.limits import DEDUP_MICROS_MAX, SECOND
+from raftq.base.limits import DEDUP_US_MAX, SECOND
 from raftq.base.schedules import ScheduleRecord, key_of
 from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.base.wire.control import check_queue_name
@@ -71,7 +71,7 @@ class Schedule:
             check_queue_name(queue)
             self.headers = _message_headers(body, key, headers, priority)
             self.timing = Timing(cron, every, timezone)
-            longest_us = DEDUP_MICROS_MAX - TOLERANCE_US - SECOND
+            longest_us = DEDUP_US_MAX - TOLERANCE_US - SECOND
             self.catch_up_us = duration_us(
                 _RETRY_SECONDS if catch_up is None else catch_up, "catch_up", high_us=longest_us
             )

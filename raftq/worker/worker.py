@@ -12,7 +12,7 @@ from raftq.base.env.network import parse_address
 from raftq.base.env.service_manager import ServiceManager
 from raftq.base.filters import Filter, encode_filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
-from raftq.base.limits import BACKOFF_MICROS_MAX, SECOND
+from raftq.base.limits import BACKOFF_US_MAX, SECOND
 from raftq.base.platforms import require_posix
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, Size, duration_us, shown
@@ -506,4 +506,4 @@ def _queue_names(queue: str | Sequence[str]) -> list[str]:
 
 
 def _seconds(value: Duration, name: str) -> float:
-    return duration_us(value, name, high_us=BACKOFF_MICROS_MAX) / SECOND
+    return duration_us(value, name, high_us=BACKOFF_US_MAX) / SECOND

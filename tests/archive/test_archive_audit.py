@@ -170,7 +170,7 @@ def test_a_message_in_flight_is_followed_through_a_move(monkeypatch):
         work(world, 3, partitions=1)
         world.carry_out(move)
         work(world, 3)
-        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_micros=0))
+        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_us=0))
         events = finish(world, history(Archive(store), "jobs", 3))
     assert {"published", "moved", "acknowledged"} <= {each.what for each in events}
     report = audit(store)

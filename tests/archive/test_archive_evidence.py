@@ -326,7 +326,7 @@ def test_a_new_group_leaves_a_live_archive_valid(world, store):
 
 
 def test_records_that_a_busy_cluster_forces_leave_room_for_prunes(world, store):
-    pace = JournalPace(spare_records=0, inline_bytes_max=0, record_micros=20 * SECOND)
+    pace = JournalPace(spare_records=0, inline_bytes_max=0, record_us=20 * SECOND)
     with following(world, store, keep_for=10, pace=pace):
         for _ in range(14):
             work(world, 1)

@@ -65,7 +65,7 @@ def test_filtered_and_acknowledged_messages_stay_apart_and_none_is_lost(monkeypa
         [partition] = world.group("n1", queue.groups[0]).machine.partitions_of(queue.queue)
         assert partition.subscriptions["billing"].filtered_from > 3
         finish(world, check_cluster())
-        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_micros=0))
+        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_us=0))
         finish(world, check_histories(Archive(store)))
     report = audit(store)
     assert (report.verdict, report.messages) == ("passed", ROUNDS * BATCH), report.finding_lines()
@@ -84,6 +84,6 @@ def test_the_audit_matches_stored_messages_again(monkeypatch):
     )
     with ServerCluster("n1", groups=2) as world:
         world.carry_out(start_late)
-        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_micros=0))
+        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_us=0))
     [line] = [each for each in audit(store).finding_lines() if "(balance)" in each]
     assert "1 messages were passed over among the stored ones, but match the filter" in line

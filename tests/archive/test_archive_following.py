@@ -500,7 +500,7 @@ def test_following_waits_for_a_token_file_to_be_renewed(store, monkeypatch, tmp_
 
     path = tmp_path / "token"
     monkeypatch.setenv("RAFTQ_TOKEN_FILE", str(path))
-    monkeypatch.setattr("raftq.archive.retries._RETRY_REFUSALS_MICROS", 0)
+    monkeypatch.setattr("raftq.archive.retries._RETRY_REFUSALS_US", 0)
     with SecuredWorld("n1", groups=1) as world:
         write_token(expires_in=8)
         with following(world, store) as job:

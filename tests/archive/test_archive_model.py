@@ -86,7 +86,7 @@ class Run:
 
     def start(self):
         self.store.left, self.store.is_pruning = math.inf, self.draw.random() < 0.4
-        pace = JournalPace(spare_records=self.draw.choice([0, 60]), drafts_max=3, record_micros=20 * SECOND)
+        pace = JournalPace(spare_records=self.draw.choice([0, 60]), drafts_max=3, record_us=20 * SECOND)
         keep_for = KEEP_SECONDS if self.store.is_pruning else None
         self.job = archiver(self.world, self.store, follow=True, pace=pace, keep_for=keep_for)
         self.task = self.world.client_process.spawn(self.job.run())

@@ -20,7 +20,7 @@ def archived_move():
     """Nearly every entry is an interval."""
     with ServerCluster("n1", groups=2) as world:
         world.carry_out(partial(moved_once, world=world))
-        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_micros=0))
+        archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_us=0))
     return store
 
 
@@ -39,7 +39,7 @@ def test_a_message_that_is_delivered_after_a_move_has_its_time_in_queue():
         world.carry_out(scenario)
         world.run(1)  # The closed client's message is requeued, and both archives must have that.
         archive(world, whole := MemoryStore())
-        archive(world, divided := MemoryStore(), sizes=IntervalSizes(interval_micros=0))
+        archive(world, divided := MemoryStore(), sizes=IntervalSizes(interval_us=0))
     assert audit(whole).activity[0]["time_in_queue_ms"]
     assert audit(divided).activity == audit(whole).activity
 

@@ -337,7 +337,7 @@ def test_the_plan_reads_only_the_intervals_around_a_move(tmp_path, opened):
             await asyncio.sleep(0.1)
 
     with ServerCluster("n1", groups=2) as world, pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftq.spark.archived_logs.copies._CLOCK_SKEW_MICROS", 100_000)
+        patch.setattr("raftq.spark.archived_logs.copies._CLOCK_SKEW_US", 100_000)
         world.carry_out(scenario)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=2))
         saved = save_both(world, store, tmp_path)

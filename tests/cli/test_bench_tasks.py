@@ -64,8 +64,8 @@ def test_postgres_syncs_every_commit_and_the_cpu_of_its_backends_counts():
         backend = [database.info.backend_pid]
         before = costs_of(backend)
         database.execute("SELECT count(*) FROM generate_series(1, 1000000)")
-        used_micros = costs_of(backend).since(before).cpu_seconds * 1e6
-        assert meter.per(1)["server_cpu_micros"] > used_micros / 2 > 0
+        used_us = costs_of(backend).since(before).cpu_seconds * 1e6
+        assert meter.per(1)["server_cpu_micros"] > used_us / 2 > 0
     assert has_ended(server.process_id)
 
 

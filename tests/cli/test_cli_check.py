@@ -427,7 +427,7 @@ def test_messages_that_are_meant_to_wait_are_no_risk(start):
 
 
 def test_unmatched_messages_clear_when_they_stop_or_get_a_subscription(start, monkeypatch):
-    monkeypatch.setattr(queue_stats, "UNMATCHED_QUIET_MICROS", 20 * SECOND)
+    monkeypatch.setattr(queue_stats, "UNMATCHED_QUIET_US", 20 * SECOND)
     site = start(groups=1)
     site.do(lambda client: client.create_queue("q"))
     site.do(lambda client: client.subscribe("q", "eu", start="latest", filter={"region": "eu"}))

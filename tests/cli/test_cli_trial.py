@@ -45,7 +45,7 @@ CONNECTIONS = {
     "replaced": "certificate verify failed",
 }
 FAULTS = DISKS | CONNECTIONS
-FRESH_SECONDS = trial.FRESH_MICROS / SECOND
+FRESH_SECONDS = trial.FRESH_US / SECOND
 
 
 @pytest.fixture(scope="module")
@@ -307,9 +307,7 @@ def test_a_slow_cluster_passes_the_trial(contexts, seconds):
             ward.machines[one].disk.stall(int(seconds * SECOND), times=-1)
         for one, other in combinations(ward.names, 2):
             for pair in ((one, other), (other, one)):
-                ward.fabric.lines[pair] = SimSlowLink(
-                    delay_micros=150_000, bytes_per_second=100_000, buffer_bytes=65_536
-                )
+                ward.fabric.lines[pair] = SimSlowLink(delay_us=150_000, bytes_per_second=100_000, buffer_bytes=65_536)
         ward.run(20)
         assert ward.check().survives.node is True
         assert ward.may_stop("n1")

@@ -129,7 +129,7 @@ def test_a_change_waits_only_once_behind_its_clients_upload():
             assert (await client.pause_queue("q")).config["paused"]
 
     with ServerCluster("n1") as world:
-        link = SimSlowLink(delay_micros=500, bytes_per_second=200_000, buffer_bytes=256 * KIB)
+        link = SimSlowLink(delay_us=500, bytes_per_second=200_000, buffer_bytes=256 * KIB)
         world.fabric.lines["client", "n1"] = link
         world.carry_out(scenario)
 

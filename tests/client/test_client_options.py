@@ -7,11 +7,11 @@ import pytest
 from fake_server import SECOND, run
 
 from raftq.base.batch import Batch, dedup_hash
-from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.requests import Published
-from raftq.client.hybrid_clock import AHEAD_MICROS_MAX, HybridClock
+from raftq.client.hybrid_clock import AHEAD_US_MAX, HybridClock
 from raftq.client.producing.receipts import Receipts, receipt_of
 from raftq.errors import InvalidArgument
 
@@ -85,7 +85,7 @@ def test_lists_of_options_go_into_columns():
             assert [receipt.offset for receipt in receipts] == [0, 1, 2]
         batch = sent(cluster, 3)
         # The beginning of 1970 is long over, not the same as no time at all, and no delay.
-        long_over = DELAY_MICROS_MAX + 1
+        long_over = DELAY_US_MAX + 1
         assert list(batch.due) == [0, pytest.approx(round((now + 5) * SECOND), abs=1), long_over]
         assert list(batch.priorities) == [0, 9, 1]
         assert batch.dedup_hashes[1:] == [dedup_hash(b"one"), dedup_hash(b"two")]
@@ -212,7 +212,7 @@ def test_the_longest_delay_there_is():
         cluster.create_queue("orders", **ABLE)
         async with cluster.client() as client:
             await client.send("orders", b"x", delay=10 * YEAR)
-        assert sent(cluster, 1).header.delay == DELAY_MICROS_MAX
+        assert sent(cluster, 1).header.delay == DELAY_US_MAX
 
     run(scenario)
 
@@ -318,7 +318,7 @@ def test_the_clock_follows_what_it_sees_but_not_mistakes():
     assert clock.now() == 5_001
     clock.saw(4_000)
     assert clock.now() == 5_002
-    clock.saw(wall.now + AHEAD_MICROS_MAX + 1)
+    clock.saw(wall.now + AHEAD_US_MAX + 1)
     assert clock.now() == 5_003
 
 

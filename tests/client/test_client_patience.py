@@ -38,7 +38,7 @@ def test_the_wait_for_a_response_grows_after_an_attempt_that_did_not_help():
 def test_an_upload_reaches_nodes_that_report_no_progress():
     async def scenario(cluster):
         cluster.create_queue("orders")
-        line = SimSlowLink(delay_micros=1_000, bytes_per_second=500_000, buffer_bytes=16_384)
+        line = SimSlowLink(delay_us=1_000, bytes_per_second=500_000, buffer_bytes=16_384)
         for node in cluster.nodes:
             cluster.fabric.lines["client1", node] = line
         async with cluster.client() as client:

@@ -26,7 +26,7 @@ from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
 
 FORGETFUL = Tuning(
-    snapshot_entries=10, retention_micros=SECOND // 2, sizes=Sizes(segment_bytes_first=8_192, segment_bytes_max=8_192)
+    snapshot_entries=10, retention_us=SECOND // 2, sizes=Sizes(segment_bytes_first=8_192, segment_bytes_max=8_192)
 )
 """Removes settled messages from disk within seconds, if `audit_retention` is 0."""
 
@@ -69,7 +69,7 @@ class SimulatedFederation:
         self._outside_processes(self.machines[host].power_loss)
 
     def _outside_processes(self, action):
-        self.loop.call_at_micros(self.loop.now, action, context=contextvars.Context())
+        self.loop.call_at_us(self.loop.now, action, context=contextvars.Context())
 
     def url(self, name):
         return "raftq://" + ",".join(f"{host}:7400" for host in self.hosts[name])

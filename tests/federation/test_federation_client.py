@@ -230,8 +230,8 @@ async def test_dead_letters_are_listed_and_redriven_by_cluster(world, client):
     assert sorted(bodies(await take_all(client))) == [b"0", letters[5].body]
 
 
-@pytest.mark.parametrize("delay_micros", [0, 300, 1_000, 3_000, 10_000])
-def test_a_producer_whose_tasks_are_cancelled_stores_each_message_once(delay_micros):
+@pytest.mark.parametrize("delay_us", [0, 300, 1_000, 3_000, 10_000])
+def test_a_producer_whose_tasks_are_cancelled_stores_each_message_once(delay_us):
     """`asyncio.run` cancels all tasks before it lets an unclosed client flush."""
 
     async def scenario(world, client):
@@ -240,7 +240,7 @@ def test_a_producer_whose_tasks_are_cancelled_stores_each_message_once(delay_mic
             await producer.send(b"0")
             pending = [await producer.submit(body) for body in numbered(9, 1)]
             sending = producer._task
-            await asyncio.sleep(delay_micros / 1e6)
+            await asyncio.sleep(delay_us / 1e6)
             sending.cancel()
         assert all(each.result().cluster for each in pending)
         assert sorted(bodies(await take_all(client))) == numbered(9)

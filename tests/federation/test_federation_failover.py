@@ -47,11 +47,11 @@ def test_a_slow_cluster_that_refuses_connections_gets_no_extra_time():
         await client.create_queue("q", clusters=["a", "b"])
         await client.send_many("q", [b"x"] * 2)
         lines = world.fabric.lines
-        lines["b", "app"] = SimSlowLink(delay_micros=SECOND, bytes_per_second=10**9, buffer_bytes=10**6)
+        lines["b", "app"] = SimSlowLink(delay_us=SECOND, bytes_per_second=10**9, buffer_bytes=10**6)
         await asyncio.sleep(15)
         assert client._registry.member("b").allow(1) >= 3
         assert client._registry.member("a").allow(1) == 1
-        lines["b", "app"] = SimSlowLink(delay_micros=100, bytes_per_second=10**9, buffer_bytes=10**6)
+        lines["b", "app"] = SimSlowLink(delay_us=100, bytes_per_second=10**9, buffer_bytes=10**6)
         await asyncio.sleep(2)
         assert await seconds_to_fail_over(world, client, "kill") < FAILOVER_SECONDS
 

@@ -125,7 +125,7 @@ def test_a_mirror_of_a_split_log_fits_in_the_same_retain_bytes():
             assert len(await contents(b)) == 99
             assert await contents(b) == await contents(a)
 
-    tuning = replace(TUNING, erase_within_micros=2_000_000, expire_micros=1_000_000)
+    tuning = replace(TUNING, erase_within_us=2_000_000, expire_us=1_000_000)
     simulate(scenario, members="", outsiders="ab", tuning=tuning)
 
 
@@ -147,4 +147,4 @@ def test_a_mirror_of_a_compacted_log_fits_in_the_same_retain_bytes(compression, 
             await b.update_queue("q", retain_bytes=limit // 2)
             assert 50 < len(await keys_of(b)) < 100
 
-    simulate(scenario, members="", outsiders="ab", tuning=replace(TUNING, expire_micros=1_000_000))
+    simulate(scenario, members="", outsiders="ab", tuning=replace(TUNING, expire_us=1_000_000))

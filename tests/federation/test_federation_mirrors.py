@@ -10,7 +10,7 @@ from support.default_retries import RETRY_CONFIG
 
 import raftq
 from raftq.base.batch import ALWAYS_REPEATED, Batch
-from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX
 from raftq.broker.server.context import NodeConfig
 from raftq.client.options import QueueOptions
 from raftq.client.partitions import Columns
@@ -373,8 +373,8 @@ async def test_the_audit_accepts_what_consumers_and_the_source_have_ended(world,
         ({"max_messages": 1, "overflow": "drop_oldest"}, {}, "undeliverable"),
         ({"max_messages": 1, "overflow": "dead_letter", "dead_letter_queue": "dead"}, {}, "undeliverable"),
         ({}, {"expire": [1, 0]}, "undeliverable"),
-        ({}, {"expire": [DELAY_MICROS_MAX, 0]}, "different"),
-        ({}, {"due": [DELAY_MICROS_MAX, 0]}, "different"),
+        ({}, {"expire": [DELAY_US_MAX, 0]}, "different"),
+        ({}, {"due": [DELAY_US_MAX, 0]}, "different"),
     ],
 )
 def test_the_audit_finds_an_equal_copy_that_is_not_delivered(options, columns, finding):

@@ -12,7 +12,7 @@ from raftq.sim.environment.slow_link import SimSlowLink
 
 def shape(world, host, *, mbit, round_trip):
     up, down = (
-        SimSlowLink(delay_micros=int(round_trip * 500_000), bytes_per_second=mbit * 125_000, buffer_bytes=1 << 20)
+        SimSlowLink(delay_us=int(round_trip * 500_000), bytes_per_second=mbit * 125_000, buffer_bytes=1 << 20)
         for _ in range(2)
     )
     for node in world.machines:

@@ -33,5 +33,5 @@ def test_a_result_is_forgotten_after_its_ttl_and_so_is_its_key():
         with pytest.raises(JobNotFound, match="results_ttl"):
             await job.aresult()
 
-    with ServerCluster("n1", groups=1, tuning=replace(SHORT_LOGS, clock_confirm_micros=0)) as world:
+    with ServerCluster("n1", groups=1, tuning=replace(SHORT_LOGS, clock_confirm_us=0)) as world:
         world.carry_out(scenario)

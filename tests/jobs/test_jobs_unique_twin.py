@@ -19,7 +19,7 @@ HOUR = 3600
 TTL = 3.25 * HOUR
 SETTLE_SECONDS = 5
 """After a jump of the clock, the node has this long to release and expire what has become due."""
-TRUSTING_THE_CLOCK = replace(SHORT_LOGS, clock_confirm_micros=0)
+TRUSTING_THE_CLOCK = replace(SHORT_LOGS, clock_confirm_us=0)
 
 
 class Drawn(NamedTuple):

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.simulation
 
 
 def plan(seed, scenario, **options):
-    tuning = dataclasses.replace(draw_tuning(random.Random(seed)), calm_micros=200_000)
+    tuning = dataclasses.replace(draw_tuning(random.Random(seed)), calm_us=200_000)
     # Each round has transfers to the keeper, a transfer back, and perhaps an election.
     return SimPlan(nodes=3, groups=len(GROUPS), terms=6 * ROUNDS, scenario=scenario, tuning=tuning, **options)
 

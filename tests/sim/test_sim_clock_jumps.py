@@ -6,18 +6,18 @@ import pytest
 
 from raftq.log.host.tuning import Tuning
 from raftq.log.raft.clock import LogClock
-from raftq.sim.faults.clock_jumps import CONFIRM_MICROS, jump_all_clocks
+from raftq.sim.faults.clock_jumps import CONFIRM_US, jump_all_clocks
 from raftq.sim.run import SimPlan, run_plan, simulate
 
 pytestmark = pytest.mark.simulation
 
 
-def run_with(jump, confirm_micros):
+def run_with(jump, confirm_us):
     async def scenario(driver):
         jump_all_clocks(driver.cluster.loop, driver.cluster, Random(5), jump)
         await driver.pause(10, 10)
 
-    tuning = Tuning(clock_confirm_micros=confirm_micros)
+    tuning = Tuning(clock_confirm_us=confirm_us)
     return run_plan(1, SimPlan(nodes=1, seconds=10, operations=200, scenario=scenario, tuning=tuning))
 
 
@@ -31,7 +31,7 @@ def test_jumps_of_all_clocks_are_survived(seed):
 
 
 def test_a_node_that_follows_a_brief_jump_is_caught():
-    assert run_with("forward_briefly", CONFIRM_MICROS).violations == ()
+    assert run_with("forward_briefly", CONFIRM_US).violations == ()
     violation, *_ = run_with("forward_briefly", 0).violations
     assert "ahead after a brief clock jump" in violation
 

@@ -14,8 +14,8 @@ from raftq.sim.run import SimPlan, run_plan, simulate
 FAULTS = 6
 SMALL = {"nodes": 3, "seconds": 8, "operations": 300}
 PARTS = 5
-WARM_UP_MICROS = 750_000
-TURN_MICROS = 1_500_000
+WARM_UP_US = 750_000
+TURN_US = 1_500_000
 
 pytestmark = pytest.mark.simulation
 
@@ -24,12 +24,9 @@ pytestmark = pytest.mark.simulation
 def test_every_kind_in_turn_is_clean(part, monkeypatch):
     """The faults do not overlap, so each finds a free node."""
     kinds = list(KINDS)[part::PARTS]
-    faults = [
-        Fault(at=WARM_UP_MICROS + turn * TURN_MICROS, duration=TURN_MICROS - 1, kind=kind)
-        for turn, kind in enumerate(kinds)
-    ]
+    faults = [Fault(at=WARM_UP_US + turn * TURN_US, duration=TURN_US - 1, kind=kind) for turn, kind in enumerate(kinds)]
     monkeypatch.setattr(run, "draw_plan", lambda *_, **__: faults)
-    last_end = faults[-1].at + TURN_MICROS
+    last_end = faults[-1].at + TURN_US
     seconds = math.ceil(last_end * QUIET_SHARE / (QUIET_SHARE - 1) / SECOND)
     result = simulate(1 + part, nodes=3, seconds=seconds, operations=20 * seconds, kinds=kinds)
     assert result.violations == ()

@@ -4,12 +4,12 @@ import pytest
 
 from raftq.broker.queue.administration.queries import DELAYED, Standing
 from raftq.log.machine import Meta
-from raftq.sim.checks.lateness import LATE_MICROS, LatenessCheck
+from raftq.sim.checks.lateness import LATE_US, LatenessCheck
 from raftq.sim.checks.replication import ViolationError
 
 WHERE = (1, 0)
 DUE = 10_000_000
-STEP = LATE_MICROS // 2
+STEP = LATE_US // 2
 
 
 class Waiting:

@@ -9,7 +9,7 @@ import pytest
 from raftq.sim.environment import collector
 from raftq.sim.environment.clock import EPOCH, RATE_ONE, SimClock
 from raftq.sim.environment.entropy import SimEntropy, derived_seed, generator
-from raftq.sim.environment.loop import COLLECT_EVERY_MICROS, SimLoop, SimulationError
+from raftq.sim.environment.loop import COLLECT_EVERY_US, SimLoop, SimulationError
 from raftq.sim.environment.process import Process
 
 
@@ -52,7 +52,7 @@ def test_callbacks_run_in_the_order_of_time_then_of_making(loop):
 def test_run_until_a_moment_includes_it_and_nothing_after(loop):
     seen = []
     for moment in (999, 1_000, 1_001):
-        loop.call_at_micros(moment, seen.append, moment)
+        loop.call_at_us(moment, seen.append, moment)
     loop.run_until(1_000)
     assert seen == [999, 1_000]
     assert loop.now == 1_000
@@ -196,7 +196,7 @@ def test_the_collector_runs_at_fixed_times_only():
         for tenth in range(100):
             loop.call_later(tenth / 10, lambda: None)
         loop.run_for(9_500_000)
-        assert seen == [COLLECT_EVERY_MICROS]
+        assert seen == [COLLECT_EVERY_US]
     assert gc.isenabled()
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.faults.nemesis import Nemesis
-from raftq.sim.faults.plan import KINDS, SETTLE_MICROS, Fault, draw_plan
+from raftq.sim.faults.plan import KINDS, SETTLE_US, Fault, draw_plan
 
 SECOND = 1_000_000
 
@@ -155,7 +155,7 @@ def run(seed, *, faults=12, kinds=(), until=30 * SECOND):
 def test_a_plan_happens_and_everything_heals(seed):
     plan, nemesis, cluster = run(seed)
     assert len(plan) == len(nemesis.begun) == 12
-    assert all(fault.at >= SETTLE_MICROS for fault in plan)
+    assert all(fault.at >= SETTLE_US for fault in plan)
     assert all(fault.at + fault.duration <= 30 * SECOND * 3 // 4 for fault in plan)
     assert cluster.is_whole()
     assert cluster.acts

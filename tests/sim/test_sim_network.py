@@ -9,7 +9,7 @@ from raftq.sim.environment.loop import SimLoop, SimulationError
 from raftq.sim.environment.network import Fabric, Latency
 from raftq.sim.environment.process import Process
 from raftq.sim.environment.slow_link import SimSlowLink
-from raftq.sim.environment.stream import SILENCE_JITTER_MICROS, SILENCE_MICROS
+from raftq.sim.environment.stream import SILENCE_JITTER_US, SILENCE_US
 
 SECOND = 1_000_000
 
@@ -255,9 +255,9 @@ def test_one_way_blocks_leave_the_other_way_until_its_window_is_full(world):
 def test_a_long_silence_breaks_both_ends(world):
     near, far = world.connect()
     world.fabric.block("n1", "n2")
-    world.loop.run_for(Micros(SILENCE_MICROS - 1))
+    world.loop.run_for(Micros(SILENCE_US - 1))
     assert near.events == far.events == ["made"]
-    world.loop.run_for(Micros(SILENCE_JITTER_MICROS + 1))
+    world.loop.run_for(Micros(SILENCE_JITTER_US + 1))
     assert near.events == far.events == ["made", "lost"]
     assert isinstance(near.error, TimeoutError)
     assert isinstance(far.error, TimeoutError)
@@ -368,7 +368,7 @@ def test_power_that_stays_off_breaks_connections_by_silence(world):
     near, _ = world.connect()
     world.processes["n2"].kill()
     world.fabric.power_off("n2")
-    world.loop.run_for(Micros(SILENCE_MICROS + SILENCE_JITTER_MICROS))
+    world.loop.run_for(Micros(SILENCE_US + SILENCE_JITTER_US))
     assert isinstance(near.error, TimeoutError)
     with pytest.raises(TimeoutError):
         world.run("n1", world.networks["n1"].connect("n2", 7, Peer))
@@ -417,9 +417,7 @@ def test_a_cancelled_connect_leaves_no_end_behind():
 
 def slow_down(world, *, bytes_per_second=100_000, delay=0, buffer=64_000):
     for hosts in (("n1", "n2"), ("n2", "n1")):
-        world.fabric.lines[hosts] = SimSlowLink(
-            delay_micros=delay, bytes_per_second=bytes_per_second, buffer_bytes=buffer
-        )
+        world.fabric.lines[hosts] = SimSlowLink(delay_us=delay, bytes_per_second=bytes_per_second, buffer_bytes=buffer)
 
 
 def test_a_slow_line_delivers_gradually_and_holds_the_sender_back(world):

@@ -28,7 +28,7 @@ OLD_LEVEL = ClusterSetup(level=LOWEST_LIVE_LEVEL)
 def run_alone(*, setup=OPEN, stretch=1, seconds=SECONDS):
     """Run only the programs, on one node without faults. Return their counters, and what the check has found."""
     with simulation(1, table=False) as loop:
-        tuning = replace(DEFAULT_TUNING, expire_micros=stretch * SECOND)
+        tuning = replace(DEFAULT_TUNING, expire_us=stretch * SECOND)
         cluster = SimCluster(loop, 1, nodes=1, clients=0, groups=1, tuning=tuning, setup=setup)
         cluster.start()
         load = PlainLoad(cluster, generator(1, "plain"), stretch=stretch)

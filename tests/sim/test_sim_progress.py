@@ -80,7 +80,7 @@ def test_bursts_and_blocking_syncs_pause_a_process():
                 woken.append(round(loop.time(), 2))
 
         machine.disk.slow_down(MICROS // 4, throttle.block)
-        throttle.start_bursts(burst_micros=100_000, gap_micros=900_000, after_micros=550_000)
+        throttle.start_bursts(burst_us=100_000, gap_us=900_000, after_us=550_000)
         process.spawn(work())
         loop.run_for(2 * MICROS)
         throttle.end_bursts()

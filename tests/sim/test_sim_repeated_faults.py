@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from raftq import AsyncClient
-from raftq.base.limits import REQUEUE_DELAY_MICROS, SECOND
+from raftq.base.limits import REQUEUE_DELAY_US, SECOND
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.slow_link import SimSlowLink
@@ -102,11 +102,11 @@ def test_a_distant_follower_does_not_delay_the_messages_of_a_dead_consumer():
         _client, held = receive()
         follower = next(each for each in cluster.nodes if each != cluster.leader())
         cluster.fabric.lines[follower, cluster.leader()] = SimSlowLink(
-            delay_micros=SECOND // 2, bytes_per_second=10**9, buffer_bytes=10**6
+            delay_us=SECOND // 2, bytes_per_second=10**9, buffer_bytes=10**6
         )
         cluster.loop.run_for(5 * SECOND)
         cluster.machine("c2").kill()
-        cluster.loop.run_for(REQUEUE_DELAY_MICROS + SECOND // 5)
+        cluster.loop.run_for(REQUEUE_DELAY_US + SECOND // 5)
         assert receive()[1].offset == held.offset
 
 

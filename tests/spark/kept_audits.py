@@ -14,7 +14,7 @@ from raftq.past.location import list_names
 
 TUNING = Tuning(
     snapshot_entries=20,
-    retention_micros=SECOND,
+    retention_us=SECOND,
     live_batches=20,
     sizes=Sizes(segment_bytes_first=32 * 1024, segment_bytes_max=32 * 1024),
 )

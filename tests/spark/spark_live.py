@@ -85,7 +85,7 @@ class LiveCluster:
 def live_cluster(data, nodes=1, *, max_feature_level=FEATURE_LEVEL, **options):
     def config(*arguments, **settings):
         settings["max_feature_level"] = max_feature_level
-        settings["tuning"] = replace(DEFAULT_TUNING, expire_micros=50_000)
+        settings["tuning"] = replace(DEFAULT_TUNING, expire_us=50_000)
         return NodeConfig(*arguments, **settings)
 
     cluster = Cluster(nodes, data=data, groups=2, **options)

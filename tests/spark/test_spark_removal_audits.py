@@ -285,7 +285,7 @@ def erased(tmp_path_factory):
     def has_erased_again():
         return stored_offsets(world, "state") == RETAINED[1:] and not stored_offsets(world, "jobs")
 
-    with ServerCluster(groups=2, tuning=replace(SHORT_LOGS, erase_within_micros=4 * SECOND)) as world:
+    with ServerCluster(groups=2, tuning=replace(SHORT_LOGS, erase_within_us=4 * SECOND)) as world:
         world.carry_out(fill, ledger=root / "ledger")
         run_until(world, lambda: is_split(world))
         save(world, root / "split")

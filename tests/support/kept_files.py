@@ -11,7 +11,7 @@ from support.server_world import SECOND
 
 TUNING = Tuning(
     snapshot_entries=20,
-    retention_micros=SECOND,
+    retention_us=SECOND,
     live_batches=20,
     sizes=Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024),
 )

@@ -9,7 +9,7 @@ from support.server_world import CLIENT_PORT, SECOND
 
 TUNING = Tuning(
     snapshot_entries=10,
-    retention_micros=SECOND,
+    retention_us=SECOND,
     live_batches=10,
     sizes=Sizes(segment_bytes_first=32 * 1024, segment_bytes_max=32 * 1024),
 )

@@ -6,9 +6,7 @@ from raftq.log.host.tuning import Tuning
 from raftq.log.storage.group_log import Sizes
 
 KIB = 1024
-SMALL = Tuning(
-    snapshot_entries=50, retention_micros=500_000, expire_micros=500_000, sizes=Sizes(16 * KIB, 64 * KIB, 0, 0)
-)
+SMALL = Tuning(snapshot_entries=50, retention_us=500_000, expire_us=500_000, sizes=Sizes(16 * KIB, 64 * KIB, 0, 0))
 COUNT = 300
 FILLING = bytes(range(256)) * 16
 HOUR = 3_600_000_000

@@ -35,14 +35,14 @@ from raftq.base.batch.format import (
 from raftq.base.batch.headers import EncodedHeaders, Headers, encode_headers
 from raftq.base.ids import Partition, ProducerId, QueueId
 from raftq.base.limits import (
-    DELAY_MICROS_MAX,
+    DELAY_US_MAX,
     FORMAT_VERSION,
     MAX_BATCH_BYTES,
     MAX_BATCH_MESSAGES,
     MAX_COMPRESSED_BYTES,
     MAX_KEY_BYTES,
     MAX_MESSAGE_BYTES,
-    TIMESTAMP_MICROS_MAX,
+    TIMESTAMP_US_MAX,
 )
 from raftq.errors import InvalidArgument, MessageTooLarge
 
@@ -112,9 +112,9 @@ def encode(
         raise InvalidArgument("bodies and keys are bytes, or views of single bytes")
     if len(payload) > MAX_BATCH_BYTES:
         raise MessageTooLarge(f"a batch has at most {MAX_BATCH_BYTES} bytes, not {len(payload)}")
-    if not (0 <= delay_us <= DELAY_MICROS_MAX and 0 <= ttl_us <= DELAY_MICROS_MAX):
-        raise InvalidArgument(f"delay and ttl are 0 to {DELAY_MICROS_MAX} microseconds")
-    if not 0 <= base_time <= max_time <= TIMESTAMP_MICROS_MAX:
+    if not (0 <= delay_us <= DELAY_US_MAX and 0 <= ttl_us <= DELAY_US_MAX):
+        raise InvalidArgument(f"delay and ttl are 0 to {DELAY_US_MAX} microseconds")
+    if not 0 <= base_time <= max_time <= TIMESTAMP_US_MAX:
         raise InvalidArgument("times are microseconds since 1970, up to the year 9999")
     codec = NOT_COMPRESSED
     if compression != "none":
@@ -245,7 +245,7 @@ class _ColumnBuilder:
     def add_bounded(self, flag: int, times: Sequence[int], name: str) -> tuple[int, int]:
         values = self.values("q", times, name)
         lowest, highest = min(times), max(times)
-        if not 0 <= lowest <= highest <= TIMESTAMP_MICROS_MAX:
+        if not 0 <= lowest <= highest <= TIMESTAMP_US_MAX:
             raise InvalidArgument(f"{name} is microseconds since 1970, up to the year 9999")
         if not highest:
             return 0, 0

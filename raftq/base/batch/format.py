@@ -54,7 +54,7 @@ Rule 5. A codec (`codecs.py`) leaves the columns as they are, and compresses bod
         advance. It must exceed the stored size, and is limited like that of any batch.
 Rule 6. Brokers may be unable to cut messages out of a compressed batch, so its payload has at most
         MAX_COMPRESSED_BYTES and always fits in one response.
-Rule 7. A `due` or `expire` value up to DELAY_MICROS_MAX is relative to when the batch was logged, and a
+Rule 7. A `due` or `expire` value up to DELAY_US_MAX is relative to when the batch was logged, and a
         larger one is a timestamp (`absolute_time`). So one batch can hold different delays.
 
 `headers.py` specifies the messages' headers.
@@ -71,14 +71,14 @@ from xxhash import xxh3_64_intdigest, xxh3_128_digest
 from raftq.base.batch.codecs import CODECS, NOT_COMPRESSED
 from raftq.base.ids import Partition, ProducerId, QueueId
 from raftq.base.limits import (
-    DELAY_MICROS_MAX,
+    DELAY_US_MAX,
     FORMAT_VERSION,
     MAX_BATCH_BYTES,
     MAX_BATCH_MESSAGES,
     MAX_COMPRESSED_BYTES,
     MAX_HEADERS_BYTES,
     MAX_KEY_BYTES,
-    TIMESTAMP_MICROS_MAX,
+    TIMESTAMP_US_MAX,
 )
 from raftq.errors import Corrupted, ProtocolError, UnsupportedVersion
 
@@ -100,7 +100,7 @@ ALL_FLAGS: Final = 127
 
 ALWAYS_REPEATED: Final = b"\xff" * 16
 """From feature level 2, a message with this dedup hash is always discarded as a duplicate."""
-KEEPS_AGE: Final = DELAY_MICROS_MAX - 1
+KEEPS_AGE: Final = DELAY_US_MAX - 1
 """As a batch's ttl: a queue with SQS semantics counts each message's retention from its `due` time."""
 NO_DEDUP: Final = bytes(16)
 HEADER_STRUCT: Final = Struct("<4s B B H I I I I Q I I Q q q q q q q q q I B 3x Q")
@@ -247,11 +247,11 @@ def _check_fields(header: Header) -> None:
             f"{header.body_bytes} of bodies, {header.key_bytes} of keys, column flags 0x{flags:x}"
         )
     if not (
-        0 <= header.delay <= DELAY_MICROS_MAX
-        and 0 <= header.ttl <= DELAY_MICROS_MAX
-        and 0 <= header.base_time <= header.max_time <= TIMESTAMP_MICROS_MAX
-        and 0 <= header.min_due <= header.max_due <= TIMESTAMP_MICROS_MAX
-        and 0 <= header.min_expire <= header.max_expire <= TIMESTAMP_MICROS_MAX
+        0 <= header.delay <= DELAY_US_MAX
+        and 0 <= header.ttl <= DELAY_US_MAX
+        and 0 <= header.base_time <= header.max_time <= TIMESTAMP_US_MAX
+        and 0 <= header.min_due <= header.max_due <= TIMESTAMP_US_MAX
+        and 0 <= header.min_expire <= header.max_expire <= TIMESTAMP_US_MAX
         and (not header.max_due or flags & DUE)
         and (not header.max_expire or flags & EXPIRE)
         and (header.base_time == header.max_time or flags & TIMES)
@@ -277,8 +277,8 @@ def read_header(data: Buffer) -> Header:
     # for them the full validation reduces to these checks.
     if (
         codec or flags > KEYS or min_due or max_due or min_expire or max_expire
-        or (delay and not 0 < delay <= DELAY_MICROS_MAX)
-        or (ttl and not 0 < ttl <= DELAY_MICROS_MAX)
+        or (delay and not 0 < delay <= DELAY_US_MAX)
+        or (ttl and not 0 < ttl <= DELAY_US_MAX)
         or magic != MAGIC
         or version != FORMAT_VERSION
         or payload_bytes != size - HEADER_BYTES
@@ -287,7 +287,7 @@ def read_header(data: Buffer) -> Header:
         or (key_bytes and not flags)
         or payload_bytes > MAX_BATCH_BYTES
         or not 1 <= count <= MAX_BATCH_MESSAGES
-        or not 0 <= base_time == max_time <= TIMESTAMP_MICROS_MAX
+        or not 0 <= base_time == max_time <= TIMESTAMP_US_MAX
     ):  # fmt: skip
         _check_frame(header, size)
         _check_fields(header)
@@ -425,7 +425,7 @@ def unpacked_bytes(data: Buffer, header: Header | None = None) -> int:
 
 def absolute_time(value: int, log_time: int) -> int:
     """The timestamp for a `due` or `expire` value (rule 7); 0 stays 0, meaning none."""
-    return log_time + value if 0 < value <= DELAY_MICROS_MAX else value
+    return log_time + value if 0 < value <= DELAY_US_MAX else value
 
 
 def column(data: Buffer, header: Header, name: str) -> memoryview | None:

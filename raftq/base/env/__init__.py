@@ -256,8 +256,8 @@ class NameCache(Protocol):
 class ThreadTimes(NamedTuple):
     """For how long a thread has run, and has been ready to run but waited for a core."""
 
-    running_micros: int
-    waiting_micros: int
+    running_us: int
+    waiting_us: int
 
 
 class ProcessInfo(Protocol):

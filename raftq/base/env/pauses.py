@@ -9,19 +9,19 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from raftq.base.limits import DELAY_MEASURED_MICROS_MAX, SECOND, SLOW_MEMORY_MICROS, SLOW_MICROS
+from raftq.base.limits import DELAY_MEASURED_US_MAX, SECOND, SLOW_MEMORY_US, SLOW_US
 
-BRIEF_MICROS: Final = 400_000
+BRIEF_US: Final = 400_000
 """A longer pause is taken for a failure, unless it lies between bursts."""
 
-_BURST_MICROS_MAX: Final = 750_000
+_BURST_US_MAX: Final = 750_000
 
-_STEADY_MICROS: Final = 2 * SECOND
+_STEADY_US: Final = 2 * SECOND
 """A process that has run for this long no longer runs in bursts."""
 
-_FREEZE_MICROS: Final = 2 * SECOND
+_FREEZE_US: Final = 2 * SECOND
 
-_LATE_MICROS: Final = 50_000
+_LATE_US: Final = 50_000
 """A timer that is this late shows a pause."""
 
 _SEVERAL: Final = 4
@@ -30,7 +30,7 @@ _OUTLIER_FACTOR: Final = 4
 """A duration is an outlier if it is longer than this many times the median."""
 
 
-def frequent(durations: Iterable[int], limit: int = DELAY_MEASURED_MICROS_MAX) -> int:
+def frequent(durations: Iterable[int], limit: int = DELAY_MEASURED_US_MAX) -> int:
     """Return the longest duration that recurs.
 
     Among few samples, that is the fourth longest of those up to `limit`, or 0. Among many, it is the longest
@@ -70,9 +70,9 @@ class Pauses:
         last = self._recent[-1] if self._recent else _Pause(0, 0, 0)
         burst, shorter = now - micros - last.ended_at, min(micros, last.micros)
         is_repeated = was_alone == last.was_alone and _may_recur(shorter)
-        if burst > _STEADY_MICROS:
+        if burst > _STEADY_US:
             self._between_bursts = 0
-        elif is_repeated and burst <= min(2 * shorter, _BURST_MICROS_MAX):
+        elif is_repeated and burst <= min(2 * shorter, _BURST_US_MAX):
             self._between_bursts = max(self._between_bursts, shorter)
         self._recent.append(_Pause(self.ran_at, now, micros, was_alone))
         self.ran_at = now
@@ -81,21 +81,21 @@ class Pauses:
     def recurring(self, now: int) -> int:
         """The longest pause to expect again; 0 unless the process is starved."""
         recent = self._recent
-        if recent and now - recent[0].ended_at > SLOW_MEMORY_MICROS:
+        if recent and now - recent[0].ended_at > SLOW_MEMORY_US:
             self._review(now)
-        is_steady = not recent or self.ran_at - recent[-1].ended_at > _STEADY_MICROS
+        is_steady = not recent or self.ran_at - recent[-1].ended_at > _STEADY_US
         return max(self._frequent, 0 if is_steady else self._between_bursts)
 
     def _review(self, now: int) -> None:
         recent = self._recent
-        while recent and now - recent[0].ended_at > SLOW_MEMORY_MICROS:
+        while recent and now - recent[0].ended_at > SLOW_MEMORY_US:
             recent.popleft()
         counted = (each.micros for each in recent if _may_recur(each.micros))
-        self._frequent = frequent(counted, BRIEF_MICROS)
+        self._frequent = frequent(counted, BRIEF_US)
 
 
 def _may_recur(micros: int) -> bool:
-    return SLOW_MICROS <= micros <= DELAY_MEASURED_MICROS_MAX
+    return SLOW_US <= micros <= DELAY_MEASURED_US_MAX
 
 
 class OwnPauses(Pauses):
@@ -124,10 +124,10 @@ class OwnPauses(Pauses):
             if pause.ended_at <= began:
                 break
             overlaps.append(pause.ended_at - max(pause.ran_at, began))
-        return micros - (sum(each for each in overlaps if each > _FREEZE_MICROS) or max(overlaps))
+        return micros - (sum(each for each in overlaps if each > _FREEZE_US) or max(overlaps))
 
     def _running(self, now: int) -> None:
         # After a pause, input may be handled before the overdue timer.
-        if self._due is not None and (late := now - max(self._due, self.ran_at)) >= _LATE_MICROS:
+        if self._due is not None and (late := now - max(self._due, self.ran_at)) >= _LATE_US:
             self.add(late, now)
         self.ran_at = now

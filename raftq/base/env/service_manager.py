@@ -33,7 +33,7 @@ KILLS_FILE: Final = "timeout-kills"
 _KILLS_MAX: Final = 20
 _INTERVAL_SECONDS_MAX: Final = 2.0
 _HEARTBEATS_PER_TIMEOUT: Final = 4
-_START_EXTENSION_MICROS: Final = 90 * SECOND
+_START_EXTENSION_US: Final = 90 * SECOND
 
 
 class ServiceManager:
@@ -42,16 +42,16 @@ class ServiceManager:
     Any thread may call the methods that send.
     """
 
-    def __init__(self, address: str | None = None, *, watchdog_micros: int = 0, kills: int = 0) -> None:
+    def __init__(self, address: str | None = None, *, watchdog_us: int = 0, kills: int = 0) -> None:
         self.address = address
-        self.watchdog_micros = watchdog_micros << kills
+        self.watchdog_us = watchdog_us << kills
         """How long the manager waits for a heartbeat; 0 if it expects none."""
         self._kills = kills
         self._detector = FreezeDetector(kills=kills)
         self.interval_seconds = _INTERVAL_SECONDS_MAX
         """The time between heartbeats."""
-        if watchdog_micros:
-            share = watchdog_micros / SECOND / _HEARTBEATS_PER_TIMEOUT
+        if watchdog_us:
+            share = watchdog_us / SECOND / _HEARTBEATS_PER_TIMEOUT
             self.interval_seconds = min(share, _INTERVAL_SECONDS_MAX)
         self._probe = ThreadProbe(os.getpid())
         self._is_ready = False
@@ -72,8 +72,8 @@ class ServiceManager:
         if not address.startswith(("/", "@")):
             return cls()
         is_watched = micros.isdecimal() and watched_pid == str(os.getpid())
-        watchdog_micros = int(micros) if is_watched else 0
-        manager = cls(address, watchdog_micros=watchdog_micros, kills=_recent_kills())
+        watchdog_us = int(micros) if is_watched else 0
+        manager = cls(address, watchdog_us=watchdog_us, kills=_recent_kills())
         # gevent fails to patch a process during an import if `threading` knows of a second thread.
         unpatched("_thread", "start_new_thread")(manager._extend_timeouts, ())
         return manager
@@ -87,8 +87,8 @@ class ServiceManager:
 
     def _send_ready(self) -> None:
         lines = ["READY=1", "STATUS="]
-        if self._kills and self.watchdog_micros:
-            lines.append(f"WATCHDOG_USEC={self.watchdog_micros}")
+        if self._kills and self.watchdog_us:
+            lines.append(f"WATCHDOG_USEC={self.watchdog_us}")
         self._is_ready_unsent = not self._send(*lines)
 
     def status(self, text: str) -> None:
@@ -115,7 +115,7 @@ class ServiceManager:
     def heartbeat(self) -> None:
         """Report that the caller, which is the process's main loop, is running."""
         self._detector.note_heartbeat()
-        if self._is_ready and self.watchdog_micros:
+        if self._is_ready and self.watchdog_us:
             self._send("WATCHDOG=1")
 
     def start_heartbeat(self, also: Callable[[], object] = lambda: None) -> None:
@@ -131,7 +131,7 @@ class ServiceManager:
 
     def _extend_timeouts(self) -> None:
         sleep = unpatched("time", "sleep")
-        while self.watchdog_micros or not self._is_ready or self._is_ready_unsent:
+        while self.watchdog_us or not self._is_ready or self._is_ready_unsent:
             sleep(self.interval_seconds)
             if self._is_stopping:
                 return  # A shutdown has deadlines of its own.
@@ -143,9 +143,9 @@ class ServiceManager:
             if self._detector.check(activity, seconds=seconds, is_starting=is_starting):
                 continue
             if is_starting:
-                self._send(f"EXTEND_TIMEOUT_USEC={_START_EXTENSION_MICROS << self._kills}")
+                self._send(f"EXTEND_TIMEOUT_USEC={_START_EXTENSION_US << self._kills}")
             elif self._detector.silent_seconds and activity is Activity.WORKING:
-                self._send(f"EXTEND_TIMEOUT_USEC={self.watchdog_micros}")
+                self._send(f"EXTEND_TIMEOUT_USEC={self.watchdog_us}")
 
     def _send(self, *lines: str) -> bool:
         """Send one message, and return whether that has succeeded."""

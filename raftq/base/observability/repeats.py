@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from raftq.base.ids import Micros
 from raftq.base.limits import SECOND
 
-QUIET_MICROS: Final = 60 * SECOND
+QUIET_US: Final = 60 * SECOND
 KEYS_MAX: Final = 256
 _OTHERS: Final = ("others", "")
 
@@ -38,5 +38,5 @@ class LogRateLimiter:
         if now < until:
             self._windows[key] = _RateWindow(until, times + 1)
             return 0 if times < self._burst else None
-        self._windows[key] = _RateWindow(now + QUIET_MICROS, 1)
+        self._windows[key] = _RateWindow(now + QUIET_US, 1)
         return max(times - self._burst, 0)

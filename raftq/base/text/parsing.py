@@ -13,7 +13,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from raftq.base.limits import DELAY_MICROS_MAX, SECOND, TIMESTAMP_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX, SECOND, TIMESTAMP_US_MAX
 from raftq.base.text.rates import UNIT_SECONDS
 from raftq.errors import InvalidArgument
 
@@ -35,7 +35,7 @@ _BYTES: Final[dict[str, int]] = {"b": 1, "byte": 1, "bytes": 1} | {
     for power, prefix in enumerate("kmgtp", 1)
     for suffix, base in (("b", 1000), ("ib", 1024), ("i", 1024))
 }
-_WRITTEN_MICROS: Final = (
+_WRITTEN_US: Final = (
     ("day", 86_400_000_000),
     ("hour", 3_600_000_000),
     ("minute", 60_000_000),
@@ -122,7 +122,7 @@ def parse_size(value: object, name: str) -> int:
 def exact_duration(seconds: float) -> str:
     """Text that `parse_duration` reads back, such as "4 days" or "1 minute 30 seconds"."""
     rest, parts = round(seconds * 1_000_000), []
-    for unit, length in _WRITTEN_MICROS:
+    for unit, length in _WRITTEN_US:
         count, rest = divmod(rest, length)
         if count:
             parts.append(f"{count} {unit}{'s' * (count > 1)}")
@@ -241,7 +241,7 @@ def decode_text(data: bytes, name: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
-def duration_us(seconds: Duration, name: str, *, high_us: int = DELAY_MICROS_MAX) -> int:
+def duration_us(seconds: Duration, name: str, *, high_us: int = DELAY_US_MAX) -> int:
     """Convert a duration to microseconds. `name` is for the error. Raises: InvalidArgument."""
     seconds = parse_duration(seconds, name)
     # Check the range first: infinities and huge numbers cannot be converted.
@@ -258,7 +258,7 @@ def parse_timestamp_us(timestamp: Moment | None, name: str) -> int:
         if timestamp.tzinfo is None:
             raise InvalidArgument(f"{name} needs a time zone: use datetime.now(UTC)")
         timestamp = timestamp.timestamp()
-    if not isinstance(timestamp, (int, float)) or not 0 <= timestamp < TIMESTAMP_MICROS_MAX / SECOND:
+    if not isinstance(timestamp, (int, float)) or not 0 <= timestamp < TIMESTAMP_US_MAX / SECOND:
         raise InvalidArgument(
             f"{name} must be a datetime, or seconds since 1970, up to the year 9999, not {shown(timestamp)}"
         )

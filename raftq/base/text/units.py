@@ -18,7 +18,7 @@ _OFFSET_PREFIX: Final = "offset:"
 _RECENT_SECONDS_MIN: Final = 10**9
 """September 2001, since when a time in seconds has ten digits."""
 _AGE: Final = re.compile(r"([\d.,]+ ?[a-zA-Zµμ]+ ?)+")
-_AGE_MICROS_MAX: Final = 10**16
+_AGE_US_MAX: Final = 10**16
 
 
 def parse_duration_with_unit(value: object, name: str) -> float:
@@ -79,7 +79,7 @@ def parse_seek_target(text: str) -> str | int | timedelta | datetime:
         return parse_offset(text, time_advice=", and a time like 2030-12-24T18:00:00Z")
     # The compact form of a time, 20301224T1800Z, looks like an age.
     if len(text) < 100 and _AGE.fullmatch(text) and not re.match(r"\d{8}T", text):
-        return timedelta(microseconds=duration_us(text, "the age", high_us=_AGE_MICROS_MAX))
+        return timedelta(microseconds=duration_us(text, "the age", high_us=_AGE_US_MAX))
     if not text[:1].isdecimal():
         raise InvalidArgument(
             f"{text!r:.100} is no position; use earliest, latest, an age like 1d, a time like 2030-12-24T18:00:00Z, "

@@ -51,7 +51,7 @@ def strains_between(
         if elapsed <= 0 or running < 0:
             continue
         waiting = last["waiting_us"] - first["waiting_us"]
-        syncing = _long_sync_micros(last, latency) - _long_sync_micros(first, latency)
+        syncing = _long_sync_us(last, latency) - _long_sync_us(first, latency)
         strains.append(
             NodeStrain(
                 node=node,
@@ -63,7 +63,7 @@ def strains_between(
     return strains
 
 
-def _long_sync_micros(usage: ops.NodeUsage, latency: float) -> int:
+def _long_sync_us(usage: ops.NodeUsage, latency: float) -> int:
     longest_harmless = latency * SECOND / _SYNCS_IN_A_ROW
     return sum(micros * count for micros, count in usage["syncs"] if micros >= longest_harmless)
 

@@ -145,4 +145,4 @@ class Meter:
 def _busy_seconds() -> float:
     """Return how long this thread has run or waited for a core. Some kernels do not report the waits."""
     times = thread_times()
-    return (times.running_micros + times.waiting_micros) / SECOND
+    return (times.running_us + times.waiting_us) / SECOND

@@ -15,7 +15,7 @@ def renew(tables: Tables, command: RenewQueues) -> None:
     """Record a use of each of the queues that can expire."""
     for number in command.queues:
         queue = tables.queues.get(number)
-        if queue is not None and queue.expires_micros and queue.used_at < command.at:
+        if queue is not None and queue.expires_us and queue.used_at < command.at:
             tables.put_queue(replace(queue, used_at=command.at))
 
 
@@ -24,5 +24,5 @@ def expire(tables: Tables, command: ExpireQueue) -> None:
     queue = tables.queues.get(command.queue)
     if queue is None or (queue.version, queue.used_at) != (command.version, command.used_at):
         return
-    if queue.expires_micros:
+    if queue.expires_us:
         queues.delete(tables, DeleteQueue(queue.name, force=True, queue=queue.queue))

@@ -283,7 +283,7 @@ class Queue(Struct, frozen=True, array_like=True):
     """With `expires_after`: the log time of its last recorded use. At 0 its time starts over."""
 
     @property
-    def expires_micros(self) -> int:
+    def expires_us(self) -> int:
         """Its `expires_after`; 0 if it has none, or is being deleted."""
         micros = self.config.get("expires_after_us")
         return micros if type(micros) is int and self.state != "deleting" else 0

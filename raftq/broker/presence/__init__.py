@@ -27,7 +27,7 @@ Rules
 """
 
 from raftq.broker.presence.library import prepare
-from raftq.broker.presence.replica import TICK_MICROS, StatusReplica
+from raftq.broker.presence.replica import TICK_US, StatusReplica
 from raftq.broker.presence.table import StatusTableRow
 
-__all__ = ["TICK_MICROS", "StatusReplica", "StatusTableRow", "prepare"]
+__all__ = ["TICK_US", "StatusReplica", "StatusTableRow", "prepare"]

@@ -19,20 +19,20 @@ from raftq.broker.presence.library import SyncObjEngine
 from raftq.broker.presence.table import StatusTable, StatusTableRow
 from raftq.errors import ProtocolError
 
-TICK_MICROS: Final = 250_000
+TICK_US: Final = 250_000
 """How often `tick` must be called."""
 
-REPORT_MICROS: Final = 1 * SECOND
+REPORT_US: Final = 1 * SECOND
 REPORT_FACTS_MAX: Final = 64
 """Per report. The remaining facts follow in later reports."""
 
-LOAD_REFRESH_MICROS: Final = 5 * SECOND
+LOAD_REFRESH_US: Final = 5 * SECOND
 """A node without changes reports its load this often, as a heartbeat."""
 
-REFRESH_MICROS: Final = 20 * SECOND
+REFRESH_US: Final = 20 * SECOND
 """Every other fact is refreshed this often, in case a replica lost it."""
 
-STALL_TICKS_MAX: Final = 30 * SECOND // TICK_MICROS
+STALL_TICKS_MAX: Final = 30 * SECOND // TICK_US
 """Ticks without an applied command, while a majority is connected, that count as a stall. Ticks are
 counted instead of time, so that a paused process does not see one.
 """
@@ -131,7 +131,7 @@ class StatusReplica:
         changes = self._changes()
         if not changes:
             return
-        self._report_at = now + REPORT_MICROS
+        self._report_at = now + REPORT_US
         if leader == self._me:
             self._propose(self._me, changes)
         else:
@@ -144,9 +144,9 @@ class StatusReplica:
 
     def _changes(self) -> Mapping[str, Any]:
         shown = self._table.row(self._me).facts
-        old = frozenset(self._table.older_than(self._me, REFRESH_MICROS))
+        old = frozenset(self._table.older_than(self._me, REFRESH_US))
         changes = {key: value for key, value in self._facts.items() if key in old or shown.get(key) != value}
         changes |= {key: None for key in shown if key not in self._facts}
-        if not changes and LOAD in self._table.older_than(self._me, LOAD_REFRESH_MICROS):
+        if not changes and LOAD in self._table.older_than(self._me, LOAD_REFRESH_US):
             changes = {LOAD: self._facts[LOAD]}
         return dict(list(changes.items())[:REPORT_FACTS_MAX])

@@ -22,7 +22,7 @@ from raftq.errors import ProtocolError
 FACTS_MAX: Final = 1_000
 """Per node. A fact takes at most a few hundred bytes."""
 
-KEPT_MICROS: Final = 60 * SECOND
+KEPT_US: Final = 60 * SECOND
 """A fact expires unless it is refreshed within this time."""
 
 _TIMESTAMP_MAX: Final = 1 << 62
@@ -31,7 +31,7 @@ _TIMESTAMP_MAX: Final = 1 << 62
 class StatusTableRow(NamedTuple):
     """One node's facts."""
 
-    age_micros: int | None
+    age_us: int | None
     """Since its last report; None if it has never reported."""
     facts: Facts
 
@@ -69,7 +69,7 @@ class StatusTable:
         node, now = self._nodes.get(name), self.clock()
         if node is None or node.reported_at is None:
             return StatusTableRow(None, {})
-        facts = {name: value for name, (at, value) in node.facts.items() if now - at <= KEPT_MICROS}
+        facts = {name: value for name, (at, value) in node.facts.items() if now - at <= KEPT_US}
         return StatusTableRow(max(now - node.reported_at, 0), facts)
 
     def older_than(self, name: str, micros: int) -> list[str]:
@@ -97,7 +97,7 @@ class StatusTable:
         self.applied += 1
         self._timestamp, self._applied_at = max(self.clock(), timestamp), self._monotonic()
         node.reported_at = max(node.reported_at or 0, timestamp)
-        node.forget_before(self._timestamp - KEPT_MICROS)
+        node.forget_before(self._timestamp - KEPT_US)
         for key, value in facts.items():
             if value is None:
                 node.facts.pop(key, None)

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from raftq.base import retry_defaults, subscription_policy
 from raftq.base.ids import Partition
-from raftq.base.limits import BACKOFF_MICROS_MAX, MAX_QUEUE_NAME, SECOND
+from raftq.base.limits import BACKOFF_US_MAX, MAX_QUEUE_NAME, SECOND
 from raftq.base.queue_options import (
     DEFAULTS,
     ENCODING_OPTIONS,
@@ -54,7 +54,7 @@ DISCARD: Final = "discard"
 NATIVE: Final = "native"
 SQS: Final = "sqs"
 """Values of `semantics`. SQS needs feature level 3."""
-DEFAULT_REORDER_MICROS: Final = SECOND
+DEFAULT_REORDER_US: Final = SECOND
 _NAME: Final = re.compile(rf"(?!\.|__)[A-Za-z0-9._-]{{1,{MAX_QUEUE_NAME}}}", re.ASCII)
 
 
@@ -158,12 +158,12 @@ class QueueConfig:
             if name in changed and changed[name] != getattr(self, name):
                 raise InvalidArgument(f"{name} cannot be changed after a queue is created; create another queue")
         window = changed.get("reorder_window_us", self.reorder_window_us)
-        if self.ordering == BY_TIME and (window or DEFAULT_REORDER_MICROS) < self.reorder_window_us:
+        if self.ordering == BY_TIME and (window or DEFAULT_REORDER_US) < self.reorder_window_us:
             raise InvalidArgument(
                 "reorder_window can only become longer: shortening it would deliver waiting messages out of order"
             )
         if "backoff" in options and "max_backoff" not in options and changed.get("implicit_limit", self.implicit_limit):
-            changed["max_backoff_us"] = retry_defaults.default_cap_micros(changed["backoff_us"])
+            changed["max_backoff_us"] = retry_defaults.default_cap_us(changed["backoff_us"])
         if changed.get("retain") == UNTIL_SETTLED:
             changed = dict.fromkeys(_LOG_BOUNDS, 0) | changed
         for rate, burst in _BURSTS.items():
@@ -253,12 +253,12 @@ class QueueConfig:
     @property
     def has_default_pause(self) -> bool:
         """Whether its backoff is that of a queue that names none."""
-        return (self.backoff_us, self.max_backoff_us) == retry_defaults.DEFAULT_PAUSE_MICROS
+        return (self.backoff_us, self.max_backoff_us) == retry_defaults.DEFAULT_PAUSE_US
 
     @property
-    def longest_pause_micros(self) -> int:
+    def longest_pause_us(self) -> int:
         """The pause at which the backoff stops growing."""
-        return max(self.max_backoff_us or BACKOFF_MICROS_MAX, self.backoff_us)
+        return max(self.max_backoff_us or BACKOFF_US_MAX, self.backoff_us)
 
     @property
     def is_log(self) -> bool:
@@ -491,7 +491,7 @@ def _consistent_order(config: QueueConfig) -> QueueConfig:
             raise InvalidArgument(f"{name} and ordering='timestamp' contradict each other")
     if config.reorder_window_us:
         return config
-    return replace(config, reorder_window_us=DEFAULT_REORDER_MICROS)
+    return replace(config, reorder_window_us=DEFAULT_REORDER_US)
 
 
 def share(limit: int, partitions: int, partition: Partition) -> int:

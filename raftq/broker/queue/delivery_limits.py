@@ -42,7 +42,7 @@ class Rate(NamedTuple):
         """When an empty bucket has a token again."""
         return full_at - (self.burst - 1) * self.interval
 
-    def refill_micros(self, next_token: int, now: int) -> int:
+    def refill_us(self, next_token: int, now: int) -> int:
         """When to serve a bucket that is empty now. It is not full by then, so no token is lost."""
         pause = min(_REFILL_NANOS, self.burst * self.interval // 2)
         return -(-max(next_token, now + pause) // NANOS)

@@ -605,9 +605,9 @@ class QueueMachine:
                 count += found.deliverable
         return count
 
-    def delivery_micros(self, queue: QueueId, subscription: str, messages: int) -> int:
+    def delivery_us(self, queue: QueueId, subscription: str, messages: int) -> int:
         """The estimated time to apply a receive of up to `messages`."""
-        return apply_budget.delivery_micros(self._state, queue, subscription, messages)
+        return apply_budget.delivery_us(self._state, queue, subscription, messages)
 
     def next_offset(self, queue: QueueId, partition: Partition) -> int | None:
         """The offset of the next message; None if this group does not host the partition."""

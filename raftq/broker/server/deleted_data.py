@@ -170,7 +170,7 @@ def _reasons_to_keep(group: Group, partition: Partition) -> Iterator[ops.Deleted
     if partition.config.audit_retention_us:
         kept_until = _stored_at(group, partition, end - 1) + partition.config.audit_retention_us
         if kept_until >= group.raft.log_time():
-            yield _reason("audit_retention", kept_until - group.raft.lead_micros())
+            yield _reason("audit_retention", kept_until - group.raft.lead_us())
 
 
 def _stored_at(group: Group, partition: Partition, offset: int) -> int:

@@ -41,11 +41,11 @@ from raftq.log.host.snapshots.truncation import truncation_point
 _log = logger("raftq.server")
 
 _STEPS_PER_PERIOD: Final = 200
-_STEP_MICROS_MIN: Final = 20_000
-_STEP_MICROS_MAX: Final = SECOND
-_IDLE_STEP_MICROS: Final = SECOND
+_STEP_US_MIN: Final = 20_000
+_STEP_US_MAX: Final = SECOND
+_IDLE_STEP_US: Final = SECOND
 """The interval between the steps of a replica that has no round in progress."""
-_REPEAT_MICROS: Final = 30 * SECOND
+_REPEAT_US: Final = 30 * SECOND
 """An unchanged report is sent again after this long, in case the leader has forgotten it."""
 
 
@@ -53,9 +53,9 @@ class ReplicaErasure(NamedTuple):
     """How far erasure has come in one of this node's replicas."""
 
     group: GroupId
-    within_micros: int
+    within_us: int
     erased_before: Micros | None
-    lag_micros: int
+    lag_us: int
 
 
 class _SentReport(NamedTuple):
@@ -87,7 +87,7 @@ class ErasureDriver:
     def __init__(self, context: NodeContext, calls: NodeCalls) -> None:
         self._context = context
         self._calls = calls
-        self._own_micros = context.config.tuning.erase_within_micros
+        self._own_us = context.config.tuning.erase_within_us
         self._replicas: dict[GroupId, _ErasingReplica] = {}
         self._timer: TimerHandle | None = None
         context.events.tick.listen(self._tick)
@@ -97,12 +97,12 @@ class ErasureDriver:
 
     def status(self, group: Group) -> GroupErasure | None:
         """Return the progress of all replicas of a group that this node leads; None without erasure."""
-        within_micros = self._period(group)
-        if not within_micros:
+        within_us = self._period(group)
+        if not within_us:
             return None
         replica = self._replica_of(group)
-        replica.reports.add(group.replica, replica.eraser.report(self._own_micros))
-        status = replica.reports.summary(within_micros, _members(group))
+        replica.reports.add(group.replica, replica.eraser.report(self._own_us))
+        status = replica.reports.summary(within_us, _members(group))
         if group.maintenance.retention.paused_by and replica.eraser.is_busy:
             return status._replace(blocker="a backup or a standby is reading the group")
         return status
@@ -120,16 +120,16 @@ class ErasureDriver:
         return [
             ReplicaErasure(
                 group=number,
-                within_micros=self._period(replica.group),
+                within_us=self._period(replica.group),
                 erased_before=replica.eraser.rounds.erased_before,
-                lag_micros=replica.eraser.rounds.lag_micros(now),
+                lag_us=replica.eraser.rounds.lag_us(now),
             )
             for number, replica in self._replicas.items()
         ]
 
     def _period(self, group: Group) -> int:
         """The recorded period, or else this node's own, which the group has yet to record."""
-        return machine_of(group).erase_within_us or self._own_micros
+        return machine_of(group).erase_within_us or self._own_us
 
     def _replica_of(self, group: Group) -> _ErasingReplica:
         replica = self._replicas.get(group.group)
@@ -177,7 +177,7 @@ class ErasureDriver:
                 self._step(replica, now)
         busy = [each for each in self._replicas.values() if each.eraser.is_busy]
         if busy and not self._context.stopped:
-            pause = max(min(each.next_step for each in busy) - now, _STEP_MICROS_MIN)
+            pause = max(min(each.next_step for each in busy) - now, _STEP_US_MIN)
             self._timer = self._context.loop.call_later(pause / SECOND, self._step_all)
 
     def _step(self, replica: _ErasingReplica, now: Micros) -> None:
@@ -185,21 +185,18 @@ class ErasureDriver:
         eraser = replica.eraser
         eraser.step()
         eraser.hurry_if_late(now)
-        pause = _IDLE_STEP_MICROS
+        pause = _IDLE_STEP_US
         if eraser.is_busy:
-            pause = min(self._period(group) // _STEPS_PER_PERIOD, _STEP_MICROS_MAX)
+            pause = min(self._period(group) // _STEPS_PER_PERIOD, _STEP_US_MAX)
         replica.next_step = Micros(now + pause)
         if group.leading:
             self._serve_reports(replica)
         if replica.is_sending or group.leader_node is None:
             return
-        report = eraser.report(self._own_micros)
+        report = eraser.report(self._own_us)
         sent = replica.sent
         is_known = (
-            sent is not None
-            and sent.report == report
-            and sent.term == group.raft.term
-            and now - sent.at < _REPEAT_MICROS
+            sent is not None and sent.report == report and sent.term == group.raft.term and now - sent.at < _REPEAT_US
         )
         begins_round = eraser.wants_round(now)
         if begins_round or not is_known:
@@ -212,7 +209,7 @@ class ErasureDriver:
         request = ops.ERASURE_REPORT(
             group=group.group,
             replica=group.replica,
-            within_us=report.within_micros,
+            within_us=report.within_us,
             erased_before=report.erased_before,
             blocker=report.blocker,
             truncate_through=report.truncate_through,
@@ -235,7 +232,7 @@ class ErasureDriver:
                 cutoff=reply["cutoff"],
                 last_index=reply["last_index"],
                 term=reply["term"],
-                lead_micros=reply["lead_us"],  # How far the cutoff is ahead of the wall clock.
+                lead_us=reply["lead_us"],  # How far the cutoff is ahead of the wall clock.
             )
             replica.eraser.begin(start, asked_at=asked_at, obsolete=obsolete)
             replica.next_step = Micros(0)
@@ -252,7 +249,7 @@ class ErasureDriver:
         routes = await self._calls.call(ops.METADATA(fresh=True))
         view = self._context.metadata
         while view.machine is None or view.machine.version < routes["version"]:  # noqa: ASYNC110
-            await sleep(_STEP_MICROS_MIN / SECOND)
+            await sleep(_STEP_US_MIN / SECOND)
         obsolete = set()
         for transit in _departed(group):
             queue = view.machine.queue_by_id(transit.queue)
@@ -267,7 +264,7 @@ class ErasureDriver:
         group = call.group
         replica = self._replica_of(group)
         report = ErasureReport(
-            within_micros=fields["within_us"],
+            within_us=fields["within_us"],
             erased_before=fields["erased_before"],
             blocker=fields["blocker"],
             truncate_through=fields["truncate_through"],
@@ -276,12 +273,12 @@ class ErasureDriver:
         replica.reports.add(fields["replica"], report)
         self._serve_reports(replica)
         cutoff = group.raft.log_time()
-        lead_micros = group.raft.lead_micros()
+        lead_us = group.raft.lead_us()
         if fields["begins_round"]:
             # The round does not erase what becomes due while the leadership is confirmed.
-            replica.due_times.note_round(Micros(cutoff - lead_micros))
+            replica.due_times.note_round(Micros(cutoff - lead_us))
             await call.read()  # Rule 1.
-        return {"cutoff": cutoff, "lead_us": lead_micros, "last_index": group.raft.last_index, "term": group.raft.term}
+        return {"cutoff": cutoff, "lead_us": lead_us, "last_index": group.raft.last_index, "term": group.raft.term}
 
     def _serve_reports(self, replica: _ErasingReplica) -> None:
         group = replica.group

@@ -53,8 +53,8 @@ from raftq.errors import Busy, ProtocolError, RaftqError
 _log = logger("raftq.server")
 _ALERTS_PER_STEP: Final = 200
 _ALERT_STEP_SECONDS: Final = 0.01
-_CLOSE_GRACE_MICROS: Final = 5_000_000
-_REPORT_MICROS: Final = 50_000
+_CLOSE_GRACE_US: Final = 5_000_000
+_REPORT_US: Final = 50_000
 """The least time between two unsolicited PONGs; well below a client's shortest tick."""
 _UPLOAD_BYTES: Final = 16 * 1024
 """A read of this size is likely to have more behind it, even if it ends with a frame."""
@@ -356,7 +356,7 @@ class ClientConnection(BufferedProtocol):
         if self._client.takes_reports and self._writer.recipient.waiting:
             slow = (self._writer.recipient.memory.shortage, *slow)
         if is_upload or slow:
-            self._next_report_at = now + _REPORT_MICROS
+            self._next_report_at = now + _REPORT_US
             report = ProgressReport(self._deadline.received_bytes, slow)
             self._writer.send([progress_frame(report) if self._client.takes_reports else PONG])
 
@@ -457,7 +457,7 @@ class ClientConnection(BufferedProtocol):
                     request.cancel()
         if self._guard.is_revoked:
             # Let responses out first: one may be to the request that caused the revocation.
-            self._close_at = self._close_at or now + _CLOSE_GRACE_MICROS
+            self._close_at = self._close_at or now + _CLOSE_GRACE_US
             if not self.is_busy or now >= self._close_at:
                 self.close()
 

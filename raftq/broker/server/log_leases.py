@@ -47,9 +47,9 @@ LEASES_RESERVED: Final = 64
 """This many of `LEASES_MAX` are left to administrators, and to users who have none yet."""
 ARCHIVERS_PER_USER: Final = 4
 """This many archivers of a user get a log lease whatever the other limits say."""
-TOMBSTONE_MICROS_MIN: Final = 600 * SECOND
+TOMBSTONE_US_MIN: Final = 600 * SECOND
 """A holder that is cut off for longer than its short log lease lasts must still find the tombstone."""
-IDLE_QUERY_MICROS: Final = 30 * SECOND
+IDLE_QUERY_US: Final = 30 * SECOND
 """A Spark query that has read nothing for this long has probably ended."""
 _CHECK_SECONDS: Final = 0.5
 
@@ -198,7 +198,7 @@ class LogLeases:
 
     def _most_idle_query(self, user_id: int) -> LogLeaseKey | None:
         """The log lease of the user's Spark query that has most probably ended, if any has."""
-        idle_since = self._now() - IDLE_QUERY_MICROS
+        idle_since = self._now() - IDLE_QUERY_US
         used_at = {
             key: lease.used_at
             for key, lease in self._leases.items()
@@ -232,7 +232,7 @@ class LogLeases:
         """
         for key in keys:
             lease = self._leases.get(key)
-            ttl_us = max(lease.ttl_us if lease else 0, TOMBSTONE_MICROS_MIN)
+            ttl_us = max(lease.ttl_us if lease else 0, TOMBSTONE_US_MIN)
             self._tombstones.setdefault(key, _Tombstone(asked_at=self._now(), ttl_us=ttl_us))
         self.revoke(keys, reason)
 

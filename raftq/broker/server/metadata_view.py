@@ -155,7 +155,7 @@ class MetadataView:
             self.closed |= {queue}
         if _SIZED in row.config:
             self._sized[queue] = row
-        if row.expires_micros:
+        if row.expires_us:
             self.expiring[queue] = row
         if row.placement:
             self.placements[queue] = row.placement

@@ -181,7 +181,7 @@ class Node:
         dial: Dial | None = None,
     ) -> None:
         self._system_clock = environment.clock
-        self.clock = SteadyClock(environment, confirm_micros=config.tuning.clock_confirm_micros)
+        self.clock = SteadyClock(environment, confirm_us=config.tuning.clock_confirm_us)
         self.environment = environment = replace(environment, clock=self.clock)
         self.config = config
         self.loop: AbstractEventLoop = asyncio.get_running_loop()

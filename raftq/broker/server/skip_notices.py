@@ -12,7 +12,7 @@ from typing import Final
 from raftq.base.ids import Partition, QueueId
 from raftq.base.limits import SECOND
 
-_NOTICE_MICROS: Final = 2 * SECOND
+_NOTICE_US: Final = 2 * SECOND
 
 _Subscription = tuple[QueueId, Partition, str]
 _Expiries = OrderedDict[_Subscription, int]
@@ -39,7 +39,7 @@ class SkipNotices:
 
 
 def _extend(expiries: _Expiries, subscription: _Subscription, now: int) -> None:
-    expiries[subscription] = now + _NOTICE_MICROS
+    expiries[subscription] = now + _NOTICE_US
     expiries.move_to_end(subscription)
     while next(iter(expiries.values())) <= now:
         expiries.popitem(last=False)

@@ -26,8 +26,8 @@ from raftq.log.storage import small_file
 _log = logger("raftq.server")
 
 FILE: Final = "standby-reports"
-_NOTICE_MICROS: Final = 10 * SECOND
-_EXPECTATION_MICROS: Final = 3 * SECOND // 2
+_NOTICE_US: Final = 10 * SECOND
+_EXPECTATION_US: Final = 3 * SECOND // 2
 """A mirror repeats an expectation twice a second. One that has failed must not hold up a promotion."""
 
 
@@ -127,17 +127,17 @@ class StandbyNotices:
             if row := rows.get(queue):
                 self._full[queue] = _FullNotice(now, row.generation)
 
-    def quiet_micros(self, queue: QueueId, now: int) -> int | None:
+    def quiet_us(self, queue: QueueId, now: int) -> int | None:
         """The time since the standby was busy, or None if that is not recent."""
         busy_at = self._busy_at.get(queue)
-        if busy_at is None or now - busy_at > _NOTICE_MICROS:
+        if busy_at is None or now - busy_at > _NOTICE_US:
             return None
         return now - busy_at
 
     def expects_sends(self, queue: QueueId, now: int) -> bool:
         expected_at = self._expected_at.get(queue)
-        return expected_at is not None and now - expected_at <= _EXPECTATION_MICROS
+        return expected_at is not None and now - expected_at <= _EXPECTATION_US
 
     def is_full(self, row: Standby, now: int) -> bool:
         notice = self._full.get(row.queue)
-        return notice is not None and notice.generation == row.generation and now - notice.time <= _NOTICE_MICROS
+        return notice is not None and notice.generation == row.generation and now - notice.time <= _NOTICE_US

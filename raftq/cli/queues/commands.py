@@ -209,8 +209,8 @@ def _show_erasure(queue: QueueDescription) -> None:
     erased_before = "unknown" if queue.erased_before is None else iso(queue.erased_before)
     print_text(f"  erased before: {erased_before} (erasure within {exact_duration(max(periods))})")
     notes = []
-    if audit_micros := queue.config.get("audit_retention_us", DEFAULTS["audit_retention_us"]):
-        retention = exact_duration(audit_micros / 1e6)
+    if audit_us := queue.config.get("audit_retention_us", DEFAULTS["audit_retention_us"]):
+        retention = exact_duration(audit_us / 1e6)
         notes.append(f"  no message is erased within {retention} of its send (audit_retention)")
     shown_later = {stored.text for stored in queue.deleted_data}
     for partition in sorted(queue.partitions, key=lambda partition: partition.group):

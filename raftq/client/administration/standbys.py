@@ -20,9 +20,9 @@ from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, Timeout
 
 _POLL_SECONDS: Final = 0.05
-_QUIET_MICROS: Final = 3 * SECOND_US
+_QUIET_US: Final = 3 * SECOND_US
 """A promotion waits until the mirror has reported no new message for this long."""
-_LAST_NOTICE_MICROS: Final = 3 * SECOND_US // 2
+_LAST_NOTICE_US: Final = 3 * SECOND_US // 2
 """A mirror may report the last messages of a primary this long after it has failed."""
 _QUIET_POLL_SECONDS: Final = 0.25
 _NAMES_SHOWN: Final = 10
@@ -140,13 +140,13 @@ async def _await_quiet(router: Router, seconds: float, patterns: str) -> None:
     clock = router.outside.clock
     began = clock.monotonic()
     while True:
-        waited_micros = clock.monotonic() - began
+        waited_us = clock.monotonic() - began
         rows = _with_dead_letter_queues(await list_standbys(router, seconds, fresh=True), patterns)
-        quiet = {row["name"]: row.get("quiet_us", _QUIET_MICROS) for row in rows}
-        busy = sorted(name for name, micros in quiet.items() if micros < _QUIET_MICROS)
+        quiet = {row["name"]: row.get("quiet_us", _QUIET_US) for row in rows}
+        busy = sorted(name for name, micros in quiet.items() if micros < _QUIET_US)
         if not busy and not any(row.get("expects_sends") for row in rows):
             return
-        if any(quiet[name] < waited_micros - _LAST_NOTICE_MICROS for name in busy):
+        if any(quiet[name] < waited_us - _LAST_NOTICE_US for name in busy):
             raise InvalidArgument(
                 f"nothing was promoted: a mirror is still copying new sends to {abridged(busy, _NAMES_SHOWN)}, so the "
                 "primary is in use, and its later messages would not arrive here; stop its producers and let the "

@@ -134,7 +134,7 @@ def standby_lag_of(row: ops.StandbyLag) -> float | None:
 
 
 def lags_of(rows: Mapping[str, ops.Lag]) -> dict[str, Lag]:
-    return {name: Lag(age_micros / SECOND_US, messages) for name, (age_micros, messages) in rows.items()}
+    return {name: Lag(age_us / SECOND_US, messages) for name, (age_us, messages) in rows.items()}
 
 
 def queue_stats_of(row: ops.NamedSample) -> QueueStats:

@@ -170,7 +170,7 @@ class UserAdministration:
         micros = None
         if expires_in is not None:
             seconds = parse_duration(expires_in, "expires_in")
-            if not 1 <= seconds * SECOND_US <= ops.TOKEN_MICROS_MAX:
+            if not 1 <= seconds * SECOND_US <= ops.TOKEN_US_MAX:
                 raise InvalidArgument("expires_in must be above 0 and at most 100 years")
             micros = int(seconds * SECOND_US)
         while True:

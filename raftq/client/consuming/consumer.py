@@ -35,7 +35,7 @@ from typing import Any, Final, Generic, Self, Unpack
 
 from raftq.base.failures import OVERDUE
 from raftq.base.ids import GroupId
-from raftq.base.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
+from raftq.base.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_US_MAX
 from raftq.base.redaction import printable
 from raftq.base.task_groups import cancel_all, finish_all, shielded
 from raftq.base.text.parsing import Duration, Size, duration_us, parse_size, shown
@@ -83,7 +83,7 @@ DefersNack = Callable[[BaseMessage, NackOptions], bool]
 HANDLING_FRACTION: Final = 8
 """Checks for overdue messages per `max_handling_time`."""
 
-BUSY_MICROS: Final = 10_000
+BUSY_US: Final = 10_000
 """Iteration yields when the event loop has not run for this long."""
 
 YIELD_ITERATIONS: Final = 10
@@ -391,7 +391,7 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         return self
 
     async def __anext__(self) -> AnyMessage:
-        if self._busy_since is not None and self._clock.monotonic() - self._busy_since >= BUSY_MICROS:
+        if self._busy_since is not None and self._clock.monotonic() - self._busy_since >= BUSY_US:
             self._acks.send_now()
             await self._yield_loop(self._busy_since)
         elif self._flow is not None and self._flow.has_urgent_take and self._ready:
@@ -923,4 +923,4 @@ def _checked_prefetch_bytes(prefetch_bytes: Size) -> int:
 def _handling_us(max_handling_time: Duration | None) -> int:
     if max_handling_time is None:
         return 0
-    return duration_us(max_handling_time, "max_handling_time", high_us=VISIBILITY_MICROS_MAX)
+    return duration_us(max_handling_time, "max_handling_time", high_us=VISIBILITY_US_MAX)

@@ -30,7 +30,7 @@ from raftq.errors import RaftqError, StaleReceipt
 
 KEEP_ALIVE_FRACTION: Final = 3
 
-UNREAD_MICROS: Final = 1 * SECOND_US
+UNREAD_US: Final = 1 * SECOND_US
 """How long after the event loop was blocked a delivery may still be one that was sent meanwhile."""
 
 
@@ -116,7 +116,7 @@ class KeepAlive(Generic[AnyMessage]):
 
     def _expect_extension(self, now: int) -> None:
         if now >= self._late_at:
-            self._distrust_until = now + UNREAD_MICROS
+            self._distrust_until = now + UNREAD_US
         self._late_at = now + self._visibility_us // 2
 
     async def _extend(self, runs: RangesByTarget, tracked: list[SourceRange], seconds: float) -> None:

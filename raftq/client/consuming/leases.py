@@ -14,7 +14,7 @@ from zlib import crc32
 
 from raftq.base.env import Entropy
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, SessionId
-from raftq.base.limits import MAX_LEASES, VISIBILITY_MICROS_MAX
+from raftq.base.limits import MAX_LEASES, VISIBILITY_US_MAX
 from raftq.base.outcomes import combined
 from raftq.base.partial_effects import after_effect
 from raftq.base.task_groups import together
@@ -497,4 +497,4 @@ def origin_of(handle: str) -> LeaseOrigin | None:
 
 
 def _visibility_us(seconds: Duration) -> int:
-    return duration_us(seconds, "visibility_timeout", high_us=VISIBILITY_MICROS_MAX)
+    return duration_us(seconds, "visibility_timeout", high_us=VISIBILITY_US_MAX)

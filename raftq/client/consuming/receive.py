@@ -35,7 +35,7 @@ from functools import partial
 from typing import Any, Final, Generic
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Offset, Partition, SessionId
-from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICROS
+from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_US
 from raftq.base.text.parsing import Duration, parse_duration
 from raftq.base.wire import operations as ops
 from raftq.base.wire import requests
@@ -834,7 +834,7 @@ def check_receive(max_messages: int, wait: Duration) -> float:
     """Return `wait` in seconds. Raises: InvalidArgument."""
     if not isinstance(max_messages, int) or not 1 <= max_messages <= MAX_RECEIVE_MESSAGES:
         raise InvalidArgument(f"max_messages must be 1 to {MAX_RECEIVE_MESSAGES}, not {max_messages!r:.100}")
-    longest = MAX_WAIT_MICROS // SECOND_US
+    longest = MAX_WAIT_US // SECOND_US
     wait = parse_duration(wait, "wait")
     if not 0 <= wait <= longest:
         raise InvalidArgument(f"wait must be 0 to {longest} seconds, not {wait!r:.100}")

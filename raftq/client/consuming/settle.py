@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, Unpack
 
 from raftq.base.failures import cut_to
 from raftq.base.ids import Offset
-from raftq.base.limits import LAZY_ACK_MICROS, MAX_ACK_RANGES, MAX_REASON_BYTES, SESSION_REPLIES, VISIBILITY_MICROS_MAX
+from raftq.base.limits import LAZY_ACK_US, MAX_ACK_RANGES, MAX_REASON_BYTES, SESSION_REPLIES, VISIBILITY_US_MAX
 from raftq.base.outcomes import combined
 from raftq.base.task_groups import together
 from raftq.base.text.parsing import Duration, duration_us
@@ -249,7 +249,7 @@ class Settling:
         may_defer = self._lazy_requests < LAZY_REQUESTS_MAX and len(runs) == 1
         self._lazy_requests += 1
         try:
-            await self.settle(runs, ACK, time_us=LAZY_ACK_MICROS if may_defer else 0, is_patient=True)
+            await self.settle(runs, ACK, time_us=LAZY_ACK_US if may_defer else 0, is_patient=True)
         finally:
             self._lazy_requests -= 1
 
@@ -311,7 +311,7 @@ class Settling:
         return self._sessions.owns(target.group, target.session)
 
     async def extend(self, messages: Iterable[BaseMessage], seconds: Duration) -> None:
-        time_us = duration_us(seconds, "seconds", high_us=VISIBILITY_MICROS_MAX)
+        time_us = duration_us(seconds, "seconds", high_us=VISIBILITY_US_MAX)
         if not time_us:
             raise InvalidArgument("seconds must be above 0; to requeue messages, nack them")
         ranges = ranges_of(messages)

@@ -6,7 +6,7 @@ from itertools import repeat
 from typing import Final
 
 from raftq.base.env import Clock
-from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX
 from raftq.client.producing.encoding import Envelope, MessageColumns
 from raftq.client.transport.queue_info import QueueInfo
 
@@ -16,10 +16,10 @@ _log: Final = logging.getLogger("raftq.client")
 def warn_if_never_due(queue: QueueInfo, *, due: int, ttl_us: int, now: int) -> None:
     """Log a warning, once for each queue and limit, if a message's delay exceeds its lifetime.
 
-    `due` is a delay up to `DELAY_MICROS_MAX` and a timestamp above it, or 0 for the queue's delay.
+    `due` is a delay up to `DELAY_US_MAX` and a timestamp above it, or 0 for the queue's delay.
     """
     config = queue.config
-    delay_us = due - now if due > DELAY_MICROS_MAX else due or config.get("delay_us")
+    delay_us = due - now if due > DELAY_US_MAX else due or config.get("delay_us")
     if not delay_us:
         return
     if 0 < ttl_us < delay_us:

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.env import Clock
 from raftq.base.ids import GroupId, Partition, QueueId
-from raftq.base.limits import KIB, MAX_FRAME_BYTES, ROOM_WAIT_MICROS_MAX
+from raftq.base.limits import KIB, MAX_FRAME_BYTES, ROOM_WAIT_US_MAX
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
@@ -115,7 +115,7 @@ class AdmissionRequester:
         Raises: NotLeader, Moved, or a retriable RaftqError with the outcome "not_applied".
         """
         earlier_reason = self.reason(group)
-        left_us = min(left_us, ROOM_WAIT_MICROS_MAX)
+        left_us = min(left_us, ROOM_WAIT_US_MAX)
         if earlier_reason is None:
             # The write needs no promise, and one that went unused would keep other queues waiting.
             write = write._replace(sender=0, size=1)

@@ -43,7 +43,7 @@ from typing import Any, Final, TypeVar
 
 from raftq.base.env import Buffer
 from raftq.base.ids import GroupId, QueueId, SessionId
-from raftq.base.limits import MAX_ACK_RANGES, SESSION_REPLIES, VISIBILITY_MICROS_MAX
+from raftq.base.limits import MAX_ACK_RANGES, SESSION_REPLIES, VISIBILITY_US_MAX
 from raftq.base.wire import operations as ops
 from raftq.base.wire import requests
 from raftq.base.wire.errors import Moved, NotLeader, WireError
@@ -233,7 +233,7 @@ class GroupSession:
                 subscription=receive.subscription,
                 action=requests.EXTEND,
                 items=[requests.item_of_receive(number)],
-                time_us=min(micros, VISIBILITY_MICROS_MAX),
+                time_us=min(micros, VISIBILITY_US_MAX),
             )
 
     def _delivered(self, frame: Frame) -> Delivered:

@@ -14,7 +14,7 @@ what it has read (`raftq.base.wire.progress`).
 from collections import deque
 from typing import Final
 
-from raftq.base.env.pauses import BRIEF_MICROS, OwnPauses
+from raftq.base.env.pauses import BRIEF_US, OwnPauses
 from raftq.base.limits import SECOND
 from raftq.base.redaction import printable
 from raftq.base.wire.progress import ProgressReport
@@ -87,7 +87,7 @@ class Watchdog:
 
         A node that was slow in each of a login's last two steps is starved, and costly to give up on.
         """
-        if len(step_seconds) > 2 and (seconds := min(step_seconds[-2:])) > BRIEF_MICROS / SECOND:
+        if len(step_seconds) > 2 and (seconds := min(step_seconds[-2:])) > BRIEF_US / SECOND:
             self._silences.transfers.add(now, min(seconds, QUEUEING_SECONDS_MAX))
 
     def pinged(self, now: float) -> None:

@@ -14,11 +14,11 @@ import amqp
 import msgspec
 from kombu.utils import json
 
-from raftq.base.limits import DELAY_MICROS_MAX, MAX_PRIORITIES, SECOND
+from raftq.base.limits import DELAY_US_MAX, MAX_PRIORITIES, SECOND
 from raftq.client.options import MessageOptions
 from raftq.contrib.kombu.arguments import QueueSettings
 
-_LONGEST_SECONDS: Final = DELAY_MICROS_MAX / SECOND
+_LONGEST_SECONDS: Final = DELAY_US_MAX / SECOND
 _ZERO_TTL_SECONDS: Final = 0.1
 """A TTL of 0 means "only if a consumer is waiting", and a waiting consumer needs time to fetch."""
 KEY_HEADER: Final = "x-key"

@@ -25,7 +25,7 @@ from raftq.errors import (
     Timeout,
 )
 
-RENEW_SECONDS: Final = ops.BACKUP_LEASE_MICROS / SECOND / 6
+RENEW_SECONDS: Final = ops.BACKUP_LEASE_US / SECOND / 6
 _BYTES_PER_SECOND_MIN: Final = 100_000
 """A link of 1 Mbit/s, less its other traffic. A slower transfer times out."""
 _DOWNLOADS: Final = frozenset(each.name for each in (ops.BACKUP_BATCHES, ops.BACKUP_STATE, ops.BACKUP_USERS))

@@ -186,7 +186,7 @@ class _BackupRun:
     async def _take_backup_lease(self) -> None:
         """Take the lease, and tell the cluster of the damaged files before this backup repairs them."""
         # Long enough for the backup lease of a command that was killed to expire.
-        wait_seconds = self._cluster.client.timeout + ops.BACKUP_LEASE_MICROS / SECOND
+        wait_seconds = self._cluster.client.timeout + ops.BACKUP_LEASE_US / SECOND
         request = self._backup_lease(is_running=True)
         if damaged_files := len(self._uploads.repository.marked):
             request["damaged_files"] = damaged_files

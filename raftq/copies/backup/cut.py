@@ -24,8 +24,8 @@ from raftq.errors import QueueNotFound, SessionExpired
 Key = tuple[int, int]
 """A queue's id and a partition's number."""
 
-_HOLD_MICROS: Final = SECOND  # The least time for which a cut may freeze the groups.
-_HOLD_MICROS_PER_PARTITION: Final = 1_000
+_HOLD_US: Final = SECOND  # The least time for which a cut may freeze the groups.
+_HOLD_US_PER_PARTITION: Final = 1_000
 _HOLD_GROWTH: Final = 3
 _CAPTURES_AT_ONCE: Final = 8
 """Requests to one group. They share a commit, which matters on slow disks."""
@@ -100,12 +100,12 @@ def partitions_by_group(catalog: ops.Catalog) -> dict[GroupId, list[Key]]:
 class FreezeTimeout:
     """How long a cut may freeze the groups. If the command dies, acks wait that long, so it starts short."""
 
-    needed_micros: int = 0
+    needed_us: int = 0
     """The time that earlier cuts have shown to be needed."""
 
     def micros(self, partitions: int) -> int:
-        usual = _HOLD_MICROS + partitions * _HOLD_MICROS_PER_PARTITION
-        return min(max(usual, self.needed_micros), ops.BACKUP_HOLD_MICROS_MAX)
+        usual = _HOLD_US + partitions * _HOLD_US_PER_PARTITION
+        return min(max(usual, self.needed_us), ops.BACKUP_HOLD_US_MAX)
 
 
 class ConsistentCut:
@@ -125,7 +125,7 @@ class ConsistentCut:
         """The batches in flight to a dead-letter queue, by their target partition."""
         self._arrived: list[tuple[Key, str]] = []
         self._creating: set[int] = set()
-        self._hold_micros = _HOLD_MICROS
+        self._hold_us = _HOLD_US
         self.numbers: dict[GroupId, int] = {}
         self.partitions: dict[Key, CutPartition] = {}
         self.missing: list[ops.CatalogQueue] = []
@@ -143,18 +143,18 @@ class ConsistentCut:
         Returns the catalog at the cut, with only the queues that were captured in full, and the cut's time.
         """
         now, wanted = self._cluster.outside.clock.monotonic, partitions_by_group(narrow(before))
-        self._hold_micros, began = hold.micros(sum(map(len, wanted.values()))), now()
+        self._hold_us, began = hold.micros(sum(map(len, wanted.values()))), now()
         try:
             catalog, time = await self._hold_all(list(wanted), narrow)
             self._creating = set(catalog["creating"])
             await together(self._capture(*each) for each in partitions_by_group(catalog).items())
             await self._resume_groups()
         except SessionExpired:
-            if now() - began >= self._hold_micros:
-                longer = _HOLD_GROWTH * self._hold_micros
-                hold.needed_micros = min(longer, ops.BACKUP_HOLD_MICROS_MAX)
+            if now() - began >= self._hold_us:
+                longer = _HOLD_GROWTH * self._hold_us
+                hold.needed_us = min(longer, ops.BACKUP_HOLD_US_MAX)
             raise
-        hold.needed_micros = 2 * (now() - began)
+        hold.needed_us = 2 * (now() - began)
         for key, subscription in self._arrived:
             if key in self.partitions:
                 self.partitions[key].arrived.append(subscription)
@@ -169,7 +169,7 @@ class ConsistentCut:
         A queue that is created later has nothing that the cut's acks depend on.
         """
         while True:
-            await together(self._hold(group, self._hold_micros) for group in groups)
+            await together(self._hold(group, self._hold_us) for group in groups)
             whole, time = await self._cluster.catalog()
             catalog = narrow(whole)
             groups = [each for each in partitions_by_group(catalog) if each not in self.numbers]
@@ -237,7 +237,7 @@ class ConsistentCut:
         return self.partitions[key].revision != (self._known or {}).get(key)
 
     async def renew(self) -> None:
-        """Keep what the groups have captured for another `BACKUP_LEASE_MICROS`."""
+        """Keep what the groups have captured for another `BACKUP_LEASE_US`."""
         if self.is_taken:
             await self._resume_groups()
 
@@ -251,6 +251,6 @@ class ConsistentCut:
         self.is_taken = False
         ends = [ops.BACKUP_END(group=group, cut=number) for group, number in self.numbers.items()]
         loop = asyncio.get_running_loop()  # Raises if the caller is being closed after its loop.
-        seconds = self._hold_micros / SECOND
+        seconds = self._hold_us / SECOND
         calls = [loop.create_task(self._cluster.call(each, seconds)) for each in ends]
         await asyncio.gather(*calls, return_exceptions=True)

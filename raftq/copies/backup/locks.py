@@ -14,7 +14,7 @@ from raftq.base.limits import SECOND
 from raftq.copies.backup.store import Store, delete_or_replace
 from raftq.errors import Busy, ConnectionFailed, InvalidArgument, RaftqError, StorageFull
 
-LOCK_MICROS: Final = 600 * SECOND
+LOCK_US: Final = 600 * SECOND
 """A lock that has not been renewed for this long is ignored."""
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _PAUSE_FACTOR: Final = 4
@@ -43,9 +43,9 @@ class StoreLock:
         command: str,
         now: Callable[[], int],
         warn: Callable[[str], None],
-        micros: int = LOCK_MICROS,
+        micros: int = LOCK_US,
     ) -> None:
-        self._micros = micros
+        self._us = micros
         self._minutes = micros // SECOND // 60
         self.name = name
         self._store = store
@@ -67,7 +67,7 @@ class StoreLock:
         if self._is_freed:  # By another thread, during the write.
             self.release()
             return
-        if self._renewed_at is not None and self._now() - self._renewed_at >= self._micros:
+        if self._renewed_at is not None and self._now() - self._renewed_at >= self._us:
             self.has_lapsed = True
         self._renewed_at = now
         if not self.check_others():
@@ -86,8 +86,8 @@ class StoreLock:
         for each in others:
             name = f"{folder}/{each}"
             text = self._text(name) if sizes.get(each) else b""
-            if text.isdigit() and self._now() - int(text) < self._micros:
-                raise self.conflict(name, ahead_micros=max(int(text) - self._now(), 0))
+            if text.isdigit() and self._now() - int(text) < self._us:
+                raise self.conflict(name, ahead_us=max(int(text) - self._now(), 0))
             if text.isdigit() or not text:  # Any other file is not a lock.
                 expired.append(name)
         with suppress(RaftqError, OSError):  # They block nothing.
@@ -95,9 +95,9 @@ class StoreLock:
                 self._store.delete(name)
         return own in locks
 
-    def conflict(self, name: str, *, ahead_micros: int = 0) -> Busy:
+    def conflict(self, name: str, *, ahead_us: int = 0) -> Busy:
         """The error for another lock that is held, and whose time is that far ahead of this clock."""
-        minutes = (self._micros + ahead_micros) // SECOND // 60
+        minutes = (self._us + ahead_us) // SECOND // 60
         return Busy(
             f"`raftq {self._command}` is running on {self._store}. If it was killed, wait "
             f"{minutes:,} minutes, or delete {name}"

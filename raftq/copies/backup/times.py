@@ -17,7 +17,7 @@ from raftq.base.text.plurals import abridged, counted
 from raftq.errors import InvalidArgument
 
 _QUEUES_SHOWN: Final = 10
-_CLOCK_TOLERANCE_MICROS: Final = 300 * SECOND
+_CLOCK_TOLERANCE_US: Final = 300 * SECOND
 
 
 class IfExpired(StrEnum):
@@ -31,7 +31,7 @@ class IfExpired(StrEnum):
 
 def check_clock(now: int, *, cut_at: int) -> None:
     """Raise InvalidArgument if the target's time `now` cannot be right for a backup of the time `cut_at`."""
-    if now < cut_at - _CLOCK_TOLERANCE_MICROS:
+    if now < cut_at - _CLOCK_TOLERANCE_US:
         distance = exact_duration((cut_at - now) // SECOND)
         problem = f"is {distance} before the backup was made, so new messages could get the offsets of lost ones"
     elif floor_at(now) == LAST_FLOOR:

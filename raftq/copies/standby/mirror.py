@@ -99,13 +99,13 @@ class StandbyMirror:
         pauses = _BACKOFF_SECONDS.pauses()
         give_up_at, failures, is_repeated = None, 0, False
         while True:
-            hold = shared.hold.needed_micros  # How long a capture needs to freeze the primary.
+            hold = shared.hold.needed_us  # How long a capture needs to freeze the primary.
             try:
                 await self._target_check.run()
                 wait = await self._run.step(always_cuts=once)
             except RaftqError as error:
                 failures += 1
-                if isinstance(error, SessionExpired) and shared.hold.needed_micros > hold:
+                if isinstance(error, SessionExpired) and shared.hold.needed_us > hold:
                     failures = 0  # The next capture may freeze the primary for longer.
                 give_up_at = give_up_at or progress.now() + shared.source.client.timeout * SECOND
                 is_spent = failures >= _ATTEMPTS_MIN and progress.now() > give_up_at

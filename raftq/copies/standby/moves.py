@@ -34,7 +34,7 @@ class MovePause:
         self._run = self._run or 1 + outside.entropy.bits(62)
         with suppress(RaftqError):  # A running backup keeps moves from starting too.
             await self._set_backup_lease(is_running=True)
-            self._next_at = outside.clock.monotonic() + 2 * ops.BACKUP_LEASE_MICROS
+            self._next_at = outside.clock.monotonic() + 2 * ops.BACKUP_LEASE_US
 
     async def end(self) -> None:
         if self._run:

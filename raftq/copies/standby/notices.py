@@ -26,9 +26,9 @@ REVISIONS_AT_ONCE: Final = 2_000
 _REPEAT_SECONDS: Final = 0.5
 _REQUEST_SECONDS: Final = 1.0
 """A group or node that is down must not hold up the notices about the others."""
-_ANSWER_MICROS: Final = 1 * SECOND
+_ANSWER_US: Final = 1 * SECOND
 """A primary that has been silent for longer may have failed, and its failover must not wait for slow senders."""
-_LONGEST_PAUSE_MICROS: Final = 20 * SECOND
+_LONGEST_PAUSE_US: Final = 20 * SECOND
 """No message is expected after this long, because a promotion waits as long after the senders have stopped."""
 _ARRIVALS_KEPT: Final = 8
 
@@ -52,10 +52,10 @@ class _Pace:
     def expects_more(self, now: int) -> bool:
         """Whether the primary is up, and the present pause is less than twice the longest recent one."""
         pauses = [later - earlier for earlier, later in pairwise(self.arrivals)]
-        usual = [pause for pause in pauses if pause < _LONGEST_PAUSE_MICROS]
-        if not usual or now - self.answered_at > _ANSWER_MICROS:
+        usual = [pause for pause in pauses if pause < _LONGEST_PAUSE_US]
+        if not usual or now - self.answered_at > _ANSWER_US:
             return False
-        return now - self.arrivals[-1] < min(2 * max(usual), _LONGEST_PAUSE_MICROS)
+        return now - self.arrivals[-1] < min(2 * max(usual), _LONGEST_PAUSE_US)
 
 
 class MirrorNotices:

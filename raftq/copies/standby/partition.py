@@ -33,7 +33,7 @@ from raftq.errors import (
 )
 
 _END: Final = 1 << 63
-_SAME_CLOCK_MICROS: Final = SECOND // 2
+_SAME_CLOCK_US: Final = SECOND // 2
 """A smaller difference may be the delay of a response, so timers keep their absolute times."""
 
 
@@ -284,7 +284,7 @@ class FollowedPartition:
         request = ops.SAVE_STATE(
             generation=generation,
             committed=committed,
-            shift=shift if abs(shift) > _SAME_CLOCK_MICROS else 0,
+            shift=shift if abs(shift) > _SAME_CLOCK_US else 0,
             # The subscriptions whose dead letters in flight have reached their target queue.
             arrived=" ".join(at.arrived),
             compares=self._compares,

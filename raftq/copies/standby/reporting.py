@@ -16,7 +16,7 @@ from raftq.errors import RaftqError
 
 NAMES_MAX: Final = 1_000
 """The most missing queues in a report, which is one request."""
-_REPEAT_MICROS: Final = 10 * SECOND
+_REPEAT_US: Final = 10 * SECOND
 _SEND_SECONDS: Final = 5.0
 _WAIT_SECONDS: Final = 1.0
 """How long the mirror waits for the nodes to store news. One that is down must not hold up the copying."""
@@ -37,7 +37,7 @@ class StandbyReporter:
         if not report["followed"] or not (is_news or now >= self._repeat_at):
             return
         self._sent = report
-        self._repeat_at = now + _REPEAT_MICROS
+        self._repeat_at = now + _REPEAT_US
         sending = self._target.tell_all_nodes(ops.REPORT_STANDBYS(report=report), _SEND_SECONDS)
         if is_news:
             with suppress(TimeoutError, RaftqError):

@@ -25,7 +25,7 @@ from typing import Final
 
 from raftq.base.batch import DEDUP, Batch
 from raftq.base.ids import NEVER
-from raftq.base.limits import PRODUCER_EXPIRES_MICROS
+from raftq.base.limits import PRODUCER_EXPIRES_US
 from raftq.base.reserved_names import HOLD_PREFIX
 from raftq.base.text.commands import queue_command
 from raftq.base.wire import operations as ops
@@ -194,7 +194,7 @@ async def resend(
             result.problem = _OTHER_CLUSTER if is_of_other_cluster else _NOT_PROMOTED
             continue
         # Every earlier run was after the checkpoint.
-        is_remembered = target_time - rows[name]["cut_at"] < PRODUCER_EXPIRES_MICROS
+        is_remembered = target_time - rows[name]["cut_at"] < PRODUCER_EXPIRES_US
         try:
             job = _QueueResend(
                 source=_Side(source, await source.current_queue(name)),

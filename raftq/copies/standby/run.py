@@ -31,13 +31,13 @@ from raftq.copies.standby.selection import QueueSelection
 from raftq.copies.standby.space import ShortOfSpace, StandbySpace
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, QueueNotFound, StorageFull
 
-PAUSE_MICROS: Final = SECOND // 4
+PAUSE_US: Final = SECOND // 4
 STATE_BYTES_PER_SECOND: Final = 2 * MIB
 """Sets the pause after a cut from the size of the saved states, so larger states make cuts rarer."""
 QUEUES_MAX: Final = 10_000
 """One command commits all of a mirror's queues, and the standby's nodes apply it in one step."""
-_IDLE_COMMIT_MICROS: Final = 3 * SECOND // 4
-_RETRY_MICROS: Final = 5 * SECOND
+_IDLE_COMMIT_US: Final = 3 * SECOND // 4
+_RETRY_US: Final = 5 * SECOND
 _PARTITIONS_AT_ONCE: Final = 16
 _PASSES_MAX: Final = 4
 
@@ -118,7 +118,7 @@ class MirrorRun:
         if self._followed and (always_cuts or not self._is_unchanged()):
             catalog, pause = await self._checkpoint(queues, catalog)
         else:
-            if self._followed and self._committed_at + _IDLE_COMMIT_MICROS <= began:
+            if self._followed and self._committed_at + _IDLE_COMMIT_US <= began:
                 await self._commit(began)
             elif not self._followed:
                 self._space.note_caught_up()
@@ -128,7 +128,7 @@ class MirrorRun:
         for queue in self._dropped:
             self._progress.queues.pop(queue["name"], None)
         self._progress.orphans = await queues.delete_removed(catalog, self._dropped)
-        return max(PAUSE_MICROS, pause)
+        return max(PAUSE_US, pause)
 
     async def _copy_schedules(self, catalog: ops.Catalog) -> None:
         """Copy the records that have changed. The catalog is not newer than the checkpoint, which has their ticks."""
@@ -257,7 +257,7 @@ class MirrorRun:
 
     def _leave_out(self, queue: ops.CatalogQueue, problem: str) -> None:
         self._followed.pop(queue["id"], None)
-        self._retry_at[queue["id"]] = self._now() + _RETRY_MICROS
+        self._retry_at[queue["id"]] = self._now() + _RETRY_US
         self._progress.queues.setdefault(queue["name"], QueueProgress()).problem = problem
 
     def _drop(self, queue: ops.CatalogQueue) -> None:
@@ -404,8 +404,8 @@ class MirrorRun:
         numbers, since = {each["id"] for each in taken}, self._missing_since
         self._missing_since = {key: at for key, at in since.items() if key not in numbers}
         missed = [self._missing_since.setdefault(each["id"], self._now()) for each in cut.missing]
-        wait_micros = self._source.client.timeout * SECOND
-        if missed and (not taken or self._now() - max(missed) < wait_micros):
+        wait_us = self._source.client.timeout * SECOND
+        if missed and (not taken or self._now() - max(missed) < wait_us):
             raise Busy(f"queue {cut.missing[0]['name']!r} is moving or growing")
         for queue in cut.missing:
             self._leave_out(queue, "a partition is not in service; see `raftq queue moves`")

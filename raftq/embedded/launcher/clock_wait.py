@@ -41,10 +41,10 @@ VARIABLE: Final = "RAFTQ_CLOCK_WAIT"
 _DEFAULT_WAIT_SECONDS: Final = 60.0
 _SYNCHRONIZED_PATH: Final = "synchronized"
 
-PLAUSIBLE_MICROS: Final = 3_600 * SECOND
+PLAUSIBLE_US: Final = 3_600 * SECOND
 """How far the clock may be from what the last stored time explains."""
 
-POWER_CUT_MICROS: Final = 86_400 * SECOND
+POWER_CUT_US: Final = 86_400 * SECOND
 """The longest time for which a machine may seem to have been off. A clock that is ahead looks the same,
 so this is also how early a wrong clock can make a message expire."""
 
@@ -56,7 +56,7 @@ _EMPTY_WAIT_SECONDS: Final = 5.0
 
 _POLL_SECONDS: Final = 1.0
 _REPEAT_SECONDS: Final = 300.0
-_UNSYNCHRONIZED_ERROR_MICROS: Final = 16 * SECOND
+_UNSYNCHRONIZED_ERROR_US: Final = 16 * SECOND
 """The kernel's bound on the clock's error while no time service lowers it."""
 _TIMEX_MAXERROR: Final = 3
 _TIMEX_LONGS_MAX: Final = 64
@@ -73,18 +73,18 @@ class StoredTime(NamedTuple):
 
 def is_plausible(stored: StoredTime, *, now: int, booted_at: int) -> bool:
     """Whether a clock that shows `now`, and so puts the boot at `booted_at`, can be right."""
-    if abs(now - stored.written_at) <= PLAUSIBLE_MICROS:
+    if abs(now - stored.written_at) <= PLAUSIBLE_US:
         return True
     if stored.booted_at is not None:
-        return abs(booted_at - stored.booted_at) <= PLAUSIBLE_MICROS
+        return abs(booted_at - stored.booted_at) <= PLAUSIBLE_US
     # The time since the boot has certainly passed, so only the time before it is in doubt.
-    return stored.written_at < now and booted_at - stored.written_at <= PLAUSIBLE_MICROS
+    return stored.written_at < now and booted_at - stored.written_at <= PLAUSIBLE_US
 
 
 def suggests_power_cut(stored: StoredTime, *, booted_at: int) -> bool:
     """Whether the machine seems to have been off for hours. On the same boot, that would be a jump."""
     micros_off = booted_at - stored.written_at
-    return stored.booted_at is None and PLAUSIBLE_MICROS < micros_off <= POWER_CUT_MICROS
+    return stored.booted_at is None and PLAUSIBLE_US < micros_off <= POWER_CUT_US
 
 
 def is_synchronized() -> bool:
@@ -93,7 +93,7 @@ def is_synchronized() -> bool:
         return False
     timex = (ctypes.c_long * _TIMEX_LONGS_MAX)()  # With all fields 0, the call only reads.
     has_failed = ctypes.CDLL(None).adjtimex(timex) < 0
-    return not has_failed and timex[_TIMEX_MAXERROR] < _UNSYNCHRONIZED_ERROR_MICROS
+    return not has_failed and timex[_TIMEX_MAXERROR] < _UNSYNCHRONIZED_ERROR_US
 
 
 def stored_time(directories: Iterable[Path]) -> StoredTime | None:

@@ -26,7 +26,7 @@ from raftq.federation.member import ClusterClient
 
 ATTEMPT_SECONDS: Final = 3.0
 """Longer than a node waits for a shard to which it forwards, so that its error arrives."""
-_AVOID_MICROS: Final = 30 * SECOND_US
+_AVOID_US: Final = 30 * SECOND_US
 _DENIALS: Final = (AccessDenied, AuthenticationFailed)
 _FAILURES: Final = (Busy, ClusterMismatch, ConnectionFailed, NoQuorum, Timeout, *_DENIALS)
 
@@ -92,7 +92,7 @@ class ShardRoutes:
                     deadline.unknown |= error.outcome == "unknown"
                     errors[cluster] = _clearest([error, errors.get(cluster, error)])
                     if not isinstance(error, Busy):
-                        self._avoided_until[cluster] = self._now() + _AVOID_MICROS
+                        self._avoided_until[cluster] = self._now() + _AVOID_US
             await deadline.after(_clearest(errors.values()))
 
 

@@ -28,7 +28,7 @@ from raftq.base.batch import (
     encode_headers,
     read_header,
 )
-from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
@@ -46,7 +46,7 @@ from raftq.federation.member import ClusterClient
 
 Side = tuple[ClusterClient, QueueInfo]
 
-LONG_AGO: Final = DELAY_MICROS_MAX + 1
+LONG_AGO: Final = DELAY_US_MAX + 1
 """The earliest value of a due column that is a time and not a delay."""
 
 
@@ -315,7 +315,7 @@ class RepublishingCopy:
         if not (cancelled or usual):
             return columns
         dues = enumerate(columns.due or [0] * len(columns.bodies), self.position)
-        return columns._replace(due=[DELAY_MICROS_MAX if at in cancelled else due or usual for at, due in dues])
+        return columns._replace(due=[DELAY_US_MAX if at in cancelled else due or usual for at, due in dues])
 
 
 def copied_columns(batch: Batch, appended: int, options: PublishOptions, part: slice) -> Columns:

@@ -11,7 +11,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import Batch, read_header
-from raftq.base.limits import DELAY_MICROS_MAX, SECOND
+from raftq.base.limits import DELAY_US_MAX, SECOND
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient, StoredBatch
@@ -22,7 +22,7 @@ from raftq.federation.copying.paging import PagedRanges
 from raftq.federation.copying.publish_options import OptionHistory
 from raftq.federation.mirrors.holds import partition_state
 
-_CLOCK_SKEW_MICROS: Final = 2 * SECOND
+_CLOCK_SKEW_US: Final = 2 * SECOND
 
 
 class _ComparedMessage(NamedTuple):
@@ -90,9 +90,9 @@ def _messages(stored: StoredBatch, history: OptionHistory) -> Iterator[_Compared
 
 def _has_same_times(original: _ComparedMessage, copy: _ComparedMessage) -> bool:
     if not (original.is_exact and copy.is_exact):
-        return copy.due != copy.appended + DELAY_MICROS_MAX  # It waits for a cancellation.
+        return copy.due != copy.appended + DELAY_US_MAX  # It waits for a cancellation.
     delay = max(copy.due, copy.appended) - max(original.due, copy.appended)
-    return max(abs(delay), abs(copy.expiry - original.expiry)) <= _CLOCK_SKEW_MICROS
+    return max(abs(delay), abs(copy.expiry - original.expiry)) <= _CLOCK_SKEW_US
 
 
 async def dropped_copies(target: PartitionClient, queue: QueueInfo) -> int:
@@ -236,7 +236,7 @@ class MirrorComparison:
         """
         if original.content != copy.content:
             return "different"
-        has_expired = 0 < original.expiry <= self._now + _CLOCK_SKEW_MICROS
+        has_expired = 0 < original.expiry <= self._now + _CLOCK_SKEW_US
         if is_withdrawn and not has_expired:
             if has_ended:
                 return "matched"

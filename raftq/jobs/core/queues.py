@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raftq import QueueClient, QueueSummary, Receipt
 from raftq.base.env import ambient
-from raftq.base.limits import DEFAULT_MESSAGE_BYTES, DELAY_MICROS_MAX, SECOND
+from raftq.base.limits import DEFAULT_MESSAGE_BYTES, DELAY_US_MAX, SECOND
 from raftq.base.queue_options import KEY_OPTIONS, OPTIONS
 from raftq.base.reserved_names import APPLICATION_LABEL
 from raftq.base.single_flight import SingleFlight
@@ -378,7 +378,7 @@ def _timing(queue: QueueSummary, outgoing: OutgoingCall) -> _Timing:
         wait = delay or queue.config.get("delay_us", 0) / SECOND
     else:
         wait = deliver_at - ambient.wall_seconds()
-    ttl = min(wait + outgoing.expires, DELAY_MICROS_MAX // SECOND)
+    ttl = min(wait + outgoing.expires, DELAY_US_MAX // SECOND)
     if ttl <= 0:  # It has expired already, so it must not be ready even for an instant.
         return _Timing(delay=_INSTANT_SECONDS, ttl=_INSTANT_SECONDS)
     return _Timing(delay, deliver_at, ttl)

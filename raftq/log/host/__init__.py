@@ -32,7 +32,7 @@ Rules
 -----
 1. A message in `Ready.send_after` is sent only when the log has reported that write's seq as synced.
 2. The next entry waits for the outstanding sync, and until as many proposals are pending as are in
-   flight, unless `HOLD_BYTES` are pending or `HOLD_MICROS` have passed (`proposals/pending.py`).
+   flight, unless `HOLD_BYTES` are pending or `HOLD_US` have passed (`proposals/pending.py`).
    Pending bytes are bounded; further proposals fail with Busy.
 3. A proposal completes exactly once: with the state machine's reply, or with an error whose `outcome`
    is ``not_applied`` only if it certainly was not applied. Weaker acknowledgement levels complete

@@ -3,12 +3,12 @@
 from typing import Final
 
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros
-from raftq.base.limits import DISK_RESERVE_BYTES, LOG_TIME_ALARM_MICROS, MIB, SECOND
+from raftq.base.limits import DISK_RESERVE_BYTES, LOG_TIME_ALARM_US, MIB, SECOND
 from raftq.base.observability.logs import logger
 
 _log = logger("raftq.host")
 
-DISK_QUIET_MICROS: Final = 10 * SECOND
+DISK_QUIET_US: Final = 10 * SECOND
 """The minimum time between two log lines: near the limit the state can change with every write."""
 
 RESERVE: Final = f"{DISK_RESERVE_BYTES // MIB} MiB"
@@ -35,21 +35,21 @@ class DiskAlarm:
         if is_full == self._logged_full or self._is_silent or now < self._quiet_until:
             return
         self._logged_full = is_full
-        self._quiet_until = Micros(now + DISK_QUIET_MICROS)
+        self._quiet_until = Micros(now + DISK_QUIET_US)
         if is_full:
             _log.error("disk full", node=self._node, reason=full_text(self._node))
         else:
             _log.warning("disk has room again", node=self._node)
 
 
-LOG_TIME_QUIET_MICROS: Final = 60 * SECOND
+LOG_TIME_QUIET_US: Final = 60 * SECOND
 """The minimum time between two warnings about log time."""
 
 
 class LogTimeAlarm:
     """Warns when a group's log time (the timestamp in its entries) jumps, or drifts from the wall clock.
 
-    It counts an entry whose log time moved over `LOG_TIME_ALARM_MICROS` more or less than the leader's
+    It counts an entry whose log time moved over `LOG_TIME_ALARM_US` more or less than the leader's
     monotonic clock, or is that far from the leader's wall clock. If the log has recorded that it runs ahead
     of the wall clock, `wall` includes that offset: it does no harm, and no operator could end the alarm.
     """
@@ -72,11 +72,11 @@ class LogTimeAlarm:
         jump = 0 if self._ahead is None else ahead - self._ahead
         lag = wall - log_time
         self._ahead = ahead
-        if max(abs(jump), abs(lag)) <= LOG_TIME_ALARM_MICROS:
+        if max(abs(jump), abs(lag)) <= LOG_TIME_ALARM_US:
             return
         self.count += 1
         if now >= self._quiet_until:
-            self._quiet_until = Micros(now + LOG_TIME_QUIET_MICROS)
+            self._quiet_until = Micros(now + LOG_TIME_QUIET_US)
             _log.warning(
                 "log time is off: check the clocks of the nodes",
                 group=self._group,

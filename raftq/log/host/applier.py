@@ -10,7 +10,7 @@ from raftq.log.machine import Meta
 from raftq.log.raft import Entry
 from raftq.log.raft.entry import COMMANDS, NOOP, commands, is_whole
 
-_APPLY_MICROS = 20_000
+_APPLY_US = 20_000
 _APPLY_ENTRIES = 64
 """After either limit the remaining entries wait for the next iteration, so heartbeats get through."""
 
@@ -74,4 +74,4 @@ class Applier:
         if self._group.applied_index < self._replays_through:
             return False
         began_at = self._group.raft.now
-        return entries >= _APPLY_ENTRIES or self._clock.monotonic() - began_at >= _APPLY_MICROS
+        return entries >= _APPLY_ENTRIES or self._clock.monotonic() - began_at >= _APPLY_US

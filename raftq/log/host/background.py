@@ -23,19 +23,19 @@ from raftq.base.env import Clock
 from raftq.base.ids import Micros
 from raftq.base.limits import SECOND
 
-_TURN_MICROS: Final = 500
+_TURN_US: Final = 500
 """Without credit, a time slice begins no further step after this time."""
 _REST_FACTOR: Final = 3
-_REST_MICROS_MIN: Final = 1_000
-_REST_MICROS_MAX: Final = 20_000
+_REST_US_MIN: Final = 1_000
+_REST_US_MAX: Final = 20_000
 """A step that has lost the processor, or has waited for the disk, must not stop the jobs for long."""
-_LAPSE_MICROS: Final = 5_000
+_LAPSE_US: Final = 5_000
 _BYTES_PER_CREDIT_MICRO: Final = 32
 """Compaction copies about twice as many bytes in a microsecond, so it keeps up."""
-_CREDIT_MICROS_MAX: Final = 128_000
-_HURRIED_CREDIT_MICROS: Final = 28_000
+_CREDIT_US_MAX: Final = 128_000
+_HURRIED_CREDIT_US: Final = 28_000
 _CREDIT_PARTS: Final = 8
-_FADE_MICROS: Final = SECOND // 5
+_FADE_US: Final = SECOND // 5
 
 Wake = Callable[[], None]
 """A callback that makes a job call `take_turn` again soon. It also identifies the job."""
@@ -53,7 +53,7 @@ class BackgroundAllowance:
         self._timer: TimerHandle | None = None
         self._rests_until = 0
         self._hurries_until = 0
-        self._credit_micros = 0
+        self._credit_us = 0
         self._faded_at = clock.monotonic()
         self._siblings: list[BackgroundAllowance] = []
 
@@ -64,23 +64,23 @@ class BackgroundAllowance:
 
     def applied(self, size: int) -> None:
         """Earn the credit for `size` bytes of entries."""
-        self._credit_micros += size // _BYTES_PER_CREDIT_MICRO
+        self._credit_us += size // _BYTES_PER_CREDIT_MICRO
         for sibling in self._siblings:
             sibling.applied(size)
 
     def earn(self, micros: int) -> None:
         """Earn credit for writes that cause more work than their bytes suggest."""
-        self._credit_micros += micros
+        self._credit_us += micros
 
     def hurry(self) -> None:
         """Keep the credit from running out (rule 4). A job at risk repeats this at least once a second."""
         self._hurries_until = self._clock.monotonic() + 2 * SECOND
 
-    def take_turn(self, wake: Wake, step: Callable[[], bool], *, step_micros: int = 4) -> bool:
+    def take_turn(self, wake: Wake, step: Callable[[], bool], *, step_us: int = 4) -> bool:
         """Run `step` for a time slice and return True, or return False and call `wake` when the job is next.
 
         `step` returns whether another step could follow at once. If that is still so at the end, the job is
-        woken for its next slice. Each step counts as at least `step_micros`, which covers work that it
+        woken for its next slice. Each step counts as at least `step_us`, which covers work that it
         causes elsewhere, and ends a slice in the simulator, where work takes no time.
         """
         began_at = self._clock.monotonic()
@@ -90,18 +90,18 @@ class BackgroundAllowance:
             return False
         self._woken = None
         self._update_credit(began_at)
-        turn_micros = _TURN_MICROS + self._credit_micros // _CREDIT_PARTS
-        spent_micros = 0
+        turn_us = _TURN_US + self._credit_us // _CREDIT_PARTS
+        spent_us = 0
         has_more = True
-        while has_more and spent_micros < turn_micros:
+        while has_more and spent_us < turn_us:
             step_began_at = self._clock.monotonic()
             has_more = step()
-            spent_micros += max(self._clock.monotonic() - step_began_at, step_micros)
+            spent_us += max(self._clock.monotonic() - step_began_at, step_us)
         if has_more:
             self._waiting[wake] = None
-        paid_micros = min(self._credit_micros, spent_micros)
-        self._credit_micros -= paid_micros
-        self._rest(_REST_FACTOR * (spent_micros - paid_micros))
+        paid_us = min(self._credit_us, spent_us)
+        self._credit_us -= paid_us
+        self._rest(_REST_FACTOR * (spent_us - paid_us))
         return True
 
     def reserve(self, wake: Wake, micros: int) -> bool:
@@ -111,10 +111,10 @@ class BackgroundAllowance:
         entry per time slice would not keep up.
         """
         self._update_credit(self._clock.monotonic())
-        if self._credit_micros >= micros and wake not in self._waiting and wake != self._woken:
-            self._credit_micros -= micros
+        if self._credit_us >= micros and wake not in self._waiting and wake != self._woken:
+            self._credit_us -= micros
             return True
-        return self.take_turn(wake, lambda: False, step_micros=micros)
+        return self.take_turn(wake, lambda: False, step_us=micros)
 
     def stop(self) -> None:
         self._waiting.clear()
@@ -123,14 +123,14 @@ class BackgroundAllowance:
             sibling.stop()
 
     def _update_credit(self, now: Micros) -> None:
-        fading_micros = min(now - self._faded_at, _FADE_MICROS)
+        fading_us = min(now - self._faded_at, _FADE_US)
         self._faded_at = now
-        self._credit_micros -= self._credit_micros * fading_micros // _FADE_MICROS
-        least_micros = _HURRIED_CREDIT_MICROS if now < self._hurries_until else 0
-        self._credit_micros = min(max(self._credit_micros, least_micros), _CREDIT_MICROS_MAX)
+        self._credit_us -= self._credit_us * fading_us // _FADE_US
+        least_us = _HURRIED_CREDIT_US if now < self._hurries_until else 0
+        self._credit_us = min(max(self._credit_us, least_us), _CREDIT_US_MAX)
 
     def _rest(self, micros: int) -> None:
-        micros = min(max(micros, _REST_MICROS_MIN), _REST_MICROS_MAX)
+        micros = min(max(micros, _REST_US_MIN), _REST_US_MAX)
         self._rests_until = self._clock.monotonic() + micros
         if self._timer is not None:
             self._timer.cancel()
@@ -147,5 +147,5 @@ class BackgroundAllowance:
         del self._waiting[wake]
         self._woken = wake
         # If the job has ended meanwhile, its time slice lapses after this pause.
-        self._rest(_LAPSE_MICROS)
+        self._rest(_LAPSE_US)
         wake()

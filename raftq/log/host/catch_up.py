@@ -23,11 +23,11 @@ from raftq.base.limits import (
     SECOND,
 )
 
-WINDOW_MICROS = 250_000
+WINDOW_US = 250_000
 """The window for measuring the rate of applied entries."""
 
-RETRY_MICROS = 1_000
-WAITER_TIMEOUT_MICROS = 100_000
+RETRY_US = 1_000
+WAITER_TIMEOUT_US = 100_000
 """A waiting sender that has not retried for this long is dropped from the queue."""
 
 
@@ -52,8 +52,8 @@ class CatchUpBudget:
 
     def _roll_window(self, now: Micros) -> None:
         passed = now - self._window_began
-        if passed >= WINDOW_MICROS:
-            self._applied_before = self._applied if passed < 2 * WINDOW_MICROS else 0
+        if passed >= WINDOW_US:
+            self._applied_before = self._applied if passed < 2 * WINDOW_US else 0
             self._applied = 0
             self._window_began = now
 
@@ -63,7 +63,7 @@ class CatchUpBudget:
         busiest = max(self._applied_before, self._applied)
         if not busiest:
             return CATCH_UP_IDLE_BYTES_PER_SECOND
-        rate = busiest * SECOND // WINDOW_MICROS
+        rate = busiest * SECOND // WINDOW_US
         return min(max(rate * CATCH_UP_PERCENT // 100, CATCH_UP_FLOOR_BYTES_PER_SECOND), CATCH_UP_IDLE_BYTES_PER_SECOND)
 
     def may_spend(self, share: "CatchUpShare") -> bool:
@@ -77,7 +77,7 @@ class CatchUpBudget:
         waiting = self._waiting
         while waiting:
             first = next(iter(waiting))
-            if first is share or now - waiting[first] <= WAITER_TIMEOUT_MICROS:
+            if first is share or now - waiting[first] <= WAITER_TIMEOUT_US:
                 break
             del waiting[first]
         if self._left > 0 and next(iter(waiting), share) is share:
@@ -86,7 +86,7 @@ class CatchUpBudget:
             return True
         waiting[share] = now
         missing = max(1 - self._left, 0) * SECOND // rate
-        share.deadline = Micros(now + max(missing, RETRY_MICROS))
+        share.deadline = Micros(now + max(missing, RETRY_US))
         return False
 
     def spent(self, size: int) -> None:

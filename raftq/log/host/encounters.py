@@ -23,7 +23,7 @@ from raftq.log.storage import small_file
 
 PATH: Final = "encounter"
 
-LINGER_MICROS: Final = 5 * SECOND
+LINGER_US: Final = 5 * SECOND
 """How long an encounter outlasts its last sign, so that a program that keeps reconnecting costs few writes."""
 
 
@@ -59,7 +59,7 @@ class Encounters:
         return max(self._clock.wall(), self._system_clock.wall())  # Rule 3.
 
     @property
-    def quiet_micros(self) -> int:
+    def quiet_us(self) -> int:
         """How long this process has learned of no encounter. No wrong date affects that."""
         return self._clock.monotonic() - self._stored_at
 
@@ -95,7 +95,7 @@ class Encounters:
         else:
             self.last = self.last._replace(who=who, address=address)
 
-    def end(self, *, after: int = LINGER_MICROS) -> None:
+    def end(self, *, after: int = LINGER_US) -> None:
         """End the ongoing encounter if it has not been confirmed for `after` microseconds."""
         if self.last.is_ongoing and self._clock.monotonic() - self._seen_at >= after:
             self._store(self.last._replace(at=max(self.last.at, self._now()), is_ongoing=False))

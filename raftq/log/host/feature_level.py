@@ -10,7 +10,7 @@ node is the first to require it only if all members are connected and support it
 - It founds the cluster.
 - It is told to.
 - Every member is *ready*: it has disk space, and by its own clock the last release has not been met for
-  `Tuning.level_wait_micros` (`encounters.py`). So one wrong clock cannot end the way back.
+  `Tuning.level_wait_us` (`encounters.py`). So one wrong clock cannot end the way back.
 
 Invariant: a node receives entries or snapshots of a level only after it requires that level. The
 sender requires it already, and its announcement is ahead of them on the same connection. An older
@@ -75,14 +75,14 @@ class LevelAgreement:
         encounters: Encounters,
         clock: Clock,
         *,
-        wait_micros: int,
+        wait_us: int,
         requested_level: int,
     ) -> None:
         self._links = links
         self._save = save
         self._encounters = encounters
         self._clock = clock
-        self._wait_micros = wait_micros
+        self._wait_us = wait_us
         self._requested_level = requested_level
         self._announced: dict[str, Standing] = {}
         """By peer. Kept because an empty node acts on it only once it has joined."""
@@ -150,8 +150,8 @@ class LevelAgreement:
 
     def _due_at(self, encounter: Encounter) -> Micros:
         """When the wait ends. An encounter whose date is in the future costs at most one wait without a restart."""
-        by_uptime = self._clock.wall() + self._wait_micros - self._encounters.quiet_micros
-        return Micros(min(encounter.at + self._wait_micros, by_uptime))
+        by_uptime = self._clock.wall() + self._wait_us - self._encounters.quiet_us
+        return Micros(min(encounter.at + self._wait_us, by_uptime))
 
     def _announce(self, node: str, standing: Standing) -> None:
         fields = {"do": ANNOUNCEMENT, **standing._asdict(), "encounter": list(standing.encounter)}

@@ -20,7 +20,7 @@ from typing import Any, Protocol, TypeVar
 
 from raftq.base.env import Environment
 from raftq.base.ids import METADATA_GROUP, NEVER, NOBODY, GroupId, Index, Micros, ReplicaId, Term, WriteSeq
-from raftq.base.limits import DEFERRAL_MICROS, HOLD_BYTES, MAX_ENTRY_BYTES, PENDING_BYTES_MAX, SMALL_WRITE_BYTES
+from raftq.base.limits import DEFERRAL_US, HOLD_BYTES, MAX_ENTRY_BYTES, PENDING_BYTES_MAX, SMALL_WRITE_BYTES
 from raftq.base.observability.logs import logger
 from raftq.errors import Busy, Corrupted, RaftqError, StorageFull
 from raftq.log.host.alarms import full_text
@@ -267,7 +267,7 @@ class Group:
             allowance=self.maintenance.repair.allowance,
             # New entries may be delayed for a follower that the quorum does not need. Those of the
             # metadata are not, because every node reads its own copy.
-            defer_micros=Micros(0 if self.group == METADATA_GROUP else DEFERRAL_MICROS),
+            defer_us=Micros(0 if self.group == METADATA_GROUP else DEFERRAL_US),
             timing=self.delays.timing,
         )
         if self.log.unreadable.count:

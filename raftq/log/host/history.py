@@ -58,19 +58,19 @@ class AuditHistory:
         self._young: dict[Micros, Index | None] = {}
         self._starts: dict[PlacementKey, Offset] = {}
 
-    def first_young(self, audit_micros: Micros) -> Index | None:
-        """The first entry no older than `audit_micros`, or None if unknown."""
-        if audit_micros not in self._young:
-            timestamp = Micros(self._now - audit_micros + 1)
-            self._young[audit_micros] = self._log.extent.first_index_since(timestamp)
-        return self._young[audit_micros]
+    def first_young(self, audit_us: Micros) -> Index | None:
+        """The first entry no older than `audit_us`, or None if unknown."""
+        if audit_us not in self._young:
+            timestamp = Micros(self._now - audit_us + 1)
+            self._young[audit_us] = self._log.extent.first_index_since(timestamp)
+        return self._young[audit_us]
 
     def start(self, kept: PartitionRetention) -> Offset:
         """The first offset of a partition that is within its audit retention."""
         key, log = PlacementKey(kept.queue, kept.partition, kept.arrival), self._log
         if kept.is_moving:  # It is changing groups, and may be in service before the pass ends.
             return kept.released
-        if log.is_pressed or not kept.audit_micros:  # A nearly full disk overrides audit retention.
+        if log.is_pressed or not kept.audit_us:  # A nearly full disk overrides audit retention.
             return NO_END
         if key not in self._starts:
             by_size = log.extent.begin_of_newest(key.queue, key.partition, log.kept.sizes.audit_bytes)
@@ -79,9 +79,9 @@ class AuditHistory:
 
     def _by_age(self, kept: PartitionRetention) -> Offset:
         log, queue, partition = self._log, kept.queue, kept.partition
-        found = log.below.first_since(queue, partition, Micros(self._now - kept.audit_micros + 1))
+        found = log.below.first_since(queue, partition, Micros(self._now - kept.audit_us + 1))
         if found is None:
-            young = self.first_young(kept.audit_micros) or log.compaction.base.index + 1
+            young = self.first_young(kept.audit_us) or log.compaction.base.index + 1
             found = log.extent.first_offset_after(queue, partition, Index(young - 1))
         return kept.end if found is None else found
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from raftq.base.env import Clock, Environment
 from raftq.base.ids import METADATA_GROUP, ClusterId, GroupId, Micros, ReplicaId
-from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SECOND, SLOW_MICROS
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, SECOND, SLOW_US
 from raftq.base.observability.logs import logger
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
@@ -46,10 +46,10 @@ Forwarded = Callable[[Link, int, memoryview], None]
 Presence = Callable[[str, memoryview], None]
 """Receives a peer's name and its report of load and consumers (`raftq.broker.presence`)."""
 
-_TIMER_RESOLUTION_MICROS = 1_000
+_TIMER_RESOLUTION_US = 1_000
 """uvloop fires a timer up to this much early, and a shorter one at once, which would spin the loop."""
 
-_POSTPONE_MICROS = 5_000
+_POSTPONE_US = 5_000
 """A timer that is due within this time is set again if its deadline has moved by more than this.
 
 Each lone entry sets a short deadline that its commit lifts. Waking up costs more than setting a timer.
@@ -59,7 +59,7 @@ _log = logger("raftq.host")
 
 _ACTIVATION_RETRY_SECONDS = 1.0
 
-_SILENCE_MICROS = 20 * SECOND
+_SILENCE_US = 20 * SECOND
 """How long a node with an older directory waits for a member that is busy, as with opening its logs."""
 
 
@@ -143,7 +143,7 @@ class Host:
             self.bootstrap_state.store,
             Encounters(environment, system_clock or environment.clock, run=run),
             environment.clock,
-            wait_micros=tuning.level_wait_micros,
+            wait_us=tuning.level_wait_us,
             requested_level=requested_level,
         )
         self.is_claimed = False
@@ -175,7 +175,7 @@ class Host:
 
     async def _migrate(self) -> None:
         """Take an older directory to a live level, once every running member has shown its release."""
-        deadline = self.environment.clock.monotonic() + _SILENCE_MICROS
+        deadline = self.environment.clock.monotonic() + _SILENCE_US
         while self.links.silent and not self._stopped and self.environment.clock.monotonic() < deadline:
             await self.guard.verify()
         if not self._stopped:
@@ -221,7 +221,7 @@ class Host:
             logs = (group.log for group in self.groups.values() if group.log.shortage is None)
             sync_age = max((log.sync_age(now) for log in logs), default=0)
             found = list(slowness.find(self.delays, self.identity.name, sync_age=sync_age))
-            self._slowness = (now + SLOW_MICROS, found)
+            self._slowness = (now + SLOW_US, found)
         return self._slowness[1]
 
     def _delays_changed(self) -> None:
@@ -341,7 +341,7 @@ class Host:
             return
         now, armed_at = self.environment.clock.monotonic(), self._armed_at
         if armed_at is not None and armed_at <= earliest:
-            is_needless = armed_at - now < _POSTPONE_MICROS < earliest - armed_at
+            is_needless = armed_at - now < _POSTPONE_US < earliest - armed_at
             if not is_needless:
                 return
         if self._timer is not None:
@@ -358,7 +358,7 @@ class Host:
             if group.deadline <= now:
                 group.wake()
         if not self._wanted:
-            self._arm(delay_min=_TIMER_RESOLUTION_MICROS)
+            self._arm(delay_min=_TIMER_RESOLUTION_US)
 
     def _send(self, group: Group, messages: Sequence[Message]) -> None:
         links: dict[Link, None] = {}

@@ -8,14 +8,14 @@ from raftq.base.text.plurals import counted
 from raftq.log.host.delays.monitor import DelayMonitor
 from raftq.log.host.view import ReplicaView
 
-LAG_MICROS_MAX: Final = 2 * SECOND
+LAG_US_MAX: Final = 2 * SECOND
 
 
 class FollowerLag:
     """Times how long a follower takes to apply what its leader has committed.
 
     Under load a follower is always a few entries behind, so equal indexes cannot be required. It is
-    also caught up while it reaches each sampled commit index within `LAG_MICROS_MAX`, or longer if
+    also caught up while it reaches each sampled commit index within `LAG_US_MAX`, or longer if
     disks or links are slow.
     """
 
@@ -32,9 +32,7 @@ class FollowerLag:
     def observe(self, leader_commit: Index, *, applied: Index, now: Micros) -> None:
         """Record the commit index of an append or a heartbeat from the current leader."""
         age = now - self._sampled_at
-        is_recent = self.leader_commit is not None and (
-            age <= LAG_MICROS_MAX or age <= self._delays.stretch(LAG_MICROS_MAX)
-        )
+        is_recent = self.leader_commit is not None and (age <= LAG_US_MAX or age <= self._delays.stretch(LAG_US_MAX))
         self.leader_commit = leader_commit
         if applied >= self._sample:
             self._keeps_up = is_recent

@@ -29,7 +29,7 @@ from raftq.log.host.transport.raft_messages import decode_quiet, encode_quiet
 from raftq.log.raft import Role
 from raftq.log.raft.timing import next_heartbeat
 
-_EARLY_MICROS: Final = 2_000
+_EARLY_US: Final = 2_000
 """A timer may fire this much early, and must not then be set for the same beat again."""
 
 
@@ -73,7 +73,7 @@ class QuietGroups:
 
     def start(self) -> None:
         now = self._clock.monotonic()
-        due = next_heartbeat(Micros(now + _EARLY_MICROS), self._timing.idle_heartbeat)
+        due = next_heartbeat(Micros(now + _EARLY_US), self._timing.idle_heartbeat)
         self._timer = self._loop.call_later((due - now) / SECOND, self._beat)
         self._peers.delays.pauses.timer_set(now, due)  # An idle node has no more frequent timer.
 

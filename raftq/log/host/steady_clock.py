@@ -1,7 +1,7 @@
 """A node's wall clock, which ignores a large jump of the system clock until it has lasted for a while.
 
 The clock is tracked as an offset from the time since boot. A change of more than
-`CLOCK_STEP_MICROS`, in either direction, is a jump: the node keeps its old offset until the new one
+`CLOCK_STEP_US`, in either direction, is a jump: the node keeps its old offset until the new one
 has lasted for the confirmation period. Raft and the server read only this clock, so a brief jump
 reaches no log, whichever node leads and however long a group has been idle.
 
@@ -15,10 +15,10 @@ from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from raftq.base.env import Environment
 from raftq.base.ids import Micros
-from raftq.base.limits import CLOCK_STEP_MICROS, SECOND
+from raftq.base.limits import CLOCK_STEP_US, SECOND
 from raftq.base.observability.logs import logger
 from raftq.errors import Corrupted
-from raftq.log.raft.clock import PRECISION_MICROS
+from raftq.log.raft.clock import PRECISION_US
 from raftq.log.storage import small_file
 
 _log = logger("raftq.host")
@@ -51,16 +51,16 @@ class _ClockJump(NamedTuple):
 
 
 class SteadyClock:
-    """A `raftq.base.env.Clock` that follows a jump only after `confirm_micros`, or at once if that is 0."""
+    """A `raftq.base.env.Clock` that follows a jump only after `confirm_us`, or at once if that is 0."""
 
-    def __init__(self, environment: Environment, *, confirm_micros: int) -> None:
+    def __init__(self, environment: Environment, *, confirm_us: int) -> None:
         clock = environment.clock
         self.monotonic = clock.monotonic
         self._system_wall = clock.wall
         self._suspension = clock if isinstance(clock, CountsSuspension) else None
         self._disk = environment.disk
         self._boot = environment.boot
-        self._confirm_micros = confirm_micros
+        self._confirm_us = confirm_us
         self._suspended = self._read_suspended()
         self._offset: int = clock.wall() - clock.monotonic() - self._suspended
         self._jump: _ClockJump | None = None
@@ -76,7 +76,7 @@ class SteadyClock:
     def wall(self) -> Micros:
         wall, now = self._system_wall(), self.monotonic()
         change = wall - now - self._suspended - self._offset
-        if self._jump is None and -PRECISION_MICROS < change < PRECISION_MICROS:
+        if self._jump is None and -PRECISION_US < change < PRECISION_US:
             return wall
         self._suspended = self._read_suspended()
         uptime = now + self._suspended
@@ -85,23 +85,23 @@ class SteadyClock:
 
     def _follow(self, change: int, uptime: int) -> None:
         before = jump = self._jump
-        if abs(change) <= CLOCK_STEP_MICROS or not self._confirm_micros:
+        if abs(change) <= CLOCK_STEP_US or not self._confirm_us:
             self._offset, jump = self._offset + change, None
             if before is not None:
                 _log.warning("the system clock is back; its jump was ignored")
-        elif jump is None or abs(change - jump.size) > CLOCK_STEP_MICROS:
+        elif jump is None or abs(change - jump.size) > CLOCK_STEP_US:
             jump = _ClockJump(change, uptime)
             _log.warning(
                 "the system clock jumped; correct it now if it is wrong",
                 seconds=round(change / SECOND),
-                takes_effect_in_seconds=self._confirm_micros // SECOND,
+                takes_effect_in_seconds=self._confirm_us // SECOND,
             )
-        elif uptime - jump.since >= self._confirm_micros:
+        elif uptime - jump.since >= self._confirm_us:
             self._offset, jump = self._offset + change, None
             _log.warning("the system clock's jump took effect", seconds=round(change / SECOND))
         self._jump = jump
         saved = self._saved_offset
-        if saved is not None and (jump != before or abs(self._offset - saved) > CLOCK_STEP_MICROS // 2):
+        if saved is not None and (jump != before or abs(self._offset - saved) > CLOCK_STEP_US // 2):
             self._save()
 
     def _read_suspended(self) -> int:

@@ -9,15 +9,15 @@ from typing import Final
 
 from raftq.base.limits import (
     CHECKPOINT_ENTRIES,
-    CLOCK_CONFIRM_MICROS,
-    EXPIRE_EVERY_MICROS,
-    LEVEL_WAIT_MICROS,
+    CLOCK_CONFIRM_US,
+    EXPIRE_EVERY_US,
+    LEVEL_WAIT_US,
     LOG_ENTRIES,
     LOG_LIVE_BATCHES,
     MIB,
     PARTITION_BYTES,
-    REBALANCE_DELAY_MICROS,
-    RETENTION_EVERY_MICROS,
+    REBALANCE_DELAY_US,
+    RETENTION_EVERY_US,
     SECOND,
     SNAPSHOT_EVERY_BYTES,
     SNAPSHOT_EVERY_ENTRIES,
@@ -43,20 +43,20 @@ class Tuning:
     """Each doubling of a snapshot from this size on doubles `snapshot_entries` and `checkpoint_entries`."""
 
     checkpoint_entries: int = CHECKPOINT_ENTRIES
-    retention_micros: int = RETENTION_EVERY_MICROS
+    retention_us: int = RETENTION_EVERY_US
     """How often to check for entries to compact. A new snapshot also triggers a check."""
 
-    expire_micros: int = EXPIRE_EVERY_MICROS
+    expire_us: int = EXPIRE_EVERY_US
     partition_bytes: int = PARTITION_BYTES
     """The target bytes per second of each partition, for a queue that adds partitions by itself."""
 
-    calm_micros: int = REBALANCE_DELAY_MICROS
+    calm_us: int = REBALANCE_DELAY_US
     """How long all leaders must be stable before leadership is rebalanced."""
 
-    clock_confirm_micros: int = CLOCK_CONFIRM_MICROS
+    clock_confirm_us: int = CLOCK_CONFIRM_US
     """How long a jump of the wall clock must last to take effect."""
 
-    level_wait_micros: int = LEVEL_WAIT_MICROS
+    level_wait_us: int = LEVEL_WAIT_US
     """How long the cluster must have met nothing of the last release before it takes the newest feature level."""
 
     sizes: Sizes = DEFAULT_SIZES
@@ -70,7 +70,7 @@ class Tuning:
     log_entries: int = LOG_ENTRIES
     """Beyond this or `live_batches`, the log is truncated even past messages that are still needed."""
 
-    erase_within_micros: int = 0
+    erase_within_us: int = 0
     """How soon unneeded messages must leave the files of this node's groups; 0 sets no deadline."""
 
     @property
@@ -96,10 +96,10 @@ def read_tuning(
     """
     election = DEFAULT_TIMING.election_min
     if election_timeout is not None:
-        election = _micros(election_timeout, "election_timeout", 0.1, 30)
+        election = _us(election_timeout, "election_timeout", 0.1, 30)
     heartbeat = Timing(election_min=election).scaled(DEFAULT_TIMING.heartbeat)
     if heartbeat_interval is not None:
-        heartbeat = _micros(heartbeat_interval, "heartbeat_interval", 0.01, 10)
+        heartbeat = _us(heartbeat_interval, "heartbeat_interval", 0.01, 10)
     if election < 3 * heartbeat:
         raise InvalidArgument(
             f"election_timeout ({election / SECOND:g} s) must be at least three times "
@@ -118,11 +118,11 @@ def read_tuning(
         sizes=sizes,
         timing=Timing(heartbeat, election),
         metrics_max_queues=metrics_max_queues,
-        erase_within_micros=0 if erase_within is None else _erasure_micros(erase_within),
+        erase_within_us=0 if erase_within is None else _erasure_us(erase_within),
     )
 
 
-def _erasure_micros(erase_within: Duration) -> int:
+def _erasure_us(erase_within: Duration) -> int:
     seconds = parse_duration(erase_within, "erase_within")
     if isinstance(erase_within, bool) or not 1 <= seconds <= _ERASURE_SECONDS_MAX:
         raise InvalidArgument(
@@ -132,7 +132,7 @@ def _erasure_micros(erase_within: Duration) -> int:
     return round(seconds * SECOND)
 
 
-def _micros(value: Duration, name: str, low: float, high: float) -> int:
+def _us(value: Duration, name: str, low: float, high: float) -> int:
     seconds = parse_duration(value, name)
     if not low <= seconds <= high:
         raise InvalidArgument(f"{name} must be {low} to {high} seconds, not {seconds:g}; write milliseconds like 500ms")

@@ -21,7 +21,7 @@ Rules:
 from enum import Enum
 
 from raftq.base.ids import NOBODY, Index
-from raftq.base.limits import STEADY_LAG_MICROS_MAX
+from raftq.base.limits import STEADY_LAG_US_MAX
 from raftq.log.raft import commit
 from raftq.log.raft.membership import Membership, after
 from raftq.log.raft.progress import FollowerProgress
@@ -147,7 +147,7 @@ def keeps_up(leader: Replica, progress: FollowerProgress) -> bool:
         return False
     before, last = lag.recent[-2], lag.recent[-1]
     waited = 0 if lag.since is None else leader.now - lag.since
-    return before <= 2 * last and waited <= 2 * last and last <= STEADY_LAG_MICROS_MAX
+    return before <= 2 * last and waited <= 2 * last and last <= STEADY_LAG_US_MAX
 
 
 def _is_working(leader: Replica, progress: FollowerProgress) -> bool:

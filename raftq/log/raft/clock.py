@@ -18,9 +18,9 @@ from raftq.base.ids import Micros, ReplicaId
 from raftq.base.limits import LOG_TIME_SLEW, SECOND
 from raftq.log.raft.membership import Membership
 
-PRECISION_MICROS: Final = 1_000
+PRECISION_US: Final = 1_000
 
-SMALL_LEAD_MICROS: Final = 1 * SECOND
+SMALL_LEAD_US: Final = 1 * SECOND
 """While log time is at most this far ahead, as after a leap second or a late reply, it runs at half speed."""
 
 
@@ -38,14 +38,14 @@ class VoterClocks:
     def observe(self, replica: ReplicaId, offset: int) -> None:
         """Record the offset from a message that was sent without delay."""
         known = self._offsets.get(replica)
-        if known is None or abs(offset - known) >= PRECISION_MICROS:
+        if known is None or abs(offset - known) >= PRECISION_US:
             self._offsets[replica] = offset
             self._membership = None
 
     def observe_delayed(self, replica: ReplicaId, offset: int) -> None:
         """Record the offset from a message that may have waited for a sync."""
         known = self._offsets.get(replica)
-        if known is None or offset >= known + PRECISION_MICROS:
+        if known is None or offset >= known + PRECISION_US:
             self._offsets[replica] = offset
             self._membership = None
 
@@ -86,7 +86,7 @@ class LogClock:
         at = self._at
         # Each reading is rounded, not their difference, so that frequent calls lose nothing.
         time = self._time + now - at - (now // LOG_TIME_SLEW - at // LOG_TIME_SLEW)
-        if time - quorum_time <= SMALL_LEAD_MICROS:
+        if time - quorum_time <= SMALL_LEAD_US:
             time = self._time + now // 2 - at // 2
         self._time, self._at = max(time, quorum_time, last), now
         return Micros(self._time)

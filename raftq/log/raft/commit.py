@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq.base.ids import Index, Micros
-from raftq.base.limits import ELECTION_MICROS_MAX
+from raftq.base.limits import ELECTION_US_MAX
 from raftq.log.raft import deferred, transfer
 from raftq.log.raft import membership as memberships
 from raftq.log.raft.entry import MEMBERSHIP, Command, build
@@ -23,7 +23,7 @@ from raftq.log.raft.membership import Membership
 from raftq.log.raft.progress import FollowerProgress
 from raftq.log.raft.replica import RemovedMember, Replica
 
-DEPARTURE_MICROS_MAX: Final = 10 * ELECTION_MICROS_MAX
+DEPARTURE_US_MAX: Final = 10 * ELECTION_US_MAX
 """How long a leader keeps replicating to a removed member, which may be down."""
 
 
@@ -60,7 +60,7 @@ def append_membership(leader: Replica, membership: Membership, stamp: Micros) ->
 def update_progress(leader: Replica, following: Index) -> None:
     """Track new members, starting at index `following`, and mark removed ones as departing."""
     others = leader.membership_others
-    until = Micros(leader.now + leader.timing.scaled(DEPARTURE_MICROS_MAX))
+    until = Micros(leader.now + leader.timing.scaled(DEPARTURE_US_MAX))
     for former in leader.progress:
         if former not in others and former not in leader.departing:
             leader.departing[former] = RemovedMember(following, until)

@@ -11,7 +11,7 @@ from raftq.base.ids import NEVER, NOBODY, Index, Micros, ReplicaId, WriteSeq
 from raftq.base.limits import MAX_APPEND_BYTES
 from raftq.errors import Corrupted
 from raftq.log.raft import changes, commit, election, follower, quiet, replication, snapshots, transfer
-from raftq.log.raft.clock import PRECISION_MICROS
+from raftq.log.raft.clock import PRECISION_US
 from raftq.log.raft.entry import COMMANDS, Command, Entry
 from raftq.log.raft.membership import Membership
 from raftq.log.raft.messages import (
@@ -89,7 +89,7 @@ class Raft(Replica):
         may_vote: bool = True,
         allowance: CatchUpAllowance = UNLIMITED,  # The bandwidth budget for lagging followers.
         # How long followers outside the fastest quorum may wait for entries.
-        defer_micros: int = 0,
+        defer_us: int = 0,
         timing: Timing = DEFAULT_TIMING,
     ) -> None:
         super().__init__(
@@ -101,7 +101,7 @@ class Raft(Replica):
             wall=wall,
             may_vote=may_vote,
             allowance=allowance,
-            defer_micros=Micros(defer_micros),
+            defer_us=Micros(defer_us),
             timing=timing,
         )
         self.reported_offset = wall - monotonic
@@ -158,7 +158,7 @@ class Raft(Replica):
         self.now = monotonic
         self.wall = wall
         offset = wall - monotonic
-        if (change := abs(offset - self.reported_offset)) >= PRECISION_MICROS:
+        if (change := abs(offset - self.reported_offset)) >= PRECISION_US:
             if change >= self.timing.heartbeat and self.role is Role.LEADER:
                 self.wake()  # To learn soon whether the other clocks have jumped too.
             self.reported_offset = offset
@@ -201,7 +201,7 @@ class Raft(Replica):
         of its time.
         """
         self.delays = delays
-        latest = Micros(now + self.election_micros())
+        latest = Micros(now + self.election_us())
         if is_shortened := latest < self.election_deadline < NEVER:
             self.election_deadline = latest
         return is_shortened
@@ -250,7 +250,7 @@ class Raft(Replica):
         """The timestamp for the next entry, which is the state machine's only clock (see `clock.py`)."""
         return commit.log_time(self)
 
-    def lead_micros(self) -> int:
+    def lead_us(self) -> int:
         """How far `log_time` is ahead of both a quorum's wall clocks and this replica's."""
         wall = max(self.clocks.passed(self.electorate, self.now), self.wall)
         return max(self.log_time() - wall, 0)

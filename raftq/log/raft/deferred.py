@@ -5,7 +5,7 @@ There Is More Consensus in Egalitarian Parliaments, SOSP 2013) saves the other f
 write and a sync for each small entry, and saves the leader their responses. The commit rule is unchanged.
 
 1. After an append that brings it up to date, a deferred follower is sent no entries for
-   `Replica.defer_micros` (0 disables deferring). That bounds the extra latency if another follower stalls.
+   `Replica.defer_us` (0 disables deferring). That bounds the extra latency if another follower stalls.
 2. A follower that cannot be sent everything at once is not delayed, so it catches up at full speed.
 3. The choice is made at each heartbeat if the log has grown, and whenever a deferred follower's
    response commits an entry, since it then overtook another. A broken link cancels all deferring
@@ -13,7 +13,7 @@ write and a sync for each small entry, and saves the leader their responses. The
 4. A follower is deferred only if a quorum of other replicas, which may include the leader, has what
    the log held a few heartbeats ago. The target of a leadership transfer is never deferred.
 5. At a low rate, rule 1 would still send each entry alone. So a few entries wait for the next
-   heartbeat, as long as the others commit each within a third of `defer_micros`. Once a second this
+   heartbeat, as long as the others commit each within a third of `defer_us`. Once a second this
    rule is suspended for one entry, so that the follower can overtake another.
 6. That heartbeat makes followers write and apply what has waited, which slows an entry in flight. So if
    it is almost due when the last entry commits, it is sent early. The next one is on time again.
@@ -27,8 +27,8 @@ from raftq.log.raft.progress import FollowerProgress, ReplicationStage
 from raftq.log.raft.replica import Replica
 
 _FEW_ENTRIES: Final = 8
-_EARLY_MICROS_MAX: Final = 12_500
-_RESPONSE_MICROS: Final = 1_000
+_EARLY_US_MAX: Final = 12_500
+_RESPONSE_US: Final = 1_000
 """The early heartbeat of rule 6 waits this long, so that the entry's responses go first."""
 
 
@@ -43,23 +43,23 @@ def due_at(leader: Replica, progress: FollowerProgress) -> Micros:
         return progress.deferred_until
     until: int = progress.race_at
     if leader.commit_index < last:
-        until = min(until, leader.uncommitted_since + leader.defer_micros // 3)
+        until = min(until, leader.uncommitted_since + leader.defer_us // 3)
     return Micros(max(until, progress.deferred_until))
 
 
 def sent_all(leader: Replica, progress: FollowerProgress) -> None:
     """Record that a deferred follower was sent the end of the log, and start its next delay."""
-    progress.deferred_until = Micros(leader.now + leader.defer_micros)
+    progress.deferred_until = Micros(leader.now + leader.defer_us)
     if leader.now >= progress.race_at and leader.commit_index < leader.log.last_index:
         progress.race_at = Micros(leader.now + SECOND)
 
 
 def all_committed(leader: Replica) -> None:
     """Send the next heartbeat early if it is almost due, now that the last entry has committed (rule 6)."""
-    soon = Micros(leader.now + _RESPONSE_MICROS)
+    soon = Micros(leader.now + _RESPONSE_US)
     if (
-        leader.defer_micros
-        and 0 < leader.heartbeat_at - soon <= min(leader.timing.heartbeat // 4, _EARLY_MICROS_MAX)
+        leader.defer_us
+        and 0 < leader.heartbeat_at - soon <= min(leader.timing.heartbeat // 4, _EARLY_US_MAX)
         and leader.log.last_index - leader.recent_ends[-1] <= _FEW_ENTRIES
     ):
         leader.replaced_heartbeat_at, leader.heartbeat_at = leader.heartbeat_at, soon
@@ -67,7 +67,7 @@ def all_committed(leader: Replica) -> None:
 
 def choose(leader: Replica) -> None:
     """Defer the followers that are furthest behind; in a tie, those that are deferred already."""
-    if not leader.defer_micros or leader.log.last_index == leader.recent_ends[-1]:
+    if not leader.defer_us or leader.log.last_index == leader.recent_ends[-1]:
         return
     expected = leader.recent_ends[0]
     relied_on = {replica: match >= expected for replica, match in leader.matches.items()}

@@ -38,10 +38,10 @@ Rules:
 
 from raftq.base.ids import NEVER, NOBODY, Micros, ReplicaId, Term
 from raftq.base.limits import (
-    FAST_ELECTION_BASE_MICROS,
-    FAST_ELECTION_JITTER_MICROS,
-    FAST_ELECTION_RANK_MICROS,
-    PREVOTE_GRANTED_PAUSE_MICROS,
+    FAST_ELECTION_BASE_US,
+    FAST_ELECTION_JITTER_US,
+    FAST_ELECTION_RANK_US,
+    PREVOTE_GRANTED_PAUSE_US,
 )
 from raftq.log.raft import follower, replication
 from raftq.log.raft.messages import NO_ROUND, Message, TimeoutNow, VoteReply, VoteRequest
@@ -173,7 +173,7 @@ def _on_pre_vote_request(voter: Replica, message: VoteRequest) -> None:
         is_retrying = voter.role is Role.PRE_CANDIDATE and voter.vote == voter.replica
         if is_retrying and message.sender < voter.replica:
             voter.become_follower(voter.term, NOBODY)
-        pause = voter.timing.scaled(PREVOTE_GRANTED_PAUSE_MICROS) + voter.delays.exchange
+        pause = voter.timing.scaled(PREVOTE_GRANTED_PAUSE_US) + voter.delays.exchange
         voter.yields_until = later = Micros(voter.now + pause)
         voter.fast_deadline = max(voter.fast_deadline, later)
         voter.election_deadline = max(voter.election_deadline, later)
@@ -198,7 +198,7 @@ def _campaign_instead(voter: Replica, requester: ReplicaId) -> None:
     if voter.role is Role.PRE_CANDIDATE and is_stretched:
         _request_votes(voter, Term(voter.term + 1), pre=True)
     elif voter.role is Role.FOLLOWER:
-        step = voter.timing.scaled(FAST_ELECTION_BASE_MICROS) + voter.delays.round_trip
+        step = voter.timing.scaled(FAST_ELECTION_BASE_US) + voter.delays.round_trip
         voter.fast_deadline = Micros(voter.now + step * _rank(voter, requester, voter.leader))
 
 
@@ -295,7 +295,7 @@ def _rank(voter: Replica, *excluded: ReplicaId) -> int:
 def _fast_delay(voter: Replica) -> int:
     rank = _rank(voter)
     return (voter.delays.round_trip + voter.delays.own_pause) * rank + voter.timing.scaled(
-        FAST_ELECTION_BASE_MICROS + FAST_ELECTION_RANK_MICROS * rank + voter.draw(FAST_ELECTION_JITTER_MICROS)
+        FAST_ELECTION_BASE_US + FAST_ELECTION_RANK_US * rank + voter.draw(FAST_ELECTION_JITTER_US)
     )
 
 

@@ -165,7 +165,7 @@ def _accept(follower: Replica, message: Append, known: int) -> bool:
         follower.persistence.void_from(first)
     for entry in fresh:
         log.append(entry)
-        if follower.defer_micros:
+        if follower.defer_us:
             follower.bytes_since_heartbeat += entry.size
     follower.log_clock.set(log.last_log_time, follower.now)
     return True
@@ -228,7 +228,7 @@ def _refuse(follower: Replica, message: Append, hint: Index) -> None:
 def on_heartbeat(follower: Replica, message: Heartbeat) -> None:
     if accept_leader(follower, message):
         _compare_commit(follower, message)
-        if follower.defer_micros:
+        if follower.defer_us:
             follower.heartbeat_commit, follower.bytes_since_heartbeat = follower.commit_index, 0
     if follower.diverged is not None:
         return
@@ -251,7 +251,7 @@ def applies_later(replica: Replica) -> bool:
 
     They wait only while the log has an uncommitted entry, which the leader has yet to report on.
     """
-    if replica.role is not Role.FOLLOWER or not replica.defer_micros or replica.commit_index >= replica.log.last_index:
+    if replica.role is not Role.FOLLOWER or not replica.defer_us or replica.commit_index >= replica.log.last_index:
         return False
     is_news = replica.apply_next > replica.heartbeat_commit > 0
     if is_news and 0 < replica.bytes_since_heartbeat <= _FEW_BYTES:

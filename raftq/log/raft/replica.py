@@ -56,13 +56,13 @@ class Replica:
         wall: Micros,
         may_vote: bool,
         allowance: CatchUpAllowance,
-        defer_micros: Micros,
+        defer_us: Micros,
         timing: Timing,
     ) -> None:
         assert replica != NOBODY
         self.replica = replica
         self.allowance = allowance  # The bandwidth budget for lagging followers.
-        self.defer_micros = defer_micros
+        self.defer_us = defer_us
         """How long a deferred follower may wait for new entries (`deferred.py`)."""
         self.timing = timing
         self.delays = NO_DELAYS
@@ -117,7 +117,7 @@ class Replica:
         self._prepare_roles()
 
     def _prepare_roles(self) -> None:
-        # Followers (follower.py): when to apply. Unused without `defer_micros`.
+        # Followers (follower.py): when to apply. Unused without `defer_us`.
         self.heartbeat_commit = Index(0)
         """The commit index as of the last heartbeat."""
         self.bytes_since_heartbeat = 0
@@ -235,9 +235,9 @@ class Replica:
 
     def await_election(self) -> None:
         """Restart the election timer."""
-        self.election_deadline = Micros(self.now + self.election_micros())
+        self.election_deadline = Micros(self.now + self.election_us())
 
-    def election_micros(self) -> int:
+    def election_us(self) -> int:
         """The election timeout, with enough time for a vote that is in progress to finish.
 
         Each term since the last entry's has produced no leader. Two are no cause for alarm, because

@@ -27,7 +27,7 @@ Rules:
 from typing import Final
 
 from raftq.base.ids import NEVER, NOBODY, Index, Micros, ReplicaId
-from raftq.base.limits import CATCH_UP_CHUNK_BYTES, CATCH_UP_INFLIGHT_BYTES, IDLE_GROUP_MICROS, MAX_APPEND_BYTES
+from raftq.base.limits import CATCH_UP_CHUNK_BYTES, CATCH_UP_INFLIGHT_BYTES, IDLE_GROUP_US, MAX_APPEND_BYTES
 from raftq.errors import Corrupted
 from raftq.log.raft import deferred, reads, transfer
 from raftq.log.raft.commit import advance_commit, append, log_time, update_progress
@@ -405,7 +405,7 @@ def _is_idle(leader: Replica) -> bool:
     """Whether the next heartbeat has nothing to announce, repair or wait for."""
     last = leader.log.last_index
     return (
-        leader.now - leader.appended_at >= IDLE_GROUP_MICROS
+        leader.now - leader.appended_at >= IDLE_GROUP_US
         and leader.commit_index == leader.persistence.index == last
         and leader.transfer_to == NOBODY
         and not leader.departing

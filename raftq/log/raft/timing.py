@@ -5,11 +5,11 @@ from typing import Final, NamedTuple
 
 from raftq.base.ids import Micros, ReplicaId
 from raftq.base.limits import (
-    ELECTION_MICROS_MAX,
-    ELECTION_MICROS_MIN,
-    HEARTBEAT_MICROS,
-    IDLE_HEARTBEAT_MICROS,
-    QUIET_HEARTBEAT_MICROS,
+    ELECTION_US_MAX,
+    ELECTION_US_MIN,
+    HEARTBEAT_US,
+    IDLE_HEARTBEAT_US,
+    QUIET_HEARTBEAT_US,
 )
 
 
@@ -19,12 +19,12 @@ class Timing(NamedTuple):
     Safety does not depend on them, so replicas may differ.
     """
 
-    heartbeat: int = HEARTBEAT_MICROS
-    election_min: int = ELECTION_MICROS_MIN
+    heartbeat: int = HEARTBEAT_US
+    election_min: int = ELECTION_US_MIN
 
     @property
     def election_max(self) -> int:
-        return self.scaled(ELECTION_MICROS_MAX)
+        return self.scaled(ELECTION_US_MAX)
 
     @property
     def idle_heartbeat(self) -> int:
@@ -33,7 +33,7 @@ class Timing(NamedTuple):
         A long interval is not doubled, because its heartbeats cost little.
         """
         doubled = 2 * self.heartbeat
-        fits = doubled <= min(IDLE_HEARTBEAT_MICROS, self.election_min // 3)
+        fits = doubled <= min(IDLE_HEARTBEAT_US, self.election_min // 3)
         return doubled if fits else self.heartbeat
 
     @property
@@ -43,17 +43,17 @@ class Timing(NamedTuple):
         It is a multiple of `idle_heartbeat`, so that these heartbeats are sent together with the link's own.
         """
         idle = self.idle_heartbeat
-        return max(QUIET_HEARTBEAT_MICROS // idle, 1) * idle
+        return max(QUIET_HEARTBEAT_US // idle, 1) * idle
 
     def scaled(self, micros: int) -> int:
         """A duration that suits the default election timeout, adjusted to this one."""
-        return micros * self.election_min // ELECTION_MICROS_MIN
+        return micros * self.election_min // ELECTION_US_MIN
 
 
 DEFAULT_TIMING: Final = Timing()
 
 
-def next_heartbeat(now: Micros, interval: int = HEARTBEAT_MICROS) -> Micros:
+def next_heartbeat(now: Micros, interval: int = HEARTBEAT_US) -> Micros:
     """The time of the next heartbeat: a multiple of `interval`, so that those of many groups share a frame."""
     return Micros((now // interval + 1) * interval)
 

@@ -20,7 +20,7 @@ Rules
 6.  A reset that keeps the log gets a segment of its own, which compaction can pack without copying anything
     (`resets.py`). An idle log begins the next segment with two marks, so that packing need not wait for a write.
 7.  If a file cannot be opened or measured, nothing is lost, so writes wait as under rule 5. Otherwise a passing
-    read error would stop the node. The log fails once that has lasted for `UNREADABLE_EXIT_MICROS`.
+    read error would stop the node. The log fails once that has lasted for `UNREADABLE_EXIT_US`.
 8.  The durable end is recorded (`durable_end.py`) after a mark, once a second, and at the close. That is done
     just after a sync has returned, because a stalled disk would block the call.
 9.  A follower that writes fast drops its synced pages from the cache. The kernel then reuses them, where it would
@@ -35,12 +35,12 @@ from typing import NamedTuple
 from raftq.base.env import Clock, Disk, NotOpenedError
 from raftq.base.ids import NEVER, Index, Micros, WriteSeq
 from raftq.base.limits import (
-    IDLE_MARK_MICROS,
+    IDLE_MARK_US,
     KIB,
     MIB,
     SECOND,
-    STALLED_SYNC_MICROS,
-    UNREADABLE_EXIT_MICROS,
+    STALLED_SYNC_US,
+    UNREADABLE_EXIT_US,
     UNSYNCED_BYTES_MAX,
 )
 from raftq.log.raft.entry import Buffer, Entry
@@ -57,10 +57,10 @@ from raftq.log.storage.sizes import Sizes
 from raftq.log.storage.spare import PreparedSegment, SpareSegment
 from raftq.log.storage.unit import MARK, SHUTDOWN, UNIT_HEADER_BYTES, encode_reset, encode_truncate
 
-SPACE_CHECK_MICROS = 100_000
+SPACE_CHECK_US = 100_000
 """The interval between checks of free space, each one cheap system call."""
 
-RECORD_END_MICROS = SECOND
+RECORD_END_US = SECOND
 """How often a log that is never idle records its durable end."""
 
 FAST_BYTES_PER_SECOND = 16 * MIB
@@ -127,7 +127,7 @@ class LogWriter:
         self._first_number = appender.number + 1
         """The first unit that this writer has written, or will write, to the newest segment."""
         self.syncs = 0
-        self.on_sync: Callable[[int], None] = lambda _micros: None
+        self.on_sync: Callable[[int], None] = lambda _us: None
         """Called with the duration of each completed sync, in microseconds."""
         self.bytes_written = 0
         self._disk = disk
@@ -165,7 +165,7 @@ class LogWriter:
         """The newest segment's pages before this position have been dropped from the cache."""
         self.next_space_check = Micros(0)
         """When `tick` next checks free space. The check alone does not move `deadline`."""
-        self.deadline: Micros = Micros(self._last_sync + IDLE_MARK_MICROS)
+        self.deadline: Micros = Micros(self._last_sync + IDLE_MARK_US)
         """The latest time for the next call of `tick`."""
         self._failed = False
         self._closed = False
@@ -237,7 +237,7 @@ class LogWriter:
         return encode_truncate(start)
 
     def _may_write(self, queued: _QueuedWrite) -> bool:
-        if self._syncing is not None and (self._clock.monotonic() - self._sync_started >= STALLED_SYNC_MICROS):
+        if self._syncing is not None and (self._clock.monotonic() - self._sync_started >= STALLED_SYNC_US):
             return False
         must_roll = self._wants_roll or not self._appender.fits(queued.size)
         if (must_roll and not self._roll(discards=queued.control > 0)) or not self._allocate(queued.size):
@@ -276,11 +276,11 @@ class LogWriter:
             self.is_full = True
         else:
             self._unreadable_since = min(self._unreadable_since, now)
-            if not is_read or now - self._unreadable_since >= UNREADABLE_EXIT_MICROS:
+            if not is_read or now - self._unreadable_since >= UNREADABLE_EXIT_US:
                 self.fail(error)
                 return
         self.shortage = error.strerror or str(error)
-        self.deadline = min(self.deadline, Micros(now + SPACE_CHECK_MICROS))
+        self.deadline = min(self.deadline, Micros(now + SPACE_CHECK_US))
 
     def _put(self, queued: _QueuedWrite, *, waited: bool) -> None:
         """Write the unit to the page cache and index its entries. Unless it `waited`, request a sync."""
@@ -373,7 +373,7 @@ class LogWriter:
         self._syncing = (appender.number, appender.state.write_seq, self._unsynced, self._marked)
         self._sync_started = self._clock.monotonic()
         if self.deadline == NEVER:
-            self.deadline = Micros(self._sync_started + IDLE_MARK_MICROS)
+            self.deadline = Micros(self._sync_started + IDLE_MARK_US)
         appender.file.sync(self._synced)
 
     def _synced(self, error: OSError | None) -> None:
@@ -397,7 +397,7 @@ class LogWriter:
         self._save_index()
         self.on_persisted(seq)
         is_idle = number > self._last_write_number
-        is_due = is_idle or self._last_sync - self._end_recorded_at >= RECORD_END_MICROS
+        is_due = is_idle or self._last_sync - self._end_recorded_at >= RECORD_END_US
         if not self._closed:
             if is_due:
                 self._record_end()
@@ -544,7 +544,7 @@ class LogWriter:
         if index > self._commit[0]:
             self._commit = (index, chain)
             if self.deadline == NEVER:
-                self.deadline = Micros(self._last_sync + IDLE_MARK_MICROS)
+                self.deadline = Micros(self._last_sync + IDLE_MARK_US)
 
     def tick(self, monotonic: Micros) -> None:
         """Check free space and write an idle mark, when they are due."""
@@ -552,7 +552,7 @@ class LogWriter:
             self.deadline = NEVER
             return
         if monotonic >= self.next_space_check:
-            self.next_space_check = Micros(monotonic + SPACE_CHECK_MICROS)
+            self.next_space_check = Micros(monotonic + SPACE_CHECK_US)
             if self.shortage is not None:
                 self._resume()
                 if self.has_failed:
@@ -564,12 +564,12 @@ class LogWriter:
             self.is_pressed = free < self._sizes.pressed_bytes
         is_idle = self._syncing is None and not self._queue
         idle_since = self._last_sync if is_idle else monotonic
-        if idle_since + IDLE_MARK_MICROS > monotonic:
-            self.deadline = Micros(idle_since + IDLE_MARK_MICROS)
+        if idle_since + IDLE_MARK_US > monotonic:
+            self.deadline = Micros(idle_since + IDLE_MARK_US)
             return
         self.deadline = NEVER
         if self._has_keeping_reset and not self.is_full and not self._roll(discards=False):
-            self.deadline = Micros(monotonic + IDLE_MARK_MICROS)  # The next segment is not ready.
+            self.deadline = Micros(monotonic + IDLE_MARK_US)  # The next segment is not ready.
         if self._wants_mark and not self.has_failed and self._allocate(0):
             self._append([], 0, flags=MARK, records=0, state=self._appender.state, commit=self._commit)
             self._sync()

@@ -10,7 +10,7 @@ Rules:
 
 from collections import deque
 
-from raftq.base.limits import DEADLINE_FLOOR_MICROS
+from raftq.base.limits import DEADLINE_FLOOR_US
 from raftq.broker.queue.journal import MessageChange
 from raftq.past.accounting.books import Account, Broker, GroupBooks, PartitionBooks
 from raftq.past.accounting.flights import Flight
@@ -78,7 +78,7 @@ def _set_timeouts(step: Step, books: PartitionBooks, account: Account, flight: F
 
 
 def enter_new_leader(step: Step, group: GroupBooks, broker: Broker, gap: int) -> None:
-    most = min(DEADLINE_FLOOR_MICROS, gap)
+    most = min(DEADLINE_FLOOR_US, gap)
     for books in group.in_service() if most > 0 else ():
         for account in books.accounts.values():
             for flight in account.flights.values():

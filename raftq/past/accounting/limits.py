@@ -5,7 +5,7 @@ It follows the options' documentation, so that it does not repeat the state mach
 
 from typing import Final, NamedTuple
 
-from raftq.base.limits import BACKOFF_MICROS_MAX
+from raftq.base.limits import BACKOFF_US_MAX
 from raftq.broker.queue.config import QueueConfig
 from raftq.past.accounting.times import NEVER
 
@@ -45,6 +45,6 @@ def is_exhausted(failures: int, delivery_limit: int) -> bool:
 
 def backoff_bounds(config: QueueConfig, failures: int) -> tuple[int, int]:
     """The shortest and the longest wait after a failure. It doubles each time, less up to half as jitter."""
-    cap = max(config.max_backoff_us, config.backoff_us) if config.max_backoff_us else BACKOFF_MICROS_MAX
+    cap = max(config.max_backoff_us, config.backoff_us) if config.max_backoff_us else BACKOFF_US_MAX
     longest = min(config.backoff_us << min(failures - 1, _DOUBLINGS_MAX), cap)
     return longest - longest // 2, longest

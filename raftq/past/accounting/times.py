@@ -8,7 +8,7 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 from raftq.base.batch import KEEPS_AGE, Buffer, Header, column
-from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX
 from raftq.broker.queue.config import BY_TIME, QueueConfig
 from raftq.log.machine import ClockLead
 
@@ -78,7 +78,7 @@ class StoredBatch(NamedTuple):
 
     def _log_time(self, value: int) -> int:
         """Convert a duration or a wall time. 0 is none, and stays 0."""
-        if value <= DELAY_MICROS_MAX:
+        if value <= DELAY_US_MAX:
             return self.now + value if value > 0 else value
         by_producer = self.now + value - self.header.base_time
         return min(self.lead.log_time_of(value), max(by_producer, value))

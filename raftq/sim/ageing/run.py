@@ -28,8 +28,8 @@ _TUNING: Final = Tuning(
     snapshot_entries=10,
     live_batches=50,
     log_entries=1_000,
-    retention_micros=SECOND // 2,
-    expire_micros=SECOND // 2,
+    retention_us=SECOND // 2,
+    expire_us=SECOND // 2,
     sizes=sizes.Sizes(segment_bytes_first=16 * KIB, segment_bytes_max=16 * KIB, reserve_bytes=RESERVE_BYTES),
 )
 

@@ -72,7 +72,7 @@ CATCH_UP_SECONDS_MAX: Final = 10.0
 
 _TARGET_FAULTS: Final = 3
 _TARGET_KINDS: Final = ("kill", "power_loss", "power_loss_of_all", "pause", "isolate_leader", "partition", "one_way")
-_TARGET_FAULT_MICROS: Final = (100_000, 2 * MICROS)
+_TARGET_FAULT_US: Final = (100_000, 2 * MICROS)
 _BACKUP_PAUSE_SECONDS: Final = 4
 
 _POLL_SECONDS: Final = 0.05
@@ -80,7 +80,7 @@ _INSTANT_SECONDS: Final = 0.002
 """For waits on a state that lasts about one commit."""
 _SURVIVOR_SECONDS: Final = 20
 _BEYOND_CUT_SECONDS: Final = 2
-_DRIFT_MICROS: Final = 20_000
+_DRIFT_US: Final = 20_000
 
 
 class _Backup(NamedTuple):
@@ -218,7 +218,7 @@ class BackupOperator:
             await asyncio.wait([restoring], timeout=choose.random() * choose.choice((0.03, 0.3)))
             if restoring.done():
                 break
-            duration = Micros(choose.randint(*_TARGET_FAULT_MICROS))
+            duration = Micros(choose.randint(*_TARGET_FAULT_US))
             nemesis.start([Fault(Micros(0), duration, kind)])
             await asyncio.wait([restoring], timeout=duration / MICROS)
         await restoring
@@ -295,7 +295,7 @@ class BackupOperator:
 
     def _virtual_time(self, site: SimSite, wall: int) -> int:
         """Return a virtual time just before the site's clock showed `wall`."""
-        return self._loop.now - (site.machine(site.nodes[0]).clock.wall() - wall) - _DRIFT_MICROS
+        return self._loop.now - (site.machine(site.nodes[0]).clock.wall() - wall) - _DRIFT_US
 
     async def promote(self, site: SimSite, queues: list[str]) -> ClusterCopy:
         """Kill the mirror, as a disaster would, and promote these queues."""

@@ -37,14 +37,14 @@ REFUSALS: Final = "refusals for memory"
 DISCONNECTS: Final = "stalled clients disconnected"
 COUNTERS: Final = (WAITS, LINK_WAITS, REFUSALS, DISCONNECTS)
 
-_SAMPLE_MICROS: Final = SECOND // 20
-_STALL_MICROS: Final = 3 * SECOND
+_SAMPLE_US: Final = SECOND // 20
+_STALL_US: Final = 3 * SECOND
 """A client that neither reads nor sends for this long has stalled."""
-_DEAF_MICROS: Final = 10 * SECOND
+_DEAF_US: Final = 10 * SECOND
 """A client that sends, but reads nothing for this long, has stalled too."""
-_SLACK_MICROS: Final = SECOND // 5
+_SLACK_US: Final = SECOND // 5
 """For the node's polls, and for the samples of this checker."""
-_LINK_READS_MICROS: Final = SECOND // 5
+_LINK_READS_US: Final = SECOND // 5
 """A link between nodes works if both ends have read this recently. No idle timeout of a link is as short."""
 _LENGTH_BYTES: Final = 4
 
@@ -105,15 +105,15 @@ class BufferRules:
         if server is None or server.context.stopped or end.peer.is_lost:
             return
         if end.local[1] == self._client_port:
-            idle_micros_min = _STALL_MICROS - _SLACK_MICROS
-            idle_micros = self._loop.now - end.sent_at
+            idle_us_min = _STALL_US - _SLACK_US
+            idle_us = self._loop.now - end.sent_at
         else:
-            idle_micros_min = _LINK_READS_MICROS
-            idle_micros = self._loop.now - min(end.received_at, end.peer.received_at)
-        if end.get_write_buffer_size() and idle_micros < idle_micros_min:
+            idle_us_min = _LINK_READS_US
+            idle_us = self._loop.now - min(end.received_at, end.peer.received_at)
+        if end.get_write_buffer_size() and idle_us < idle_us_min:
             self._violated(
                 f"{end.process.name} broke its busy connection to {end.remote[0]}, "
-                f"which had read {idle_micros / SECOND:.2f} s earlier"
+                f"which had read {idle_us / SECOND:.2f} s earlier"
             )
 
     def _violated(self, text: str) -> None:
@@ -128,7 +128,7 @@ class BufferRules:
             self._check_responses(name)
             self._check_requests(name)
         self.count_waits()
-        self._loop.call_after(_SAMPLE_MICROS, self.sample)
+        self._loop.call_after(_SAMPLE_US, self.sample)
 
     def count_waits(self, *_commit: object) -> None:
         """Count the requests that have begun to wait for memory.
@@ -182,18 +182,18 @@ class BufferRules:
 
     def is_memory_held(self) -> bool:
         """Whether a client holds memory that its node may not take from it yet. Others may have to wait."""
-        now = self._loop.now - _SLACK_MICROS
+        now = self._loop.now - _SLACK_US
         for end, backlog in self._backlogs.items():
             read_at = max(end.sent_at, backlog.began_at)
-            is_silent = now - max(read_at, end.received_at) > _STALL_MICROS
-            if not is_silent and now - read_at <= _DEAF_MICROS:
+            is_silent = now - max(read_at, end.received_at) > _STALL_US
+            if not is_silent and now - read_at <= _DEAF_US:
                 return True
         for server in self._servers.values():
             for connection in server.listener.connections.values():
                 transport = connection._transport
                 is_uploading = connection._wire.reader.unfinished() is not None
                 assert isinstance(transport, SimTransport), "a listed connection is open"
-                if is_uploading and now - transport.received_at <= _STALL_MICROS:
+                if is_uploading and now - transport.received_at <= _STALL_US:
                     return True
         return False
 

@@ -29,7 +29,7 @@ from raftq.sim.checks.free_messages import has_certainly_got
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel, SubscriptionModel
 from raftq.sim.checks.replication import ViolationError
 
-REFILL_MICROS: Final = 11_000
+REFILL_US: Final = 11_000
 """A rate limit's new token may be used this late."""
 _NO_KEY: Final = 0
 
@@ -253,7 +253,7 @@ class LimitModel:
             return
         in_flight = self._in_flight(usage, certain=True)
         key = max(served, key=in_flight.__getitem__)
-        for offset, most in self._eligible(usage, now=now, tokens_at=now - REFILL_MICROS):
+        for offset, most in self._eligible(usage, now=now, tokens_at=now - REFILL_US):
             if most < in_flight[key] - 1:
                 raise ViolationError(
                     f"{self._where}: key {key} was served with {in_flight[key] - 1} messages in "
@@ -267,7 +267,7 @@ class LimitModel:
         if next_timer is not None and next_timer <= now + 1:
             return
         self._is_listed = True
-        (queue, number), until = self._where, (next_timer or NEVER) - REFILL_MICROS
+        (queue, number), until = self._where, (next_timer or NEVER) - REFILL_US
         for name, usage in self._usages.items():
             if (
                 not usage.is_limited

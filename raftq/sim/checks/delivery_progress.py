@@ -10,7 +10,7 @@ Rules
 2. A receive from such a subscription gets a message.
 3. While a free message waits, at most every tenth message that is delivered has a lower priority.
 4. A group may break these rules while it works off timers, as when it indexes a bulk send. But it may not
-   neglect the same message for `GRACE_MICROS` of working time.
+   neglect the same message for `GRACE_US` of working time.
 
 `delivery_limits.py` checks progress under pauses and limits. Timestamp order and SQS semantics are not checked.
 """
@@ -26,10 +26,10 @@ from raftq.sim.checks.free_messages import free_offsets
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.replication import ViolationError
 
-GRACE_MICROS: Final = 4 * SECOND
-_GAP_MICROS_MAX: Final = SECOND // 10
+GRACE_US: Final = 4 * SECOND
+_GAP_US_MAX: Final = SECOND // 10
 """Only this much of the time between two entries is working time, because a fault may have stopped the group."""
-_SCAN_MICROS: Final = SECOND // 5
+_SCAN_US: Final = SECOND // 5
 """How often rule 1 is checked. It visits every waiting message, which costs too much after each entry."""
 _HIGHER_PER_LOWER: Final = 9
 
@@ -54,7 +54,7 @@ class DeliveryProgress:
 
     def __init__(self, partitions: Mapping[PartitionKey, PartitionModel]) -> None:
         self._partitions = partitions
-        self._working_micros = 0
+        self._working_us = 0
         self._next_scan = 0
         self._applied_at = 0
         self._term = 0
@@ -95,7 +95,7 @@ class DeliveryProgress:
 
     def after_entry(self, machine: QueueMachine, meta: Meta, applied_at: int) -> None:
         """Check the entry, which was applied at true time `applied_at`. Raises: ViolationError."""
-        self._working_micros += min(applied_at - self._applied_at, _GAP_MICROS_MAX)
+        self._working_us += min(applied_at - self._applied_at, _GAP_US_MAX)
         self._applied_at = applied_at
         if meta.term != self._term:
             self._term = meta.term
@@ -110,8 +110,8 @@ class DeliveryProgress:
         self._raise_unexcused(is_busy=was_busy)
         if was_busy:
             self._higher_owed.clear()
-        if self._working_micros >= self._next_scan:
-            self._next_scan = self._working_micros + _SCAN_MICROS
+        if self._working_us >= self._next_scan:
+            self._next_scan = self._working_us + _SCAN_US
             self._scan_subscriptions(machine, meta.log_time)
             self._raise_unexcused(is_busy=is_behind)
 
@@ -152,8 +152,8 @@ class DeliveryProgress:
             where, name = neglected.source
             if where not in self._partitions:
                 continue
-            since = self._neglected_since.setdefault(neglected, self._working_micros)
-            if is_busy and self._working_micros < since + GRACE_MICROS:
+            since = self._neglected_since.setdefault(neglected, self._working_us)
+            if is_busy and self._working_us < since + GRACE_US:
                 continue
             raise ViolationError(f"{where}: offset {neglected.offset} of {name} is free, but {problem}")
         self._problems.clear()

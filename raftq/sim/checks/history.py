@@ -25,7 +25,7 @@ from raftq.sim.checks.partition_locations import PartitionLocations
 from raftq.sim.checks.partition_model import PartitionModel, ends_messages
 from raftq.sim.checks.pipeline_model import Window
 
-_DISTANT_MICROS: Final = 30 * 86_400 * SECOND
+_DISTANT_US: Final = 30 * 86_400 * SECOND
 """No run and no jump of all clocks advances log time this far."""
 
 
@@ -253,7 +253,7 @@ class _MessageOutcomes:
         )
         if is_transient:
             self.transient.add(record)
-        if model.delay_of(offset) > _DISTANT_MICROS:
+        if model.delay_of(offset) > _DISTANT_US:
             self.not_due.add(record)
         removal = model.removed.get(offset)
         if removal is not None and removal.at < self._window.first:

@@ -2,7 +2,7 @@
 
 When a message is due, the leader proposes a tick, the command that fires timers. Only one tick is in flight
 at a time, and it may queue behind commands that each wait for another to be applied. So a message is late
-only if, within one term, entries were appended and applied without delay for `LATE_MICROS` after it was due
+only if, within one term, entries were appended and applied without delay for `LATE_US` after it was due
 and the last tick was applied. Log time (the entries' timestamps) alone is not enough: with wrong clocks, it
 may jump ahead across entries that a stalled group applies all at once.
 """
@@ -18,8 +18,8 @@ from raftq.past.accounting.times import NEVER
 from raftq.sim.checks.partition_model import PartitionKey
 from raftq.sim.checks.replication import ViolationError
 
-LATE_MICROS: Final = 500_000
-SLOW_MICROS: Final = 100_000
+LATE_US: Final = 500_000
+SLOW_US: Final = 100_000
 """An entry whose latency exceeds the term's lowest by this much indicates a slow network or disk."""
 
 
@@ -68,12 +68,12 @@ class LatenessCheck:
             self._free_since = applied_at
         latency = applied_at - meta.log_time
         self._latency_min = min(self._latency_min, latency)
-        if latency - self._latency_min > SLOW_MICROS:
+        if latency - self._latency_min > SLOW_US:
             self._overdue_since = None
         elif self._dues and max(self._dues[0][0], self._free_since) <= meta.log_time:
             self._overdue_since = self._overdue_since or (meta.log_time, applied_at)
             appended, applied = self._overdue_since
-            if min(meta.log_time - appended, applied_at - applied) > LATE_MICROS:
+            if min(meta.log_time - appended, applied_at - applied) > LATE_US:
                 self._check(machine, meta.log_time)
                 self._overdue_since = None
 

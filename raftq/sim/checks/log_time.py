@@ -10,13 +10,13 @@ from raftq.sim.checks.replication import ViolationError
 from raftq.sim.environment.clock import EPOCH
 from raftq.sim.environment.loop import MICROS
 
-BRIEF_MICROS_MAX: Final = 3 * MICROS
+BRIEF_US_MAX: Final = 3 * MICROS
 """A jump that is undone within this time is brief: no node may trust it."""
 
-AHEAD_MICROS_MAX: Final = 60 * MICROS
+AHEAD_US_MAX: Final = 60 * MICROS
 """The most that fast clocks, and steps too small to need confirmation, can add up to in a run."""
 
-STALL_MICROS_MAX: Final = 1 * MICROS
+STALL_US_MAX: Final = 1 * MICROS
 
 
 class _ClockShift(NamedTuple):
@@ -54,20 +54,20 @@ class LogTimeRules:
 
     def _trust_lasting(self, now: int) -> None:
         for size, since in self._shifts.values():
-            if now - since > BRIEF_MICROS_MAX:
+            if now - since > BRIEF_US_MAX:
                 self._trusted = max(self._trusted, size)
 
     def stamped(self, group: GroupId, *, term: int, log_time: int, now: int) -> None:
         """Check an entry that a leader appended at the simulation's time `now`. Raises: ViolationError."""
         self._trust_lasting(now)
         ahead = log_time - EPOCH - now
-        if ahead > self._trusted + AHEAD_MICROS_MAX:
+        if ahead > self._trusted + AHEAD_US_MAX:
             raise ViolationError(f"group {group}: log time is {ahead // MICROS} s ahead after a brief clock jump")
         mark = self._marks.get(group)
         if mark is not None and mark.term == term:
             # The leader's clock may run at half speed, and log time at half of that.
             missing = (now - mark.at) // 4 - (log_time - mark.log_time)
-            if missing > STALL_MICROS_MAX:
+            if missing > STALL_US_MAX:
                 raise ViolationError(f"group {group}: log time has stalled for {(now - mark.at) // 1_000} ms")
             if missing > 0:
                 return

@@ -53,7 +53,7 @@ from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT
 from raftq.broker.queue.consuming.leases import OK
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Delivery, DropWaits, Published, Range, Settled, SweepStep
-from raftq.broker.queue.state.expiry_slack import expiry_slack_micros
+from raftq.broker.queue.state.expiry_slack import expiry_slack_us
 from raftq.broker.queue.state.transit import FENCED, OPEN, VERIFIED
 from raftq.errors import Busy, RaftqError
 from raftq.log.machine import NO_LEAD, Meta
@@ -700,7 +700,7 @@ class QueueModel:
         for where, partition in self.partitions.items():
             if (state := machine.partition_state(*where)) is not None:
                 check_offset_bounds(state)
-                partition.expires_jointly = expiry_slack_micros(machine.level, state) > 0
+                partition.expires_jointly = expiry_slack_us(machine.level, state) > 0
                 chosen.end_marks(partition, state, self._end_delivery, self.now)
             partition.note_next_timer(deadline)
             self._locations.limits[where].after_entry(machine, meta.log_time, next_timer=deadline)

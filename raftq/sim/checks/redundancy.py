@@ -12,7 +12,7 @@ Rules
 3. A partition that is between two groups may have its majority in either. So may a group between two
    configurations.
 4. A reset, a cut tail, a recovery and a dropped replica are checked at once, before a repair can hide the
-   loss. The steps of a compaction within `delay_micros` are checked together, because there are many.
+   loss. The steps of a compaction within `delay_us` are checked together, because there are many.
 5. The check draws no randomness and schedules no callback, so a run is the same without it.
 """
 
@@ -45,7 +45,7 @@ from raftq.sim.environment.disk import SimDisk
 CHECKS: Final = "redundancy checks"
 INSTALLS: Final = "snapshots installed"
 """The counter of snapshots that replicas of queue groups have got from their leaders."""
-COMPACTION_DELAY_MICROS: Final = 1_000_000
+COMPACTION_DELAY_US: Final = 1_000_000
 _REPLICA_MANIFEST: Final = "replicas"
 
 
@@ -75,7 +75,7 @@ class Redundancy:
         """The most advanced state machine of each queue group. It only limits the faults, and excuses no loss."""
         self.lost_ends: set[tuple[GroupId, ReplicaId]] = set()
         """The replicas whose logs a fault has cut. No later fault counts on their votes, whatever their disks say."""
-        self.delay_micros = COMPACTION_DELAY_MICROS
+        self.delay_us = COMPACTION_DELAY_US
         self.next_check = NEVER
         """When `check` has something to do."""
         self.clock = clock
@@ -119,7 +119,7 @@ class Redundancy:
 
     def _compacted(self, node: str, path: str, what: str) -> None:
         for group in self.groups_of(path):
-            self._note(node, group, _Change(what, self.clock.monotonic() + self.delay_micros))
+            self._note(node, group, _Change(what, self.clock.monotonic() + self.delay_us))
 
     def superseded(self, node: str, group: GroupId, what: str) -> None:
         """Note a durable change that may have taken entries from the end of the replica's log."""

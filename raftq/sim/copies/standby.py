@@ -23,7 +23,7 @@ from raftq.sim.workloads.side_load import watched
 
 _CATCH_UP_SECONDS: Final = 40
 _POLL_SECONDS: Final = 0.3
-_LAG_ERROR_MICROS: Final = 100_000
+_LAG_ERROR_US: Final = 100_000
 """The lag comes from the clocks of two machines, and a response takes time."""
 
 
@@ -84,10 +84,10 @@ class StandbyOperator:
         while pending and loop.now < began + _CATCH_UP_SECONDS * MICROS:
             self.start_mirror()
             await asyncio.sleep(_POLL_SECONDS)
-            lag_micros_max = loop.now - began - _LAG_ERROR_MICROS
+            lag_us_max = loop.now - began - _LAG_ERROR_US
             rows = await _list_standbys(client)
             for name in tuple(pending):
-                if self._is_current(name, rows.get(name), lag_micros_max):
+                if self._is_current(name, rows.get(name), lag_us_max):
                     self._note_current(name)
                     pending.remove(name)
                 elif self._is_left_for_reason(name):
@@ -98,12 +98,12 @@ class StandbyOperator:
             self._report_lagging(name)
         return left + pending
 
-    def _is_current(self, name: str, row: ops.StandbyStatus | None, lag_micros_max: int) -> bool:
+    def _is_current(self, name: str, row: ops.StandbyStatus | None, lag_us_max: int) -> bool:
         if name not in self._record.present:
             return row is None
         if row is None or row["state"] != "standby" or row["lag_us"] is None:
             return False
-        return row["lag_us"] < lag_micros_max
+        return row["lag_us"] < lag_us_max
 
     def _is_left_for_reason(self, name: str) -> bool:
         present = self._record.present.get(name)

@@ -49,30 +49,30 @@ from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.network import Fabric
-from raftq.sim.faults.clock_jumps import CONFIRM_MICROS
+from raftq.sim.faults.clock_jumps import CONFIRM_US
 from raftq.sim.faults.corruption import corrupt, corrupt_state
 from raftq.sim.faults.lost_end import LogEnd
 
 CLIENT_PORT = 7400
 PEER_PORT = 7500
 START_PAUSE_SECONDS = 0.5
-START_PAUSE_MICROS = 500_000
+START_PAUSE_US = 500_000
 SETUP_SECONDS = 300
 LAST_COPY = "no rot: it would hit a last copy"
 
 SEGMENT_BYTES = (16 * KIB, 64 * KIB, 256 * KIB)
 RESERVE_BYTES = 1 * MIB
 SNAPSHOT_ENTRIES = (40, 80, 160, 400)
-RETENTION_MICROS = (300_000, 2_000_000, 10_000_000)
+RETENTION_US = (300_000, 2_000_000, 10_000_000)
 CHECKPOINT_ENTRIES = (40, 400)
-REBALANCE_DELAY_MICROS = (500_000, 2_000_000, 10_000_000)
+REBALANCE_DELAY_US = (500_000, 2_000_000, 10_000_000)
 FEW_SNAPSHOT_ENTRIES = (20, 40)
 FEW_SNAPSHOT_ENTRIES_IF_LONG = (20, 40, 80, 160)
 """A run of full length takes many snapshots even with the largest of these."""
 CHECKPOINT_ENTRIES_IF_LONG = (40, 160, 400, 400)
-RETENTION_MICROS_IF_LONG = (300_000, 2_000_000, 2_000_000, 5_000_000, 10_000_000)
+RETENTION_US_IF_LONG = (300_000, 2_000_000, 2_000_000, 5_000_000, 10_000_000)
 SNAPSHOT_ENTRIES_IF_ERASING = 160
-RETENTION_MICROS_IF_ERASING = 2_000_000
+RETENTION_US_IF_ERASING = 2_000_000
 LIVE_BATCHES = (0, 5, 30)
 LOG_ENTRIES = (1, 50, 200)
 DEFAULT_BUDGETS_ONE_IN = 4
@@ -91,11 +91,11 @@ def draw_tuning(choose: random.Random) -> Tuning:
     return Tuning(
         snapshot_entries=choose.choice(SNAPSHOT_ENTRIES),
         checkpoint_entries=choose.choice(CHECKPOINT_ENTRIES),
-        retention_micros=choose.choice(RETENTION_MICROS),
-        expire_micros=choose.choice(RETENTION_MICROS),
+        retention_us=choose.choice(RETENTION_US),
+        expire_us=choose.choice(RETENTION_US),
         partition_bytes=PARTITION_BYTES,
-        calm_micros=choose.choice(REBALANCE_DELAY_MICROS),
-        clock_confirm_micros=CONFIRM_MICROS,
+        calm_us=choose.choice(REBALANCE_DELAY_US),
+        clock_confirm_us=CONFIRM_US,
         sizes=Sizes(segment_bytes_first=first, segment_bytes_max=largest, reserve_bytes=RESERVE_BYTES),
     )
 
@@ -121,7 +121,7 @@ def tuning_of(seed: int, *, small_budgets: bool, is_long: bool = False) -> Tunin
         tuning = replace(
             tuning,
             checkpoint_entries=choose.choice(CHECKPOINT_ENTRIES_IF_LONG),
-            retention_micros=choose.choice(RETENTION_MICROS_IF_LONG),
+            retention_us=choose.choice(RETENTION_US_IF_LONG),
         )
     if not small_budgets:
         return tuning
@@ -135,13 +135,13 @@ def tuning_of(seed: int, *, small_budgets: bool, is_long: bool = False) -> Tunin
     )
 
 
-def with_erasure(tuning: Tuning, within_micros: int) -> Tuning:
+def with_erasure(tuning: Tuning, within_us: int) -> Tuning:
     """Add `--erase-within`. Each of its rounds takes snapshots and compacts, so ordinary snapshots are made rarer."""
     return replace(
         tuning,
-        erase_within_micros=within_micros,
+        erase_within_us=within_us,
         snapshot_entries=max(tuning.snapshot_entries, SNAPSHOT_ENTRIES_IF_ERASING),
-        retention_micros=max(tuning.retention_micros, RETENTION_MICROS_IF_ERASING),
+        retention_us=max(tuning.retention_us, RETENTION_US_IF_ERASING),
     )
 
 
@@ -177,7 +177,7 @@ class SimCluster:
             self.fabric.watcher = self.buffer_rules
             self.monitor.on_commit.append(self.buffer_rules.count_waits)
         self._buffer_bytes = buffer_bytes or BUFFER_BYTES_DEFAULT
-        self.erase_within_micros = tuning.erase_within_micros
+        self.erase_within_us = tuning.erase_within_us
         """The time within which the cluster must erase finished messages from its files, or 0."""
         self.had_full_disk = False
         self.disks_lost = 0
@@ -323,9 +323,9 @@ class SimCluster:
                     self._stopped[name] = True
                     # Use a fresh context: callbacks of the killed process never run.
                     fresh = contextvars.Context()
-                    self.loop.call_after(START_PAUSE_MICROS, self._start_again, name, context=fresh)
+                    self.loop.call_after(START_PAUSE_US, self._start_again, name, context=fresh)
 
-        self.loop.call_at_micros(self.loop.now, stop)
+        self.loop.call_at_us(self.loop.now, stop)
 
     def _start_again(self, name: str) -> None:
         if self._stopped.pop(name, False):
@@ -360,7 +360,7 @@ class SimCluster:
             assert process is not None
             process.call(self.servers[name].host.levels.advance)
         if len(self.servers) < len(self.nodes) - len(self.removed) or not self.is_upgraded:
-            self.loop.call_after(START_PAUSE_MICROS, self._spread_level)
+            self.loop.call_after(START_PAUSE_US, self._spread_level)
 
     @property
     def is_upgraded(self) -> bool:
@@ -385,7 +385,7 @@ class SimCluster:
 
         async def shut_down() -> None:
             await server.stop()
-            self.loop.call_at_micros(self.loop.now, end)
+            self.loop.call_at_us(self.loop.now, end)
 
         process.spawn(shut_down())
 

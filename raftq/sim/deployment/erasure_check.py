@@ -25,9 +25,9 @@ from raftq.sim.checks.partition_model import PartitionKey
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import SimCluster
 from raftq.sim.environment.clock import EPOCH
-from raftq.sim.environment.hardware import WALL_ERROR_MICROS_MAX
+from raftq.sim.environment.hardware import WALL_ERROR_US_MAX
 
-_MARGIN_MICROS: Final = 2 * WALL_ERROR_MICROS_MAX
+_MARGIN_US: Final = 2 * WALL_ERROR_US_MAX
 """The clocks of two nodes can differ by this much without any fault."""
 
 
@@ -85,7 +85,7 @@ class ErasureCheck:
     def check_report(self, where: PartitionKey, group: GroupId, erased_before: int) -> int:
         """Check a group's `erased_before` against its files (rule 1). Return how many messages it covers."""
         # The report is a log time, and a clock that is ahead makes it seem later than it is.
-        true_time = erased_before - EPOCH - self._lead - _MARGIN_MICROS
+        true_time = erased_before - EPOCH - self._lead - _MARGIN_US
         dead = [trail for trail in self.dead_by(true_time) if trail.where == where]
         remains = next(self._remains(dead, self._members(group), f"{group_directory(group)}/"), None)
         if remains is not None:

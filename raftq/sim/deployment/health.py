@@ -70,8 +70,8 @@ class HealthSampler:
     def _is_healthy(self, node: str) -> bool:
         cluster, now = self._cluster, self._cluster.loop.time()
         machine, server = cluster.machine(node), cluster.servers.get(node)
-        stall = machine.disk.stalled_micros - self._stalled.get(node, 0)
-        self._stalled[node] = machine.disk.stalled_micros
+        stall = machine.disk.stalled_us - self._stalled.get(node, 0)
+        self._stalled[node] = machine.disk.stalled_us
         if stall or cluster.fabric.is_slow:
             self._slow_until[node] = now + stall / MICROS + MEMORY_SECONDS
         if self._starts.get(node, machine.starts) != machine.starts:

@@ -13,7 +13,7 @@ from raftq.base.wire.frames import FrameKind
 from raftq.broker.server import Node
 from raftq.sim.environment.loop import SimLoop
 
-RETRY_MICROS = Micros(500_000)
+RETRY_US = Micros(500_000)
 
 
 class OperatedCluster(Protocol):
@@ -54,7 +54,7 @@ class ReplacementOperator:
             return
         peers = [name for name in cluster.serving() if name != node]
         responses = [cluster.control(name, do="replace_node", name=node) for name in peers]
-        cluster.loop.call_after(RETRY_MICROS, self._request, node, responses)
+        cluster.loop.call_after(RETRY_US, self._request, node, responses)
 
     def is_pending(self, node: str) -> bool:
         """Whether the node's replacement is requested but not yet accepted."""

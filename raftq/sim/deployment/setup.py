@@ -11,7 +11,7 @@ from raftq.broker.server import NodeConfig
 from raftq.sim.deployment import users
 from raftq.sim.environment.entropy import generator
 
-LEVEL_WAIT_MICROS: Final = 2 * SECOND
+LEVEL_WAIT_US: Final = 2 * SECOND
 """Stands for the three days after which a cluster rises by itself."""
 
 
@@ -41,7 +41,7 @@ class ClusterSetup(NamedTuple):
             config,
             max_feature_level=LOWEST_LIVE_LEVEL if is_pinned else FEATURE_LEVEL,
             raise_level_to=LOWEST_LIVE_LEVEL if self.rises_by_itself else FEATURE_LEVEL,
-            tuning=replace(config.tuning, level_wait_micros=LEVEL_WAIT_MICROS),
+            tuning=replace(config.tuning, level_wait_us=LEVEL_WAIT_US),
         )
 
     def counters(self) -> dict[str, int]:

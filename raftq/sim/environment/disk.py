@@ -31,8 +31,8 @@ from raftq.sim.environment.entropy import SimEntropy
 from raftq.sim.environment.file import SECTOR_BYTES, Inode, finish_sync
 
 UNLIMITED_BYTES = 1 << 50
-SYNC_MICROS = Micros(500)
-PREPARE_MICROS = Micros(2_000)
+SYNC_US = Micros(500)
+PREPARE_US = Micros(2_000)
 TRIAL_PATH = "discarded-trial"
 
 Done = Callable[[OSError | None], None]
@@ -161,8 +161,8 @@ class SimDisk:
         entropy: Entropy,
         *,
         capacity_bytes: int = UNLIMITED_BYTES,
-        sync_delay: Micros = SYNC_MICROS,
-        prepare_delay: Micros = PREPARE_MICROS,
+        sync_delay: Micros = SYNC_US,
+        prepare_delay: Micros = PREPARE_US,
     ) -> None:
         self.call_later = call_later
         self.entropy = entropy
@@ -192,10 +192,10 @@ class SimDisk:
         self._durable_names: dict[str, Inode] = {}
         self._changes: list[tuple[str, str, str, Inode]] = []
         self._directories = {""}
-        self.stalled_micros = 0
+        self.stalled_us = 0
         """The total delay that stalls have added, counted when a sync begins."""
         self._stalls: list[_Stall] = []
-        self._slow_micros = 0
+        self._slow_us = 0
         self._block: Callable[[int], None] | None = None
         self._failing_syncs: dict[str, int] = {}
         self._locked = False
@@ -257,7 +257,7 @@ class SimDisk:
             inode.size = inode.durable_size = size
             done(None)
 
-        self.call_later(Micros(self.prepare_delay + self._slow_micros), complete)
+        self.call_later(Micros(self.prepare_delay + self._slow_us), complete)
 
     def names(self, directory: str) -> list[str]:
         prefix = f"{directory}/" if directory else ""
@@ -348,7 +348,7 @@ class SimDisk:
             if epoch == self.epoch:
                 done(error)
 
-        self.call_later(Micros(self.sync_delay + self._slow_micros), run)
+        self.call_later(Micros(self.sync_delay + self._slow_us), run)
 
     def try_write(self, done: Done) -> None:
         epoch = self.epoch
@@ -482,11 +482,11 @@ class SimDisk:
 
     def slow_down(self, delay: Micros, block: Callable[[int], None]) -> None:
         """Every sync takes `delay` longer. One that the event loop waits for calls `block(delay)`."""
-        self._slow_micros, self._block = delay, block
+        self._slow_us, self._block = delay, block
 
     def block(self) -> None:
-        if self._block is not None and self._slow_micros:
-            self._block(self._slow_micros)
+        if self._block is not None and self._slow_us:
+            self._block(self._slow_us)
 
     def end_stalls(self) -> None:
         """Syncs that begin from now on take their usual time."""
@@ -502,12 +502,12 @@ class SimDisk:
     def sync_delay_of(self, path: str) -> Micros:
         for stall in self._stalls:
             if stall.path_contains in path:
-                self.stalled_micros += stall.delay
+                self.stalled_us += stall.delay
                 stall.times -= 1
                 if not stall.times:
                     self._stalls.remove(stall)
-                return Micros(self.sync_delay + self._slow_micros + stall.delay)
-        return Micros(self.sync_delay + self._slow_micros)
+                return Micros(self.sync_delay + self._slow_us + stall.delay)
+        return Micros(self.sync_delay + self._slow_us)
 
     # --- Corruption, both on disk and in the page cache ---------------------------------------
 

@@ -18,11 +18,11 @@ from raftq.sim.environment.loop import MICROS, SimLoop
 from raftq.sim.environment.network import Fabric
 from raftq.sim.environment.process import Process
 
-UPTIME_MICROS_MAX = 3_600 * MICROS
-WALL_ERROR_MICROS_MAX = 50_000
+UPTIME_US_MAX = 3_600 * MICROS
+WALL_ERROR_US_MAX = 50_000
 RATE_ERROR_MAX = 200
-SYNC_MICROS_MIN = 150
-SYNC_MICROS_MAX = 2_000
+SYNC_US_MIN = 150
+SYNC_US_MAX = 2_000
 """Each machine draws its own clock errors and sync latency from these ranges."""
 
 _DISK = FileSystem("simulated", is_volatile=False)
@@ -42,14 +42,14 @@ class Hardware:
         self.process: Process | None = None
         self.clock = SimClock(
             loop,
-            offset=Micros(choose.randrange(UPTIME_MICROS_MAX)),
-            wall_offset=Micros(choose.randint(-WALL_ERROR_MICROS_MAX, WALL_ERROR_MICROS_MAX)),
+            offset=Micros(choose.randrange(UPTIME_US_MAX)),
+            wall_offset=Micros(choose.randint(-WALL_ERROR_US_MAX, WALL_ERROR_US_MAX)),
             rate=RATE_ONE + choose.randint(-RATE_ERROR_MAX, RATE_ERROR_MAX),
         )
         self.disk = SimDisk(
             loop.call_after,
             SimEntropy(seed, "disk", name),
-            sync_delay=Micros(choose.randint(SYNC_MICROS_MIN, SYNC_MICROS_MAX)),
+            sync_delay=Micros(choose.randint(SYNC_US_MIN, SYNC_US_MAX)),
         )
         self._loop = loop
         self._fabric = fabric

@@ -39,7 +39,7 @@ Result = TypeVar("Result")
 
 MICROS = 1_000_000
 NO_SLACK = Micros(0)
-COLLECT_EVERY_MICROS = 4 * MICROS
+COLLECT_EVERY_US = 4 * MICROS
 COLLECT_ALL_EVERY = 4
 """One collection in this many is full. The others scan only young objects, which is far cheaper."""
 
@@ -81,7 +81,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._stopping = False
         self._running = False
         self._closed = False
-        self._collect_at = COLLECT_EVERY_MICROS
+        self._collect_at = COLLECT_EVERY_US
         self._collections = 0
         self._retained: list[object] = []
         self._generators: dict[int, Process | None] = {}
@@ -120,14 +120,14 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, delay: float, callback: Callable[..., object], *args: object, context: contextvars.Context | None = None
     ) -> SimHandle:
         when = self.now + max(0, round(delay * MICROS))
-        return self.call_at_micros(Micros(when), callback, *args, context=context)
+        return self.call_at_us(Micros(when), callback, *args, context=context)
 
     def call_at(
         self, when: float, callback: Callable[..., object], *args: object, context: contextvars.Context | None = None
     ) -> SimHandle:
-        return self.call_at_micros(Micros(round(when * MICROS)), callback, *args, context=context)
+        return self.call_at_us(Micros(round(when * MICROS)), callback, *args, context=context)
 
-    def call_at_micros(
+    def call_at_us(
         self, when: Micros, callback: Callable[..., object], *args: object, context: contextvars.Context | None = None
     ) -> SimHandle:
         """Like `call_at`, with the time in microseconds."""
@@ -149,7 +149,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self, micros: int, callback: Callable[..., object], *args: object, context: contextvars.Context | None = None
     ) -> SimHandle:
         """Like `call_later`, with the delay in microseconds."""
-        return self.call_at_micros(Micros(self.now + micros), callback, *args, context=context)
+        return self.call_at_us(Micros(self.now + micros), callback, *args, context=context)
 
     def create_future(self) -> "asyncio.Future[Any]":
         return asyncio.Future(loop=self)
@@ -297,7 +297,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         return True
 
     def _collect(self) -> None:
-        self._collect_at = self.now + COLLECT_EVERY_MICROS
+        self._collect_at = self.now + COLLECT_EVERY_US
         self.trace.mix(self.now, self.callbacks, self._sequence)
         self._collections += 1
         gc.collect(ALL if self._collections % COLLECT_ALL_EVERY == 0 else YOUNG)

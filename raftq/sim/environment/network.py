@@ -35,12 +35,12 @@ CONNECT_WAITS_SECONDS = (0, 1, 2, 4, 8)
 
 
 class Latency(NamedTuple):
-    """The delay of a chunk. One in `spike_one_in` takes up to `spike_micros` longer."""
+    """The delay of a chunk. One in `spike_one_in` takes up to `spike_us` longer."""
 
     micros_min: int = 60
     micros_max: int = 300
     spike_one_in: int = 1_000
-    spike_micros: int = 20_000
+    spike_us: int = 20_000
     bytes_per_micro: int = 1_000
 
 
@@ -168,11 +168,11 @@ class Fabric:
 
     def latency(self) -> int:
         """Draw the delay of the next chunk, in microseconds."""
-        micros_min, micros_max, spike_one_in, spike_micros, _ = self._latency
+        micros_min, micros_max, spike_one_in, spike_us, _ = self._latency
         draw = self._draw
         micros = micros_min + int(draw() * (micros_max - micros_min))
         if draw() * spike_one_in < 1.0:
-            micros += int(draw() * spike_micros)
+            micros += int(draw() * spike_us)
         return micros
 
     def one_in(self, many: int) -> bool:
@@ -200,7 +200,7 @@ class Fabric:
     def one_way_seconds(self, source: str, target: str) -> float:
         """Draw the delay of a packet that sets up a connection."""
         link = self.lines.get((source, target))
-        return (self.latency() + (link.delay_micros if link else 0)) / MICROS
+        return (self.latency() + (link.delay_us if link else 0)) / MICROS
 
     def add_listener(self, listener: "SimListener") -> None:
         if listener.address in self._listeners:

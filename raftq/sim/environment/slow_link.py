@@ -14,8 +14,8 @@ SEGMENTS_PER_SECOND = 50
 class SimSlowLink:
     """A link with a bandwidth and a one-way delay. A connection has at most `buffer_bytes` unacknowledged."""
 
-    def __init__(self, *, delay_micros: int, bytes_per_second: int, buffer_bytes: int) -> None:
-        self.delay_micros = delay_micros
+    def __init__(self, *, delay_us: int, bytes_per_second: int, buffer_bytes: int) -> None:
+        self.delay_us = delay_us
         self.buffer_bytes = buffer_bytes
         self.segment_bytes = max(PACKET_BYTES, bytes_per_second // SEGMENTS_PER_SECOND)
         self._bytes_per_second = bytes_per_second

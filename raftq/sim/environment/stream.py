@@ -17,7 +17,7 @@ Rules
 1. A protocol is called only from its own process's callbacks, so never while that is paused or
    dead.
 2. Each endpoint breaks independently: when a reset or the end of the stream arrives, in wire order,
-   or after either direction has been blocked for `SILENCE_MICROS`.
+   or after either direction has been blocked for `SILENCE_US`.
 """
 
 # ruff: noqa: SLF001 - an endpoint accesses its peer, which is of the same class.
@@ -45,14 +45,14 @@ WRITE_BUFFER_LOW_BYTES = WRITE_BUFFER_HIGH_BYTES // 4
 SPLIT_ONE_IN = 8
 """One write in this many is split at a random byte: readers must not rely on whole frames."""
 
-SILENCE_MICROS = 10_000_000
-SILENCE_JITTER_MICROS = 2_000_000
+SILENCE_US = 10_000_000
+SILENCE_JITTER_US = 2_000_000
 """TCP gives up on an unresponsive peer after the silence plus a random jitter."""
 
-RETRANSMIT_MICROS_MAX = 400_000
+RETRANSMIT_US_MAX = 400_000
 """After a blocked link heals, TCP resumes at its next retransmission."""
 
-KEEPALIVE_MICROS_MAX = 5_000_000
+KEEPALIVE_US_MAX = 5_000_000
 """An idle endpoint learns from its next keepalive that its peer is gone."""
 
 
@@ -238,14 +238,14 @@ class SimTransport(asyncio.Transport):
         fabric = self._fabric
         if not fabric.is_open_both_ways(self.local[0], self.remote[0]):
             if self._silence_timer is None:
-                delay = SILENCE_MICROS + fabric.random.randrange(SILENCE_JITTER_MICROS)
+                delay = SILENCE_US + fabric.random.randrange(SILENCE_JITTER_US)
                 self._silence_timer = self._later(delay, self._silent_too_long)
         else:
             if self._silence_timer is not None:
                 self._silence_timer.cancel()
                 self._silence_timer = None
             if self.peer.is_lost and not self.peer._wire:
-                self._later(fabric.random.randrange(KEEPALIVE_MICROS_MAX), self.reset)
+                self._later(fabric.random.randrange(KEEPALIVE_US_MAX), self.reset)
         if self._unacknowledged and fabric.is_open(self.remote[0], self.local[0]):
             # The withheld TCP acknowledgements now get through.
             self._in_window -= self._unacknowledged
@@ -312,12 +312,12 @@ class SimTransport(asyncio.Transport):
             segment = _next_segment(unsent, link.segment_bytes)
             length = 0 if isinstance(segment, StreamEnd) else len(segment)
             self._wire_free_at = link.reserve(length, loop.now)
-            arrival = self._wire_free_at + link.delay_micros + self._fabric.latency()
+            arrival = self._wire_free_at + link.delay_us + self._fabric.latency()
             self._put_on_wire(segment, arrival)
         self._is_transmitting = bool(unsent)
         if unsent:
             when = Micros(self._wire_free_at)
-            loop.call_at_micros(when, self._transmit, context=contextvars.Context())
+            loop.call_at_us(when, self._transmit, context=contextvars.Context())
 
     def _put_on_wire(self, chunk: bytes | StreamEnd, arrival: int) -> None:
         wire = self._wire
@@ -330,7 +330,7 @@ class SimTransport(asyncio.Transport):
     def _set_wire_timer(self, when: int) -> None:
         # The callback runs in the receiver's process; if that endpoint is lost, in the sender's.
         owner = self if self.peer.is_lost else self.peer
-        self._wire_timer = self._sim_loop.call_at_micros(Micros(when), self._arrive, context=owner.context)
+        self._wire_timer = self._sim_loop.call_at_us(Micros(when), self._arrive, context=owner.context)
 
     def _peer_lost(self) -> None:
         if self._wire_timer is not None:
@@ -339,7 +339,7 @@ class SimTransport(asyncio.Transport):
 
     def _restart_wire(self) -> None:
         if self._wire and self._wire_timer is None:
-            delay = self._fabric.random.randrange(RETRANSMIT_MICROS_MAX)
+            delay = self._fabric.random.randrange(RETRANSMIT_US_MAX)
             self._set_wire_timer(self._sim_loop.now + delay)
 
     def _arrive(self) -> None:
@@ -401,10 +401,10 @@ class SimTransport(asyncio.Transport):
     def _taken(self, count: int) -> None:
         """The peer consumed `count` bytes, and its kernel acknowledges them."""
         link = self._fabric.lines.get(self._hosts)
-        if link is None or not (link.delay_micros or self.process.state):
+        if link is None or not (link.delay_us or self.process.state):
             self._acknowledged(count)
         else:
-            self._later(link.delay_micros, lambda: self._acknowledged(count))
+            self._later(link.delay_us, lambda: self._acknowledged(count))
 
     def _acknowledged(self, count: int) -> None:
         """Reopen the window once the reverse link is open."""

@@ -24,7 +24,7 @@ class CpuThrottle:
         self._machine = machine
         self._blocked_until = 0
         self._is_between_bursts = False
-        self._burst_micros = self._gap_micros = 0
+        self._burst_us = self._gap_us = 0
 
     def block(self, micros: int) -> None:
         """Pause the process for this long, after any block that has not ended."""
@@ -32,19 +32,19 @@ class CpuThrottle:
         self._update()
         self._at(self._blocked_until, self._update)
 
-    def start_bursts(self, *, burst_micros: int, gap_micros: int, after_micros: int) -> None:
+    def start_bursts(self, *, burst_us: int, gap_us: int, after_us: int) -> None:
         """Alternately pause the process for a gap and let it run for a burst."""
-        self._burst_micros, self._gap_micros = burst_micros, gap_micros
-        self._at(self._loop.now + after_micros, self._switch)
+        self._burst_us, self._gap_us = burst_us, gap_us
+        self._at(self._loop.now + after_us, self._switch)
 
     def end_bursts(self) -> None:
-        self._gap_micros = 0
+        self._gap_us = 0
 
     def _switch(self) -> None:
-        self._is_between_bursts = bool(self._gap_micros) and not self._is_between_bursts
+        self._is_between_bursts = bool(self._gap_us) and not self._is_between_bursts
         self._update()
-        if self._gap_micros:
-            micros = self._gap_micros if self._is_between_bursts else self._burst_micros
+        if self._gap_us:
+            micros = self._gap_us if self._is_between_bursts else self._burst_us
             self._at(self._loop.now + micros, self._switch)
 
     def _update(self) -> None:
@@ -55,4 +55,4 @@ class CpuThrottle:
 
     def _at(self, when: int, callback: Callable[[], None]) -> None:
         # In no process's context, or the callback would wait for the process that it resumes.
-        self._loop.call_at_micros(Micros(when), callback, context=contextvars.Context())
+        self._loop.call_at_us(Micros(when), callback, context=contextvars.Context())

@@ -16,12 +16,12 @@ from raftq.sim.environment.network import Latency
 from raftq.sim.faults.plan import Fault
 from raftq.sim.faults.target import FaultTarget
 
-FLAP_MICROS_MIN = 50_000
-FLAP_MICROS_MAX = 500_000
+FLAP_US_MIN = 50_000
+FLAP_US_MAX = 500_000
 
 SLOW_NETWORKS = {
     "far": Latency(micros_min=20_000, micros_max=60_000),
-    "lossy": Latency(spike_one_in=8, spike_micros=400_000),
+    "lossy": Latency(spike_one_in=8, spike_us=400_000),
     "narrow": Latency(bytes_per_micro=1),
 }
 """Packet loss appears as retransmission delay, because TCP keeps the order."""
@@ -149,7 +149,7 @@ class LinkFaults:
             elif self._loop.now < until:
                 ending.append(self._cut([(one, other), (other, one)], f"flap {one} {other}"))
             if self._loop.now < until:
-                pause = self._choose.randint(FLAP_MICROS_MIN, FLAP_MICROS_MAX)
+                pause = self._choose.randint(FLAP_US_MIN, FLAP_US_MAX)
                 self._loop.call_after(pause, toggle)
 
         def end() -> None:

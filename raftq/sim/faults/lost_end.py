@@ -18,7 +18,7 @@ from raftq.sim.environment.disk import SimDisk
 from raftq.sim.environment.file import SECTOR_BYTES
 from raftq.sim.faults.corruption import StoredUnit, stored_units
 
-UNNOTICED_MICROS: Final = SECOND
+UNNOTICED_US: Final = SECOND
 EARLIER_UNITS: Final = (0, 0, 0, 1, 5, 1_000)
 """How many units a cut takes before the write that must be missed. The smallest loss is the hardest to notice."""
 
@@ -66,7 +66,7 @@ class LogEnd:
         # The second counts back from the last sync, because a stalled disk records nothing.
         # That sync came after the look before the one that found it.
         synced_after = self._seen[-2][0] if len(self._seen) > 1 else 0
-        old = [write for at, write in self._seen if at + UNNOTICED_MICROS <= synced_after and write in units]
+        old = [write for at, write in self._seen if at + UNNOTICED_US <= synced_after and write in units]
         return old[-1] if old else None
 
     def _units(self, *, with_unsynced: bool) -> list[StoredUnit]:

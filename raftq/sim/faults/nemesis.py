@@ -23,20 +23,20 @@ from raftq.sim.faults.links import LinkFaults
 from raftq.sim.faults.plan import SCALING_KINDS, SINGLE_NODE_KINDS, Fault
 from raftq.sim.faults.target import FaultTarget
 
-JUMP_MICROS_MAX = 365 * 24 * 3_600 * MICROS
+JUMP_US_MAX = 365 * 24 * 3_600 * MICROS
 RATES = ((800_000, 1_200_000), (500_000, 2_000_000))
 """Clock rate ranges in parts per million: slightly off, or from half to twice the speed."""
 
-LEAP_MICROS = 1 * MICROS
-LEAP_PAUSE_MICROS_MAX = 400_000
+LEAP_US = 1 * MICROS
+LEAP_PAUSE_US_MAX = 400_000
 
-POWER_AFTER_SYNC_MICROS_MAX = 30_000
+POWER_AFTER_SYNC_US_MAX = 30_000
 
-CRASH_PAUSE_MICROS_MAX = 400_000
+CRASH_PAUSE_US_MAX = 400_000
 """The longest time that a node in a crash loop stays up or down."""
 
-FREEZE_MICROS = (1 * MICROS, 3 * MICROS)
-THAW_MICROS = 1 * MICROS
+FREEZE_US = (1 * MICROS, 3 * MICROS)
+THAW_US = 1 * MICROS
 """How long each of a series of freezes lasts, and how long the node runs between them."""
 
 DURING_CHANGES = ("", "kill", "power_loss", "pause", "isolate_leader", "partition")
@@ -45,15 +45,15 @@ DURING_CHANGES = ("", "kill", "power_loss", "pause", "isolate_leader", "partitio
 UNREADABLE_PARTS = ("", "", "/segment-", "/snapshot-", "kept")
 """Reads fail in the files whose paths contain one of these."""
 
-ROLLING_POLL_MICROS = 20_000
-ROLLING_PAUSE_MICROS = (5_000, 50_000, 300_000, 1 * MICROS)
+ROLLING_POLL_US = 20_000
+ROLLING_PAUSE_US = (5_000, 50_000, 300_000, 1 * MICROS)
 """The longest time from a node's return to the next fault. The short ones end while it still fetches."""
 ROLLING_ROT_ONE_IN = 3
 QUICK_FETCH_ONE_IN = 4
 
-END_POLL_MICROS = 50_000
-END_DOWN_MICROS_MAX = 500_000
-END_RUNNING_MICROS = (250_000, 500_000)
+END_POLL_US = 50_000
+END_DOWN_US_MAX = 500_000
+END_RUNNING_US = (250_000, 500_000)
 
 Ending = Callable[[], None]
 """Ends a fault; it is called once."""
@@ -213,8 +213,8 @@ class Nemesis:
 
     def _freezes(self, fault: Fault) -> Ending:
         """Pause one node repeatedly, as the backup of a virtual machine does."""
-        frozen = self._choose.randint(*FREEZE_MICROS)
-        delays = itertools.cycle((frozen, THAW_MICROS))
+        frozen = self._choose.randint(*FREEZE_US)
+        delays = itertools.cycle((frozen, THAW_US))
         return self._repeat(fault, self._cluster.pause, self._cluster.resume, lambda: next(delays))
 
     def _crash_loop(self, fault: Fault) -> Ending:
@@ -291,7 +291,7 @@ class Nemesis:
         away = choose.sample(hosts, len(hosts) - 1)
         for node in away:
             yield from self._outage(node, group, Micros(fault.duration // (len(hosts) + 1)))
-            yield choose.randint(1, choose.choice(ROLLING_PAUSE_MICROS))
+            yield choose.randint(1, choose.choice(ROLLING_PAUSE_US))
         if away and not choose.randrange(ROLLING_ROT_ONE_IN):
             survivor = choose.choice(away)
             self._loop.record(cluster.corrupt(survivor, choose), survivor)
@@ -299,7 +299,7 @@ class Nemesis:
         hosts = cluster.hosts_of(group)
         last = choose.choice([node for node in hosts if node not in away] or hosts)
         while last in self._occupied:
-            yield ROLLING_POLL_MICROS
+            yield ROLLING_POLL_US
         cluster.replace_disk(last)
 
     def _outage(self, node: str, group: GroupId, longest: Micros) -> Generator[int]:
@@ -307,14 +307,14 @@ class Nemesis:
         while node in self._occupied:
             if self._loop.now >= until:
                 return
-            yield ROLLING_POLL_MICROS
+            yield ROLLING_POLL_US
         is_left_behind = self._cluster.watch_compaction(node, group)
         kind = self._choose.choice(("kill", "power_loss"))
         self._take(node, Fault(self._loop.now, longest, kind))
         getattr(self._cluster, kind)(node)
         try:
             while self._loop.now < until and not is_left_behind():
-                yield ROLLING_POLL_MICROS
+                yield ROLLING_POLL_US
             if self._choose.randrange(QUICK_FETCH_ONE_IN):
                 # A real backlog takes long to fetch, and a simulated one only milliseconds.
                 self._cluster.stall_repair(node, longest)
@@ -332,11 +332,11 @@ class Nemesis:
         is_stopped = False
         try:
             while (end := cluster.watch_end(node, choose)) is None:
-                yield END_POLL_MICROS
+                yield END_POLL_US
             # A replica that has only just started has had no time to record anything.
-            yield choose.randint(*END_RUNNING_MICROS)
+            yield choose.randint(*END_RUNNING_US)
             while cluster.is_running(node, end) and not end.observe():
-                yield END_POLL_MICROS
+                yield END_POLL_US
             if not cluster.is_running(node, end):
                 return
             is_stopped = True
@@ -344,9 +344,9 @@ class Nemesis:
             self._loop.record(how, node)
             getattr(cluster, how)(node)
             while cluster.is_up(node):
-                yield END_POLL_MICROS
+                yield END_POLL_US
             self._loop.record(cluster.lose_end(node, end, choose), node)
-            yield choose.randint(1, END_DOWN_MICROS_MAX)
+            yield choose.randint(1, END_DOWN_US_MAX)
         finally:
             self._vacate(node, "end of lose_end")
             if is_stopped:
@@ -355,7 +355,7 @@ class Nemesis:
                 cluster.restart(node)
 
     def _crash_pause(self) -> int:
-        return self._choose.randrange(1, CRASH_PAUSE_MICROS_MAX)
+        return self._choose.randrange(1, CRASH_PAUSE_US_MAX)
 
     def _combination(self, fault: Fault) -> Ending:
         """Pause one node, cut another's power and partition the network, all at once."""
@@ -402,7 +402,7 @@ class Nemesis:
                 self._vacate(node, "restart")
                 self._cluster.heal_syncs(node)
 
-        delay = self._choose.randrange(POWER_AFTER_SYNC_MICROS_MAX)
+        delay = self._choose.randrange(POWER_AFTER_SYNC_US_MAX)
         self._loop.call_after(delay, power_loss)
         return end
 
@@ -455,7 +455,7 @@ class Nemesis:
 
     def _jump(self, _fault: Fault) -> None:
         node = self._one_with_wrong_wall()
-        scale = self._choose.choice((1_000, MICROS, 3_600 * MICROS, JUMP_MICROS_MAX))
+        scale = self._choose.choice((1_000, MICROS, 3_600 * MICROS, JUMP_US_MAX))
         by = Micros(self._choose.randint(-scale, scale))
         self._loop.record(f"wall {by // 1_000:+} ms", node)
         self._cluster.jump_wall(node, by)
@@ -471,8 +471,8 @@ class Nemesis:
 
         def step() -> None:
             if not is_over:
-                self._cluster.jump_wall(node, Micros(-LEAP_MICROS))
-                pause = self._choose.randrange(1, LEAP_PAUSE_MICROS_MAX)
+                self._cluster.jump_wall(node, Micros(-LEAP_US))
+                pause = self._choose.randrange(1, LEAP_PAUSE_US_MAX)
                 self._loop.call_after(pause, step)
 
         def end() -> None:

@@ -8,17 +8,17 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from raftq.base.ids import Micros
-from raftq.sim.checks.log_time import BRIEF_MICROS_MAX
+from raftq.sim.checks.log_time import BRIEF_US_MAX
 from raftq.sim.environment.loop import MICROS
 
 FAULTS_MIN = 5
 QUIET_SHARE = 4
 """The last 1/QUIET_SHARE of a run is free of faults."""
 
-SETTLE_MICROS = 2 * MICROS
+SETTLE_US = 2 * MICROS
 """The time before the first fault, in which the cluster starts."""
 
-STALL_MICROS_MAX = 10 * MICROS
+STALL_US_MAX = 10 * MICROS
 
 
 class Fault(NamedTuple):
@@ -57,7 +57,7 @@ KINDS = {
     "cut_client": FaultShape(1, 300_000, 4 * MICROS),
     "reset": FaultShape(2, 1, 2),
     "slow_network": FaultShape(2, 300_000, 6 * MICROS),
-    "stall": FaultShape(3, 50_000, STALL_MICROS_MAX),
+    "stall": FaultShape(3, 50_000, STALL_US_MAX),
     "sync_error": FaultShape(2, 300_000, 5 * MICROS),
     "sync_error_of_all": FaultShape(1, 500_000, 3 * MICROS),
     "disk_full": FaultShape(2, 1 * MICROS, 6 * MICROS),
@@ -87,7 +87,7 @@ ALL_KINDS = (
     KINDS
     | FURTHER_KINDS
     | SCALING_KINDS
-    | {JUMP_ALL: FaultShape(2, 500_000, BRIEF_MICROS_MAX)}
+    | {JUMP_ALL: FaultShape(2, 500_000, BRIEF_US_MAX)}
     | {ROLLING_LOSS: FaultShape(2, 8 * MICROS, 16 * MICROS)}
     | {LOSE_END: FaultShape(4, 2 * MICROS, 5 * MICROS)}
 )
@@ -110,7 +110,7 @@ def draw_plan(
         names = tuple(name for name in names if name != left_out)
     weights = [ALL_KINDS[name].weight for name in names]
     end = duration - duration // QUIET_SHARE
-    assert end > SETTLE_MICROS, "too short for faults"
+    assert end > SETTLE_US, "too short for faults"
     plan = []
     has_destruction = False
     for drawn in choose.choices(names, weights, k=faults):
@@ -118,9 +118,9 @@ def draw_plan(
         name = choose.choice(DESTRUCTIVE_KINDS) if is_further else drawn
         has_destruction = has_destruction or name in DESTRUCTIVE_KINDS
         shape = ALL_KINDS[name]
-        longest = min(shape.micros_max, end - SETTLE_MICROS)
+        longest = min(shape.micros_max, end - SETTLE_US)
         length = choose.randint(min(shape.micros_min, longest), longest)
-        at = choose.randint(SETTLE_MICROS, end - length)
+        at = choose.randint(SETTLE_US, end - length)
         plan.append(Fault(Micros(at), Micros(length), name))
     return sorted(plan)
 

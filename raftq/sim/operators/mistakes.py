@@ -14,7 +14,7 @@ from raftq.base.env import Environment
 from raftq.broker.server.replicas.relocation import relocate
 from raftq.client.client import AsyncClient
 from raftq.log.host import Member
-from raftq.sim.checks.log_time import BRIEF_MICROS_MAX
+from raftq.sim.checks.log_time import BRIEF_US_MAX
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.deployment.cluster import PEER_PORT
 from raftq.sim.environment.loop import MICROS
@@ -297,7 +297,7 @@ class OperatorMistakes:
         site, jump = self._site, self._choose.choice(clock_jumps.JUMPS)
         self._load.may_have_expired |= not jump.endswith("briefly")
         clock_jumps.jump_all_clocks(site.loop, site, self._choose, jump)
-        await asyncio.sleep(BRIEF_MICROS_MAX / MICROS)
+        await asyncio.sleep(BRIEF_US_MAX / MICROS)
         await self._load.check_timers()
 
 

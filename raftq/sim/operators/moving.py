@@ -22,7 +22,7 @@ from raftq.sim.environment.loop import MICROS
 CRASHES_MAX: Final = 4
 CRASH_ONE_IN: Final = 40
 CANCEL_ONE_IN: Final = 4
-POLL_MICROS: Final = 2_000
+POLL_US: Final = 2_000
 PAUSE_SECONDS: Final = (0.01, 0.1, 0.5, 1.5)
 CANCEL_SECONDS: Final = (0.001, 0.02, 0.1, 1.0)
 """The longest time between a move's start and its cancellation."""
@@ -101,7 +101,7 @@ class PartitionShuffler:
             if is_drawn and self._crash(name):
                 self.counters["crashes in moves"] += 1
         if self._is_busy:
-            self._cluster.loop.call_after(POLL_MICROS, self._poll_steps)
+            self._cluster.loop.call_after(POLL_US, self._poll_steps)
 
 
 def _stages(server: Node) -> object:

@@ -18,7 +18,7 @@ REPLICAS = 3
 NODES_MAX = 6
 CRASHES_PER_CHANGE = 4
 CRASH_ONE_IN = 15
-POLL_MICROS = 2_000
+POLL_US = 2_000
 
 
 class Scaler:
@@ -103,7 +103,7 @@ class Scaler:
                 self._crashes_left -= 1
                 self.counters[f"crashes at {steps[0]}"] += 1
         if self._is_busy:
-            self._cluster.loop.call_after(POLL_MICROS, self._poll_steps)
+            self._cluster.loop.call_after(POLL_US, self._poll_steps)
 
     def check(self) -> None:
         """Check that each group has the right number of voters, all of them members. Raises: ViolationError."""

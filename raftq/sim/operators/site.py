@@ -179,7 +179,7 @@ class SimSite:
                 if server is not None and server.host.guard.is_unused_rival:
                     self.start(host)  # As `raftq node` does by itself.
 
-        self.loop.call_at_micros(self.loop.now, end, context=contextvars.Context())
+        self.loop.call_at_us(self.loop.now, end, context=contextvars.Context())
 
     def kill(self, *hosts: str) -> None:
         for host in hosts:

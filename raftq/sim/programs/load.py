@@ -24,7 +24,7 @@ from raftq.sim.workloads.side_load import SideLoad, watched
 TIMEOUTS: Final = (1.5, 1.5, 4.0)
 PROGRAM_HOSTS: Final = ("app1", "app2")
 _RIVAL_HOSTS: Final = ("rival1", "rival2", "rival3")
-_DISTANT_MICROS: Final = 5_000
+_DISTANT_US: Final = 5_000
 """The delay of the first rival's requests, which lets another overtake it."""
 _LINK_BYTES: Final = 10_000_000
 _EXIT_SECONDS: Final = 0.1
@@ -49,7 +49,7 @@ class ProgramLoad(SideLoad):
             cluster.add_machine(host)
         for node in cluster.nodes:
             cluster.fabric.lines[_RIVAL_HOSTS[0], node] = SimSlowLink(
-                delay_micros=_DISTANT_MICROS, bytes_per_second=_LINK_BYTES, buffer_bytes=_LINK_BYTES
+                delay_us=_DISTANT_US, bytes_per_second=_LINK_BYTES, buffer_bytes=_LINK_BYTES
             )
 
     @property

@@ -97,7 +97,7 @@ class SimTestbed:
             period = round(conditions.cpu_period * MICROS)
             for node in nodes[: conditions.starved or None]:
                 self._throttles[node].start_bursts(
-                    burst_micros=period - gap, gap_micros=gap, after_micros=self._choose.randrange(period)
+                    burst_us=period - gap, gap_us=gap, after_us=self._choose.randrange(period)
                 )
 
     def speed_up(self) -> None:
@@ -127,7 +127,7 @@ def set_client_link(fabric: Fabric, conditions: Conditions, host: str, nodes: It
 
 def _slow_link(conditions: Conditions, mbit: float, round_trip: float) -> SimSlowLink:
     return SimSlowLink(
-        delay_micros=round(round_trip * MICROS / 2),
+        delay_us=round(round_trip * MICROS / 2),
         bytes_per_second=bytes_per_second(mbit),
         buffer_bytes=conditions.buffer_bytes(mbit, round_trip),
     )

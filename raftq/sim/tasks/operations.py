@@ -17,7 +17,7 @@ from raftq.copies.backup.restore import restore
 from raftq.log.host.tuning import DEFAULT_TUNING
 from raftq.sim.backups.store import MemoryStore
 from raftq.sim.environment.clock import EPOCH, RATE_ONE
-from raftq.sim.environment.hardware import WALL_ERROR_MICROS_MAX, Hardware
+from raftq.sim.environment.hardware import WALL_ERROR_US_MAX, Hardware
 from raftq.sim.environment.loop import SimLoop
 from raftq.sim.environment.process import Process
 from raftq.sim.operators.site import SimSite
@@ -232,7 +232,7 @@ def _with_true_time(machine: Hardware, loop: SimLoop) -> Hardware:
     The wall clock of a new machine starts at `EPOCH`. After a restore, schedules would repeat the times since then.
     """
     machine.clock.set_rate(RATE_ONE)
-    if (behind := EPOCH + loop.now - machine.clock.wall()) > WALL_ERROR_MICROS_MAX:
+    if (behind := EPOCH + loop.now - machine.clock.wall()) > WALL_ERROR_US_MAX:
         machine.clock.jump_wall(Micros(behind))
     return machine
 

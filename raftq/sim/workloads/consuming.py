@@ -23,7 +23,7 @@ DRAIN_WAIT_SECONDS: Final = 0.1
 """While draining, receives are large and wait briefly, so that empty queues cost little time."""
 
 EXPIRES_SECONDS: Final = 2
-SHORT_MICROS: Final = MICROS // 10
+SHORT_US: Final = MICROS // 10
 LEFT_SECONDS_MAX: Final = 30
 """The time allowed for a subscription to expire. Faults and a new leader's grace period delay it."""
 
@@ -173,7 +173,7 @@ class TemporarySubscriber(ReceivingWorker):
         if messages:
             self.workload.delivered(messages)
             await self._ack(messages)
-        if loop.now - begun < SHORT_MICROS and THROTTLES not in plan.features:
+        if loop.now - begun < SHORT_US and THROTTLES not in plan.features:
             # After a slower attempt it can expire early, if log time stalled without a quorum of clocks and
             # then caught up. One that a limit holds back does not expire.
             self.workload.subscription_deadlines[name] = Micros(loop.now + LEFT_SECONDS_MAX * MICROS)

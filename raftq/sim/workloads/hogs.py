@@ -75,7 +75,7 @@ _STALL_SECONDS: Final = (0.5, 2.0, 4.0, 8.0, 14.0)
 _SLOW_SECONDS_MAX: Final = 5.0
 _SIP_SECONDS: Final = (0.05, 0.3, 2.0)
 _PIPELINED_MAX: Final = 16
-_VISIBILITY_MICROS: Final = 20_000
+_VISIBILITY_US: Final = 20_000
 """The messages are ready again for a hog's next receive."""
 _RECEIVE_PAUSE_SECONDS: Final = 0.05
 _SETUP_SECONDS: Final = 2.0
@@ -292,7 +292,7 @@ class HogLoad(SideLoad):
             subscription=SUBSCRIPTION,
             max_messages=_MESSAGES,
             max_bytes=self._choose.choice((1, MIB, MIB)),
-            visibility_us=_VISIBILITY_MICROS,
+            visibility_us=_VISIBILITY_US,
             wait_us=self._choose.choice((0, SECOND)),
         )
         return connection.ask(FrameKind.RECEIVE, *requests.encode_receive(receive))

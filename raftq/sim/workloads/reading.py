@@ -26,7 +26,7 @@ EMPTY_TIMES: Final = 2
 PASSES: Final = 8
 CLOSE_ITERATIONS: Final = 50
 """A closed reader ends within this many iterations of the loop."""
-EXPIRY_GRACE_MICROS: Final = 15 * SECOND
+EXPIRY_GRACE_US: Final = 15 * SECOND
 """Each new leader postpones an expiry by 5 s, and leaderships are still evened out after the last fault."""
 
 
@@ -327,5 +327,5 @@ class Describer(WorkloadWorker):
             return
         now = self.workload.loop.now
         first_seen = self._first_seen.setdefault(subscription, now)
-        if now > max(until, first_seen + EXPIRY_GRACE_MICROS):
+        if now > max(until, first_seen + EXPIRY_GRACE_US):
             raise ViolationError(f"subscription {subscription} of {queue} should have expired")

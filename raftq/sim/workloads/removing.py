@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.base.ids import GroupId, Partition, QueueId
-from raftq.base.limits import EXPIRE_EVERY_MICROS
+from raftq.base.limits import EXPIRE_EVERY_US
 from raftq.base.queue_options import OPTIONS
 from raftq.base.task_groups import together
 from raftq.broker.queue.machine import QueueMachine
@@ -74,7 +74,7 @@ class RemovalLoad(SideLoad):
         messages = MarkedMessages(choose)  # Each has a unique number that the checks can find.
         self._jobs = FailingJobs(messages, choose)
         self._users = KeyUsers(messages, choose, self.counters, size_limits)
-        self._erasure = ErasureCheck(cluster) if cluster.erase_within_micros else None
+        self._erasure = ErasureCheck(cluster) if cluster.erase_within_us else None
         self._reports: dict[PartitionKey, float] = {}
         """The last `erased_before` of each partition that was checked."""
         self._process, self._client = self._connect(timeout=_TIMEOUT_SECONDS)
@@ -219,7 +219,7 @@ class RemovalLoad(SideLoad):
         await self._jobs.check_dead_letters(client)
         deadline = self._cluster.loop.now + _CATCH_UP_SECONDS_MAX * MICROS
         if self._has_size_limits:
-            deadline += 2 * EXPIRE_EVERY_MICROS
+            deadline += 2 * EXPIRE_EVERY_US
         logs = [log for partitions in users.logs.values() for log in partitions]
         while backlog := [problem for log in logs for problem in log.backlog()]:
             if self._cluster.loop.now > deadline:
@@ -235,10 +235,10 @@ class RemovalLoad(SideLoad):
         cluster = self._cluster
         erasure.note_deaths()
         dead = erasure.dead_by(cluster.loop.now + 1)
-        deadline = cluster.loop.now + cluster.erase_within_micros
+        deadline = cluster.loop.now + cluster.erase_within_us
         while (remains := erasure.find_remains(dead)) is not None:
             if erasure.is_held_up or not have_moves_ended(cluster):
-                deadline = cluster.loop.now + cluster.erase_within_micros
+                deadline = cluster.loop.now + cluster.erase_within_us
             if cluster.loop.now >= deadline:
                 raise ViolationError(f"erasure has missed its deadline: {remains}")
             await asyncio.sleep(_SEARCH_SECONDS)

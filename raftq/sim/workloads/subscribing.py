@@ -20,7 +20,7 @@ from raftq.sim.workloads.workload import SUBSCRIPTION, Workload
 QUEUE: Final = "fan-out"
 PARTITIONS: Final = (3, 5)
 EXPIRES_SECONDS: Final = 2
-GAP_MICROS_MAX: Final = EXPIRES_SECONDS * MICROS // 2
+GAP_US_MAX: Final = EXPIRES_SECONDS * MICROS // 2
 """After a longer gap between polls it may expire, because a node's clock can run twice as fast."""
 
 
@@ -133,7 +133,7 @@ class FanOutSubscriber(WorkloadWorker):
         return [each.subscriptions.get(self._name) for each in found]
 
     def _is_excused(self) -> bool:
-        is_late = self.workload.loop.now - self._polled_at > GAP_MICROS_MAX
+        is_late = self.workload.loop.now - self._polled_at > GAP_US_MAX
         self._may_have_expired |= self._expires and is_late
         return self._may_have_expired
 

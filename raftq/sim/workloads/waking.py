@@ -28,7 +28,7 @@ _PAUSE_SECONDS: Final = 0.6
 _SAMPLE_PAUSE_SECONDS: Final = 8.0
 _DELAY_SECONDS: Final = (0.05, 2.0, 600.0)
 """With the shortest, the timer races the request."""
-_REMINDER_MICROS: Final = 86_400 * SECOND
+_REMINDER_US: Final = 86_400 * SECOND
 """Other workloads rely on their messages with longer delays staying."""
 _WOKEN_MAX: Final = 20
 
@@ -67,7 +67,7 @@ class WakeLoad(SideLoad):
                 (number, offset)
                 for number, model in models.items()
                 for _, offset in model.waiting()
-                if model.delay_of(offset) < _REMINDER_MICROS
+                if model.delay_of(offset) < _REMINDER_US
             ]
             if delayed:
                 count = self._choose.randint(1, min(len(delayed), _WOKEN_MAX))

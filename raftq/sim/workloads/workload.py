@@ -64,7 +64,7 @@ OWN_QUEUES = "*-*"
 CATCH_UP_FACTOR = 0.25
 """Pauses are multiplied by this while the run is behind schedule or draining."""
 
-REFUSAL_MICROS = 10 * MICROS
+REFUSAL_US = 10 * MICROS
 """The maximum age of a QueueFull response, because no attempt takes longer."""
 
 EXPECTED = (Timeout, ConnectionFailed, NoQuorum, Busy, StorageFull)
@@ -250,7 +250,7 @@ class Workload:
         model = self.cluster.monitor.model_of(self.queue_ids[queue], Partition(0))
         if model is None or len(model.partitions_of(self.queue_ids[queue])) > 1:
             return  # The error does not say which partition was full.
-        since = Micros(now - REFUSAL_MICROS)
+        since = Micros(now - REFUSAL_US)
         # Recently refused sends may have been in flight together with this one.
         over = sum(1 for refused in refusals if refused < since)
         with self._monitor.recording():

@@ -39,9 +39,9 @@ from raftq.spark.paths import source_path
 from raftq.spark.places import is_url, local_path
 from raftq.spark.session import is_local, session
 from raftq.spark.tasks import DEFAULT_MASTER, Progress, no_progress, task_errors
-from raftq.spark.time_span import Moment, TimeSpan, positive_micros
+from raftq.spark.time_span import Moment, TimeSpan, positive_us
 
-_SLO_MICROS_MAX: Final = 3_650 * 86_400 * SECOND
+_SLO_US_MAX: Final = 3_650 * 86_400 * SECOND
 _ARCHIVE_LAG_MAX: Final = 300 * SECOND
 """A working archiver keeps the ends of all groups closer together than this."""
 
@@ -99,8 +99,8 @@ def analyze(
     described = ", ".join(map(_describe, places))
     # Durations before now are resolved once, because Spark takes a while to start.
     span = TimeSpan.parse(since, until)
-    slo_micros = positive_micros(slo, "--slo")
-    if not 0 < slo_micros <= _SLO_MICROS_MAX:
+    slo_us = positive_us(slo, "--slo")
+    if not 0 < slo_us <= _SLO_US_MAX:
         raise InvalidArgument("--slo must be between a microsecond and ten years")
     directory = None if to is None else parquet_files.checked_directory(to)
     source_options = scans.reader_options(places, queues, options)
@@ -120,7 +120,7 @@ def analyze(
         if span.since is not None:
             bounds = {"since": span.since, "until": reading.until}
             periods = periods.map(partial(without_idle_pasts, reading.idle_logs, **bounds))
-        aggregates = _aggregates(replace(reading, periods=periods), span, slo_micros, progress)
+        aggregates = _aggregates(replace(reading, periods=periods), span, slo_us, progress)
         balances = balances_of(reading.periods, reading.discarded_at_send, reading.names)
         if queues is None:
             balances = [each for each in balances if each.queue_name not in SYSTEM_QUEUES]
@@ -131,11 +131,11 @@ def analyze(
     return replace(report, balance=balances, intervals_replayed=reading.intervals_replayed)
 
 
-def _aggregates(reading: SpanReading, span: TimeSpan, slo_micros: int, progress: Progress) -> Aggregates:
+def _aggregates(reading: SpanReading, span: TimeSpan, slo_us: int, progress: Progress) -> Aggregates:
     # An archive's Raft groups end at different times. What waits at the end of one group's log
     # may have been delivered before another's ends, and must not look like an outage.
     end = reading.until if reading.archive_end is None else min(reading.until, reading.archive_end)
-    scope = AnalysisScope(since=reading.since, until=reading.until, complete_until=end, slo=slo_micros)
+    scope = AnalysisScope(since=reading.since, until=reading.until, complete_until=end, slo=slo_us)
     pauses: dict[str, list[Stretch]] = {}
     # Marks are the events that concern no single message.
     pauses_by_id = summaries.pauses_of(reading.marks, reading.until, since=reading.since)

@@ -93,12 +93,12 @@ def windows_for(
     ]
 
 
-def sums_of(rows: pa.Table, window: TimelineWindow, *, slo_micros: int, until: float, with_parts: bool) -> TimelineSums:
+def sums_of(rows: pa.Table, window: TimelineWindow, *, slo_us: int, until: float, with_parts: bool) -> TimelineSums:
     """The sums of some waits of one subscription. What has not ended counts up to `until`, in seconds.
 
     Without `with_parts`, they are enough only for `CloseUp.timeline`.
     """
-    steps = SteppedRows(rows, window, until=until, slo_seconds=slo_micros / SECOND)
+    steps = SteppedRows(rows, window, until=until, slo_seconds=slo_us / SECOND)
     fields = steps.fields()
     return TimelineSums(
         window=window,

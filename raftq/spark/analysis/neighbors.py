@@ -56,7 +56,7 @@ def rollups_of(waits: pa.Table, watches: Sequence[EpisodeWatch]) -> Rollups:
             start, stop = (round(time * SECOND) for time in stretch)
             has_begun = (starts[is_near] >= start) & (starts[is_near] < stop)
             usage[f"{phase}_deliveries"] = has_begun
-            usage[f"{phase}_micros"] = columns.integers(rows["flight"]) * has_begun
+            usage[f"{phase}_us"] = columns.integers(rows["flight"]) * has_begun
             overlap = np.minimum(stops[is_near], stop) - np.maximum(starts[is_near], start)
             held[phase] = np.maximum(overlap, 0).astype(np.int64)
         usages.append(_USAGE.merged(columns.with_columns(rows.select(_USAGE.keys), **usage)))
@@ -68,7 +68,7 @@ def busiest(shares: Iterable[Rollups]) -> Rollups:
     """Merge the partial aggregates, and cut them to a size that fits the driver."""
     sums = rollups.added(shares)
     kept = {}
-    for kind, weight in ((_USAGE, "during_micros"), (_SHARES, "during")):
+    for kind, weight in ((_USAGE, "during_us"), (_SHARES, "during")):
         order = [(weight, "descending"), *((key, "ascending") for key in kind.keys)]
         kept[kind] = columns.first_of_each(sums[kind].sort_by(order), "watch", _ROWS_MAX)
     return kept
@@ -90,13 +90,13 @@ def neighbors_of(sums: Rollups, watches: Sequence[EpisodeWatch]) -> list[list[Ne
         neighbor = Neighbor(
             name=row["name"],
             subscription=row["subscription"],
-            before=Usage(row["before_deliveries"], row["before_micros"] / SECOND),
-            during=Usage(row["during_deliveries"], row["during_micros"] / SECOND),
+            before=Usage(row["before_deliveries"], row["before_us"] / SECOND),
+            during=Usage(row["during_deliveries"], row["during_us"] / SECOND),
             sessions=sessions[row["watch"], row["name"], row["subscription"]],
         )
         found[row["watch"]].append(neighbor)
     return found
 
 
-def _mean_level(held_micros: int, stretch: Stretch) -> float:
-    return held_micros / SECOND / stretch.seconds if stretch.seconds > 0 else 0.0
+def _mean_level(held_us: int, stretch: Stretch) -> float:
+    return held_us / SECOND / stretch.seconds if stretch.seconds > 0 else 0.0

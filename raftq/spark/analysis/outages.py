@@ -22,11 +22,11 @@ from raftq.spark.analysis.aggregates import CloseUp, Details, Silence, Stretch, 
 
 SILENCED_MIN: Final = 10
 """If this many messages would normally arrive in some time, chance leaves it silent once in 20,000."""
-_BLOCKED_MICROS_MIN: Final = SECOND
+_BLOCKED_US_MIN: Final = SECOND
 """A healthy cluster can take a good part of this to store a send."""
 _PROOF_SECONDS_MAX: Final = 5
 """An ordinary election blocks sends for less. With a shorter SLO, that is enough."""
-_RETRY_MICROS_MAX: Final = 5 * SECOND
+_RETRY_US_MAX: Final = 5 * SECOND
 """A client gets its send stored within this time once the cluster works again."""
 _UNSTEADY_SECONDS: Final = 2
 """One outage changes a sender's lag twice: at the blocked send, and at the next."""
@@ -44,18 +44,18 @@ def blocked_sends(
     `headers` are those of batches in the order of the log. All times are in microseconds.
     """
     times = np.unique(event_times)
-    silences = np.flatnonzero(np.diff(times) > _BLOCKED_MICROS_MIN)
+    silences = np.flatnonzero(np.diff(times) > _BLOCKED_US_MIN)
     lags = stored_at - headers["max_time"].astype(np.int64)
-    if not len(silences) or np.ptp(lags) <= _BLOCKED_MICROS_MIN:
+    if not len(silences) or np.ptp(lags) <= _BLOCKED_US_MIN:
         return
     starts, stops = times[silences], times[silences + 1]
     began_at = stored_at - _delays(lags, stored_at, headers["producer"])
     # A send that the cluster passed over while it did other work was not waiting for the cluster.
-    silence = np.searchsorted(starts, began_at + _BLOCKED_MICROS_MIN, side="right") - 1
+    silence = np.searchsorted(starts, began_at + _BLOCKED_US_MIN, side="right") - 1
     starts, stops = starts[silence], stops[silence]
     waits = stops - np.maximum(began_at, starts)
-    is_blocked = (silence >= 0) & (waits > _BLOCKED_MICROS_MIN)
-    is_blocked &= (stops <= stored_at) & (stored_at <= stops + _RETRY_MICROS_MAX)
+    is_blocked = (silence >= 0) & (waits > _BLOCKED_US_MIN)
+    is_blocked &= (stops <= stored_at) & (stored_at <= stops + _RETRY_US_MAX)
     longest: dict[tuple[int, ...], int] = {}
     for batch in np.flatnonzero(is_blocked):
         place = int(headers["queue"][batch]), int(starts[batch]), int(stops[batch])
@@ -86,7 +86,7 @@ def _is_punctual(lags: np.ndarray, stored_at: np.ndarray) -> bool:
     """
     seconds = np.flatnonzero(columns.run_starts(stored_at // SECOND))
     changes = np.abs(np.diff(lags, prepend=lags[0]))
-    is_steady = np.maximum.reduceat(changes, seconds) <= _BLOCKED_MICROS_MIN
+    is_steady = np.maximum.reduceat(changes, seconds) <= _BLOCKED_US_MIN
     return int(np.count_nonzero(~is_steady)) <= max(len(seconds) // 2, _UNSTEADY_SECONDS)
 
 

@@ -263,7 +263,7 @@ def _sums(
     is_over = columns.micros(waits["left"]) < window.start
     rows = waits.filter((np.fmin.reduce(starts) < window.stop) & ~is_over)
     until = scope.complete_until / SECOND
-    return detailed_timelines.sums_of(rows, window, slo_micros=scope.slo, until=until, with_parts=with_parts)
+    return detailed_timelines.sums_of(rows, window, slo_us=scope.slo, until=until, with_parts=with_parts)
 
 
 def _added(

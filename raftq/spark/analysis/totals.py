@@ -78,7 +78,7 @@ def rollups_of(waits: pa.Table, scope: AnalysisScope) -> Rollups:
     late = waits.filter(waits["is_late"])
     failed = waits.filter(waits["is_failed"])
     removed = waits.filter(waits["is_removed"])
-    minute_micros = aggregates.minute_seconds(scope.slo / SECOND) * SECOND
+    minute_us = aggregates.minute_seconds(scope.slo / SECOND) * SECOND
     # Waits that begin in one step and are longer than it overlap for certain, so they can share a row.
     # Steps grow with the waits, or a standing backlog and a short SLO would take a row for each message.
     doublings = np.log2(integers(missed["wait"]) // scope.slo).astype(np.int64)
@@ -101,7 +101,7 @@ def rollups_of(waits: pa.Table, scope: AnalysisScope) -> Rollups:
         ),
         _LATE: with_columns(
             late.select(_TASK),
-            minute=integers(late["began"]) // minute_micros,
+            minute=integers(late["began"]) // minute_us,
             start=late["began"],
             stop=late["finished"],
             late=late["is_late"],
@@ -155,21 +155,21 @@ def _counts(waits: pa.Table) -> dict[str, object]:
     outcomes = {f"outcome_{name}": is_among(waits["outcome"], [name]) for name in _OUTCOMES}
     is_retry = np.asarray(waits["is_retry"], bool)
     is_failed = np.asarray(waits["is_failed"], bool)
-    failed_micros = integers(waits["flight"]) * is_failed
+    failed_us = integers(waits["flight"]) * is_failed
     return {
         **outcomes,
         **{name: waits[f"is_{name}"] for name in ("given_back", "waiting", "removed", "dead")},
         **{f"ending_{name}": waits[f"is_{name}"] for name in Endings._fields},
         "attempts": waits["is_attempt"],
-        "flight_micros": integers(waits["flight"]),
+        "flight_us": integers(waits["flight"]),
         "error": pc.if_else(waits["is_raised"], waits["error"], None),
         "failed": is_failed,
-        "failed_micros": failed_micros,
+        "failed_us": failed_us,
         "oldest_waiting": pc.if_else(waits["is_waiting"], waits["wait"], 0),
         "retries": is_retry & _was_started(waits),
         "retries_succeeded": is_retry & outcomes["outcome_acked"],
         "retries_failed": is_retry & is_failed,
-        "retries_failed_micros": failed_micros * is_retry,
+        "retries_failed_us": failed_us * is_retry,
     }
 
 
@@ -325,7 +325,7 @@ def _totals(name: str, row: Mapping[str, Any], measured: Mapping[str, Percentile
         outcomes={outcome: row[f"outcome_{outcome}"] for outcome in _OUTCOMES},
         given_back=row["given_back"],
         failed=row["failed"],
-        failed_seconds=row["failed_micros"] / SECOND,
+        failed_seconds=row["failed_us"] / SECOND,
         dead=row["dead"],
         wait=measured["wait"],
         in_flight=measured["flight"],
@@ -337,7 +337,7 @@ def _totals(name: str, row: Mapping[str, Any], measured: Mapping[str, Percentile
         oldest_waiting_seconds=row["oldest_waiting"] / SECOND if row["waiting"] else None,
         removed=row["removed"],
         endings=Endings(*(row[f"ending_{name}"] for name in Endings._fields)),
-        in_flight_seconds=row["flight_micros"] / SECOND,
+        in_flight_seconds=row["flight_us"] / SECOND,
         extents={
             name: Stretch(row[f"first_{name}"] / SECOND, row[f"last_{name}"] / SECOND)
             for name in EXTENTS
@@ -348,6 +348,6 @@ def _totals(name: str, row: Mapping[str, Any], measured: Mapping[str, Percentile
             attempts=row["retries"],
             succeeded=row["retries_succeeded"],
             failed=row["retries_failed"],
-            failed_seconds=row["retries_failed_micros"] / SECOND,
+            failed_seconds=row["retries_failed_us"] / SECOND,
         ),
     )

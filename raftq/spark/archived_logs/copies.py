@@ -32,7 +32,7 @@ from raftq.spark.logs.skipped import AbsentInLogs, of_jumps
 from raftq.spark.logs.source import BatchCopies
 from raftq.spark.time_span import TimeSpan
 
-_CLOCK_SKEW_MICROS: Final = 60 * SECOND
+_CLOCK_SKEW_US: Final = 60 * SECOND
 """Allowed between the metadata group, which dates a move, and the groups that take part in it."""
 
 _PartitionId = tuple[int, int]
@@ -60,7 +60,7 @@ def find_archived_copies(
 ) -> BatchCopies:
     """Choose among the copies in these groups. Damage is left for the read that follows to report."""
     # A copy is made after its publish, so nothing before the span can hold a message of the span.
-    earliest = 0 if span.since is None else span.since - _CLOCK_SKEW_MICROS
+    earliest = 0 if span.since is None else span.since - _CLOCK_SKEW_US
     move_times: dict[_PartitionId, list[int]] = {}
     involved: set[int] = set()
     for queue, moves in logs.catalog.moves.items():
@@ -129,9 +129,7 @@ class _CopyCollector:
         if last is None or last.stop != stored.start:
             return False
         # If the partition has left and returned, its import can begin at the same offset.
-        meanwhile = TimeSpan(
-            since=last.since - _CLOCK_SKEW_MICROS, until=part.interval.end.log_time + _CLOCK_SKEW_MICROS
-        )
+        meanwhile = TimeSpan(since=last.since - _CLOCK_SKEW_US, until=part.interval.end.log_time + _CLOCK_SKEW_US)
         return not any(map(meanwhile.includes, self._move_times[stored.queue, stored.partition]))
 
     def _read(self, part: IntervalPart) -> None:

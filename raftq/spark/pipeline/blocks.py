@@ -108,7 +108,7 @@ def _block(batches: BatchArrays, base_offsets: np.ndarray, log_times: np.ndarray
     return pa.RecordBatch.from_arrays(arrays, schema=BLOCK)
 
 
-def due_micros(rows: pa.RecordBatch) -> np.ndarray:
+def due_us(rows: pa.RecordBatch) -> np.ndarray:
     """The column `deliver_at`, with 0 for null."""
     return np.asarray(rows["deliver_at"].cast(pa.int64()).fill_null(0))
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX
 from raftq.client.partitions import Columns
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import InvalidArgument
@@ -34,7 +34,7 @@ def fitted(rows: pa.RecordBatch, queue: QueueInfo, *, now_us: int, advice: str) 
         return rows
     # A batch takes a smaller time for a delay.
     has_time = rows["deliver_at"].is_valid().to_numpy(zero_copy_only=False)
-    due = np.where(has_time, np.maximum(blocks.due_micros(rows), DELAY_MICROS_MAX + 1), 0)
+    due = np.where(has_time, np.maximum(blocks.due_us(rows), DELAY_US_MAX + 1), 0)
     if takes_due_times(queue.config):
         return blocks.with_due(rows, due)
     if due.max() > now_us:
@@ -47,5 +47,5 @@ def columns_of(rows: pa.RecordBatch) -> Columns:
     priorities = rows["priority"].to_numpy()
     return blocks.to_columns(rows)._replace(
         priorities=priorities.tolist() if priorities.any() else None,
-        due=blocks.due_micros(rows).tolist() if rows["deliver_at"].null_count < len(rows) else None,
+        due=blocks.due_us(rows).tolist() if rows["deliver_at"].null_count < len(rows) else None,
     )

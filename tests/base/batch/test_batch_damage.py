@@ -10,11 +10,11 @@ from raftq.base.batch import Batch, encode, read_header, verify, verify_checksum
 from raftq.base.batch import format as batch_format
 from raftq.base.batch.format import HEADER_BYTES, HEADER_STRUCT, Header
 from raftq.base.limits import (
-    DELAY_MICROS_MAX,
+    DELAY_US_MAX,
     MAX_BATCH_MESSAGES,
     MAX_HEADERS_BYTES,
     MAX_KEY_BYTES,
-    TIMESTAMP_MICROS_MAX,
+    TIMESTAMP_US_MAX,
 )
 from raftq.errors import Corrupted, ProtocolError, RaftqError, UnsupportedVersion
 
@@ -75,7 +75,7 @@ def test_every_cut_is_detected(batch, check):
         {"flags": 0xFFFF},
         {"flags": 0},
         {"delay": -1},
-        {"delay": DELAY_MICROS_MAX + 1},
+        {"delay": DELAY_US_MAX + 1},
         {"ttl": -1},
         {"ttl": 2**63 - 1},
         {"base_time": -1},
@@ -181,7 +181,7 @@ def test_a_reader_of_unverified_bytes_verifies_them():
 def test_a_short_judgement_is_that_of_all_rules(batch):
     """Of most batches only a few rules are looked at: whatever is odd must not pass by that."""
     fields = Header._fields[1:-1]
-    odd = (-1, 0, 1, 2, 8, 22, 23, 24, 2**16, 2**31, TIMESTAMP_MICROS_MAX, TIMESTAMP_MICROS_MAX + 1)
+    odd = (-1, 0, 1, 2, 8, 22, 23, 24, 2**16, 2**31, TIMESTAMP_US_MAX, TIMESTAMP_US_MAX + 1)
     refused = 0
     for (one, two), first, second in product(combinations(fields, 2), odd, odd):
         try:

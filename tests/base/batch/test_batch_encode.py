@@ -8,17 +8,17 @@ from raftq.base import batch as format_names
 from raftq.base.batch import NO_DEDUP, Batch, encode, encode_one, key_hash, read_header, verify
 from raftq.base.batch.format import columns_bytes
 from raftq.base.limits import (
-    DELAY_MICROS_MAX,
+    DELAY_US_MAX,
     MAX_BATCH_BYTES,
     MAX_BATCH_MESSAGES,
     MAX_KEY_BYTES,
     MAX_MESSAGE_BYTES,
-    TIMESTAMP_MICROS_MAX,
+    TIMESTAMP_US_MAX,
 )
 from raftq.errors import InvalidArgument, MessageTooLarge
 
 TARGET = {"queue": 7, "partition": 3}
-MICROS = st.integers(0, TIMESTAMP_MICROS_MAX)
+MICROS = st.integers(0, TIMESTAMP_US_MAX)
 HEADER_VALUES = st.one_of(
     st.text(max_size=8), st.binary(max_size=8), st.integers(-(2**64), 2**64 - 1), st.booleans(), st.none()
 )
@@ -47,8 +47,8 @@ def batches(draw):
         "producer": draw(st.integers(0, 2**64 - 1)),
         "epoch": draw(st.integers(0, 2**32 - 1)),
         "sequence": draw(st.integers(0, 2**64 - 1)),
-        "delay_us": draw(st.integers(0, DELAY_MICROS_MAX)),
-        "ttl_us": draw(st.integers(0, DELAY_MICROS_MAX)),
+        "delay_us": draw(st.integers(0, DELAY_US_MAX)),
+        "ttl_us": draw(st.integers(0, DELAY_US_MAX)),
         **({} if "times" in columns else {"times": draw(st.one_of(st.none(), MICROS))}),
         **({} if "priorities" in columns else {"priority": draw(st.integers(0, 255))}),
         **columns,
@@ -197,17 +197,17 @@ def test_the_largest_batch_fits():
         ({"times": [1, 2**63]}, "times is out of range"),
         ({"times": [1, -1]}, "times are"),
         ({"times": -1}, "times are"),
-        ({"times": TIMESTAMP_MICROS_MAX + 1}, "times are"),
+        ({"times": TIMESTAMP_US_MAX + 1}, "times are"),
         ({"due": [1, -1]}, "due is"),
-        ({"due": [1, TIMESTAMP_MICROS_MAX + 1]}, "due is"),
+        ({"due": [1, TIMESTAMP_US_MAX + 1]}, "due is"),
         ({"expire": [1]}, "expire has 1 items"),
         ({"priorities": [0, 256]}, "priorities is out of range"),
         ({"priority": 256}, "does not fit"),
         ({"dedup_hashes": [b"short", None]}, "16 bytes"),
         ({"delay_us": -1}, "delay and ttl are"),
-        ({"delay_us": DELAY_MICROS_MAX + 1}, "delay and ttl are"),
+        ({"delay_us": DELAY_US_MAX + 1}, "delay and ttl are"),
         ({"ttl_us": -1}, "ttl"),
-        ({"ttl_us": DELAY_MICROS_MAX + 1}, "ttl"),
+        ({"ttl_us": DELAY_US_MAX + 1}, "ttl"),
         ({"queue": 2**32}, "does not fit"),
         ({"sequence": 2**64}, "does not fit"),
         ({"producer": -1}, "does not fit"),

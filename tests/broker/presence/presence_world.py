@@ -3,7 +3,7 @@
 from random import Random
 
 from raftq.broker.presence import facts
-from raftq.broker.presence.replica import TICK_MICROS, StatusReplica
+from raftq.broker.presence.replica import TICK_US, StatusReplica
 
 SECOND = 1_000_000
 STEP = 1_000
@@ -64,7 +64,7 @@ class PresenceCluster:
             for _, sender, to, body in due:
                 if self.linked(sender, to):
                     self.boards[to].receive(sender, memoryview(body))
-            if self.now % TICK_MICROS == 0:
+            if self.now % TICK_US == 0:
                 for name in self.names:
                     if name not in self.down:
                         others = [each for each in self.names if self.linked(name, each)]

@@ -14,8 +14,8 @@ from presence_world import NAMES, SECOND, PresenceCluster, load
 from raftq.base.wire import cbor, presence_messages
 from raftq.broker.presence import facts
 from raftq.broker.presence.library import LOG_ENTRIES
-from raftq.broker.presence.replica import STALL_TICKS_MAX, TICK_MICROS
-from raftq.broker.presence.table import KEPT_MICROS
+from raftq.broker.presence.replica import STALL_TICKS_MAX, TICK_US
+from raftq.broker.presence.table import KEPT_US
 
 BEGIN_SECONDS = 6
 MEND_SECONDS = 45
@@ -39,7 +39,7 @@ def agree(world, *, on=NAMES, connections=(0, 1, 2)):
 
 def test_three_boards_converge(world):
     assert agree(world)
-    assert all(world.boards[name].row("n1").age_micros < 6 * SECOND for name in NAMES)
+    assert all(world.boards[name].row("n1").age_us < 6 * SECOND for name in NAMES)
     world.boards["n3"].set_facts(load(7))
     world.run(2)
     assert agree(world, connections=(0, 1, 7))
@@ -81,13 +81,13 @@ def test_what_a_stopped_node_said_grows_old_and_is_forgotten(world, stopped):
     world.run(20)
     left = [name for name in NAMES if name != stopped]
     assert world.leader() in left
-    ages = [world.boards[name].row(stopped).age_micros for name in left]
+    ages = [world.boards[name].row(stopped).age_us for name in left]
     assert all(15 * SECOND < age < 27 * SECOND for age in ages)
     assert world.shown(left[0], stopped) != {}
     world.boards[left[0]].set_facts(load(50))
-    world.run(KEPT_MICROS // SECOND)
+    world.run(KEPT_US // SECOND)
     assert world.shown(left[0], stopped) == {}
-    assert world.boards[left[0]].row(stopped).age_micros > KEPT_MICROS
+    assert world.boards[left[0]].row(stopped).age_us > KEPT_US
     assert world.shown(left[1], left[0]) == load(50)
 
 
@@ -96,7 +96,7 @@ def test_an_isolated_replica_sees_the_rows_of_other_nodes_age(world):
     world.run(20)
     row = world.boards["n3"].row("n1")
     assert row.facts == load(0)
-    assert row.age_micros > 15 * SECOND
+    assert row.age_us > 15 * SECOND
     assert world.restarts == []
 
 
@@ -144,7 +144,7 @@ def test_an_exception_in_the_library_begins_an_empty_board(world):
 def test_a_stalled_board_starts_again(world):
     """All frames of the library are lost, though the links are up: nobody can know why."""
     world.meddle = lambda sender, to, body: None
-    world.run((STALL_TICKS_MAX + 40) * TICK_MICROS / SECOND)
+    world.run((STALL_TICKS_MAX + 40) * TICK_US / SECOND)
     assert {name for name, _ in world.restarts} == set(NAMES)
     assert {reason for _, reason in world.restarts} == {"no command was applied although a majority is connected"}
     world.meddle = lambda sender, to, body: body

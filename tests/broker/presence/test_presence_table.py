@@ -5,7 +5,7 @@ from presence_world import SECOND, load
 
 from raftq.base.wire import cbor
 from raftq.broker.presence import facts
-from raftq.broker.presence.table import FACTS_MAX, KEPT_MICROS, StatusTable
+from raftq.broker.presence.table import FACTS_MAX, KEPT_US, StatusTable
 
 
 class Time:
@@ -84,7 +84,7 @@ def test_malformed_facts_are_left_out(table, key, value):
 def test_a_malformed_command_changes_nothing(table, command):
     table.apply(command)
     assert table.applied == 0
-    assert table.row("n1").age_micros is None
+    assert table.row("n1").age_us is None
 
 
 def test_names_that_say_something_else_are_no_rates():
@@ -108,7 +108,7 @@ def test_ages_are_the_same_where_clocks_are_not(table, time):
     other.apply(command)
     for passing in (time, elsewhere):
         passing.now += 9 * SECOND
-    assert table.row("n1").age_micros == other.row("n1").age_micros == 9 * SECOND
+    assert table.row("n1").age_us == other.row("n1").age_us == 9 * SECOND
 
 
 def test_a_clock_that_was_set_far_ahead_is_kept_by_all(table, time):
@@ -117,8 +117,8 @@ def test_a_clock_that_was_set_far_ahead_is_kept_by_all(table, time):
     time.now += 3 * SECOND
     table.apply(table.command("n2", load(2)))
     time.now += 1 * SECOND
-    assert table.row("n1").age_micros == 4 * SECOND
-    assert table.row("n2").age_micros == 1 * SECOND
+    assert table.row("n1").age_us == 4 * SECOND
+    assert table.row("n2").age_us == 1 * SECOND
 
 
 def test_a_snapshot_makes_a_table_like_it(table, time):
@@ -129,7 +129,7 @@ def test_a_snapshot_makes_a_table_like_it(table, time):
     other = StatusTable(("n1", "n2"), time)
     for command in table.snapshot():
         other.apply(command)
-    time.now += KEPT_MICROS - 10 * SECOND
+    time.now += KEPT_US - 10 * SECOND
     assert other.row("n1") == table.row("n1")
     assert other.row("n2") == table.row("n2")
     assert table.row("n1").facts == load(4)

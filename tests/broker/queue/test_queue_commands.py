@@ -11,7 +11,7 @@ from queue_world import NOON, CheckedQueue, Client
 import raftq.broker.queue
 from raftq.base import levels
 from raftq.base.batch import PUBLISH, STAMP_BYTES, Stamp, encode_stamp
-from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, VISIBILITY_MICROS_MAX
+from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, VISIBILITY_US_MAX
 from raftq.base.queue_options import SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import CommandSender, layout, leases, reader, removal
@@ -409,7 +409,7 @@ def test_a_delay_is_in_its_range(delay):
         decode(commands.encode_nack(BY, ITEMS, delay_us=delay))
 
 
-@pytest.mark.parametrize("visibility", [0, -1, VISIBILITY_MICROS_MAX + 1, 2**62])
+@pytest.mark.parametrize("visibility", [0, -1, VISIBILITY_US_MAX + 1, 2**62])
 def test_a_visibility_is_in_its_range(visibility):
     with pytest.raises(InvalidArgument):
         decode(commands.encode_extend(BY, ITEMS, visibility_us=visibility))
@@ -422,7 +422,7 @@ def test_excessive_receive_arguments_are_clamped():
     assert (first.max_messages, first.max_bytes, first.visibility_us) == (
         MAX_RECEIVE_MESSAGES,
         MAX_RECEIVE_BYTES,
-        VISIBILITY_MICROS_MAX,
+        VISIBILITY_US_MAX,
     )
     assert (second.max_messages, second.max_bytes) == (1, 1)
 

@@ -6,7 +6,7 @@ import pytest
 from queue_world import NOON, QUEUE, CheckedQueue, Client, all_bytes, copy_of, replay
 
 from raftq.base.batch import encode
-from raftq.base.limits import UNNAMED_PRODUCER_EXPIRES_MICROS
+from raftq.base.limits import UNNAMED_PRODUCER_EXPIRES_US
 from raftq.broker.queue.commands import core as commands
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.replies import Published
@@ -70,11 +70,11 @@ def test_the_retry_of_an_evicted_producer_is_refused_whatever_its_clock(time):
     world = activated(CheckedQueue())
     for producer in range(1, 5):
         send(world, producer, times=time)
-    world.now += UNNAMED_PRODUCER_EXPIRES_MICROS
+    world.now += UNNAMED_PRODUCER_EXPIRES_US
     refusal = send(world, 1, times=time)
     assert not isinstance(refusal, Published), "the retry was stored again"
     assert (type(refusal), refusal.outcome) == (SessionExpired, "unknown")
-    world.now += UNNAMED_PRODUCER_EXPIRES_MICROS
+    world.now += UNNAMED_PRODUCER_EXPIRES_US
     assert isinstance(send(world, 9, times=time), Published)
 
 

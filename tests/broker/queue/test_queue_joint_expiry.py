@@ -21,7 +21,7 @@ from raftq.sim.checks.queue_model import QueueModel
 from raftq.sim.checks.replication import ViolationError
 
 NAMES = ["default", *(f"s{number}" for number in range(15))]
-SLACK_MICROS = 80_000
+SLACK_US = 80_000
 
 
 def topic(*, is_joint=True, **options):
@@ -92,7 +92,7 @@ def test_a_message_that_awaits_its_tick_is_not_delivered_and_hurries_that(option
     world = topic(**options)
     client = Client(world)
     world.publish(80, expire=[NOON + SECOND] * 40 + [0] * 40)
-    assert world.machine.next_deadline() == NOON + SECOND + SLACK_MICROS
+    assert world.machine.next_deadline() == NOON + SECOND + SLACK_US
     assert world.machine.first_timer() == NOON + SECOND
     world.now += SECOND
     assert given(client) == list(range(40, 80))

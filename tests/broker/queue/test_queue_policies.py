@@ -77,8 +77,8 @@ def test_its_own_limit_is_a_named_one():
 
 def test_options_that_depend_on_others():
     assert resolved({"delivery_rate": 500, "delivery_burst": 5_000}, delivery_rate=1).delivery_burst == 0
-    assert resolved({"backoff": 1, "max_backoff": 9}, backoff=2).longest_pause_micros == 9 * SECOND
-    assert resolved({"implicit_limit": True}, backoff=2).longest_pause_micros == 60 * SECOND
+    assert resolved({"backoff": 1, "max_backoff": 9}, backoff=2).longest_pause_us == 9 * SECOND
+    assert resolved({"implicit_limit": True}, backoff=2).longest_pause_us == 60 * SECOND
     assert resolved({"max_in_flight": 5}, max_in_flight=None).max_in_flight == 0
 
 

@@ -4,7 +4,7 @@ import pytest
 from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of
 
 from raftq.base.batch import encode, read_stamp
-from raftq.base.limits import PRODUCER_EXPIRES_MICROS, UNNAMED_PRODUCER_EXPIRES_MICROS
+from raftq.base.limits import PRODUCER_EXPIRES_US, UNNAMED_PRODUCER_EXPIRES_US
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.config import QueueConfig
@@ -246,7 +246,7 @@ def test_an_idle_producer_is_forgotten_and_its_old_batches_are_refused_not_taken
     world = CheckedQueue()
     world.apply(opening(5))
     world.publish(2, producer=5, epoch=1)
-    world.now += PRODUCER_EXPIRES_MICROS - 1
+    world.now += PRODUCER_EXPIRES_US - 1
     world.tick()
     assert world.partition().producers == 1
     world.now += 1
@@ -268,7 +268,7 @@ def test_there_are_not_more_producers_than_the_bound(monkeypatch):
     assert isinstance(world.publish(1, producer=0), Published)
     assert isinstance(world.apply(opening(6)), ProducerOpened)
     assert isinstance(world.apply(opening(9)), Busy)
-    world.tick(PRODUCER_EXPIRES_MICROS / SECOND)  # The one with a name, and all others.
+    world.tick(PRODUCER_EXPIRES_US / SECOND)  # The one with a name, and all others.
     assert isinstance(world.publish(1, producer=7), Published)
     assert isinstance(world.publish(1, producer=9), Published)
     assert isinstance(world.apply(opening(5)), Busy)
@@ -279,7 +279,7 @@ def test_there_are_not_more_producers_than_the_bound(monkeypatch):
 def test_a_producer_in_use_is_not_forgotten():
     world = CheckedQueue()
     for sequence in range(4):
-        world.now += UNNAMED_PRODUCER_EXPIRES_MICROS // 2
+        world.now += UNNAMED_PRODUCER_EXPIRES_US // 2
         world.publish(1, producer=5, sequence=sequence)
         world.tick()
     assert world.partition().producers == 1
@@ -291,8 +291,8 @@ def test_a_producer_without_a_name_is_forgotten_sooner():
     world.apply(opening(5))
     world.publish(1, producer=5, epoch=1)
     world.publish(1, producer=6)
-    assert UNNAMED_PRODUCER_EXPIRES_MICROS > 86_400 * SECOND, "the longest timeout of a client"
-    world.now += UNNAMED_PRODUCER_EXPIRES_MICROS
+    assert UNNAMED_PRODUCER_EXPIRES_US > 86_400 * SECOND, "the longest timeout of a client"
+    world.now += UNNAMED_PRODUCER_EXPIRES_US
     world.tick()
     assert world.partition().producers == 1
     assert isinstance(world.publish(1, producer=6, sequence=1), SessionExpired)
@@ -302,7 +302,7 @@ def test_a_producer_without_a_name_is_forgotten_sooner():
 def test_a_tick_in_flight_that_forgets_the_producer_does_not_spoil_an_admitted_stamp():
     world = CheckedQueue()
     world.publish(2, producer=5)
-    world.now += PRODUCER_EXPIRES_MICROS
+    world.now += PRODUCER_EXPIRES_US
     body = batch(2, producer=5, sequence=2)
     admitted = world.admit(body, index=world.index + 2)
     world.tick()

@@ -11,7 +11,7 @@ from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, copy_of
 
 import raftq.broker.queue
 from raftq.base import levels
-from raftq.base.limits import FEATURE_LEVEL, UNNAMED_PRODUCER_EXPIRES_MICROS
+from raftq.base.limits import FEATURE_LEVEL, UNNAMED_PRODUCER_EXPIRES_US
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.moving.rebase import rebase
 from raftq.broker.queue.snapshots import encoding
@@ -196,9 +196,9 @@ def test_producers_wait_for_the_new_index_and_lose_foreign_owners(keeps_owners):
     assert producer.owner == 9 * keeps_owners
 
 
-@pytest.mark.parametrize("shift", [SECOND, -SECOND, 3 * UNNAMED_PRODUCER_EXPIRES_MICROS + 1])
+@pytest.mark.parametrize("shift", [SECOND, -SECOND, 3 * UNNAMED_PRODUCER_EXPIRES_US + 1])
 def test_evicted_producers_are_not_forgotten_early(shift):
-    world, period = CheckedQueue(), UNNAMED_PRODUCER_EXPIRES_MICROS
+    world, period = CheckedQueue(), UNNAMED_PRODUCER_EXPIRES_US
     world.apply(encode_activate_level())
     for now in (NOON - NOON % period, NOON - NOON % period - 1):
         world.machine._state.partitions[QUEUE, 0].evicted = evicted = EvictedProducers()

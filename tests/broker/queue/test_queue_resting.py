@@ -68,7 +68,7 @@ def test_using_a_partition_leaves_an_idle_one_as_it_was(options, is_loaded):
 def test_one_idle_partition_stands_for_all_with_its_audit_retention():
     world = CheckedQueue(partitions=3, audit_retention=5)
     world.configure(QUEUE + 1, audit_retention=7)
-    kept = [(each.queue, each.audit_micros) for each in world.machine.kept()]
+    kept = [(each.queue, each.audit_us) for each in world.machine.kept()]
     assert kept == [(QUEUE, 5_000_000), (QUEUE + 1, 7_000_000)]
     assert world.machine.active_queues() == []
 

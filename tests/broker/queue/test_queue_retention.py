@@ -39,21 +39,15 @@ def test_a_queue_machine_says_what_it_keeps():
     client = Client(world)
     client.ack(client.take(3), (0, 1))
     assert sorted(world.machine.kept()) == [
-        PartitionRetention(QUEUE, partition=0, needed_from=0, audit_micros=0, expire_micros=None, expire_bytes=None),
-        PartitionRetention(
-            QUEUE, partition=1, needed_from=1, audit_micros=0, expire_micros=None, expire_bytes=None, end=3
-        ),
+        PartitionRetention(QUEUE, partition=0, needed_from=0, audit_us=0, expire_us=None, expire_bytes=None),
+        PartitionRetention(QUEUE, partition=1, needed_from=1, audit_us=0, expire_us=None, expire_bytes=None, end=3),
     ]
     world.update(retain_seconds=1.5, retain_bytes=7, audit_retention=None)
     assert tuple(world.machine.expiring()) == (
-        PartitionRetention(
-            QUEUE, partition=1, needed_from=1, audit_micros=0, expire_micros=1_500_000, expire_bytes=3, end=3
-        ),
+        PartitionRetention(QUEUE, partition=1, needed_from=1, audit_us=0, expire_us=1_500_000, expire_bytes=3, end=3),
     )
     assert tuple(settled_world(retain="log").machine.kept()) == (
-        PartitionRetention(
-            QUEUE, partition=0, needed_from=0, audit_micros=DAY, expire_micros=None, expire_bytes=None, end=10
-        ),
+        PartitionRetention(QUEUE, partition=0, needed_from=0, audit_us=DAY, expire_us=None, expire_bytes=None, end=10),
     )
 
 

@@ -3,7 +3,7 @@
 import pytest
 from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, offsets
 
-from raftq.base.limits import SESSION_EXPIRES_MICROS, SESSION_REPLIES
+from raftq.base.limits import SESSION_EXPIRES_US, SESSION_REPLIES
 from raftq.broker.queue import commands
 from raftq.broker.queue.replies import Attached, Range, Released, SessionOpened, Settled
 from raftq.errors import Busy, InvalidArgument, SessionExpired
@@ -197,7 +197,7 @@ def test_a_command_of_an_expired_session_is_refused_never_executed():
     world.publish(4)
     delivery = client.take(number=9)
     client.nack(delivery, number=10)
-    world.tick(SESSION_EXPIRES_MICROS / SECOND)
+    world.tick(SESSION_EXPIRES_US / SECOND)
     assert not world.machine.session_exists(client.session)
     refused = client.receive(number=9)
     assert isinstance(refused, SessionExpired)
@@ -292,7 +292,7 @@ def test_a_session_released_without_goodbye_goes_on_when_its_client_is_back():
 
 def test_an_idle_session_expires_and_one_in_use_does_not():
     world, idle, used = opened(CheckedQueue(), 2)
-    hour = SESSION_EXPIRES_MICROS / SECOND
+    hour = SESSION_EXPIRES_US / SECOND
     world.tick(hour - 1)
     used.receive()
     world.tick(1)
@@ -307,11 +307,11 @@ def test_a_session_that_holds_something_does_not_expire_its_deliveries_do():
     world, client = opened(CheckedQueue(visibility_timeout=2 * 3_600))
     world.publish(1)
     client.take()
-    world.tick(SESSION_EXPIRES_MICROS / SECOND)
+    world.tick(SESSION_EXPIRES_US / SECOND)
     assert world.machine.session_exists(client.session)
-    world.tick(SESSION_EXPIRES_MICROS / SECOND)
+    world.tick(SESSION_EXPIRES_US / SECOND)
     assert world.stats().in_flight == 0
-    world.tick(SESSION_EXPIRES_MICROS / SECOND)
+    world.tick(SESSION_EXPIRES_US / SECOND)
     assert not world.machine.session_exists(client.session)
 
 

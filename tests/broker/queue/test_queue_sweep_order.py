@@ -7,7 +7,7 @@ from queue_large import HOUR, by_message, failed_world, finish, run_ticks, sweep
 from queue_world import SECOND, CheckedQueue, Client, copy_of
 
 from raftq.broker.queue.administration import operations, tick
-from raftq.broker.queue.administration.sweeps import TURN_MICROS
+from raftq.broker.queue.administration.sweeps import TURN_US
 from raftq.broker.queue.commands.activate import encode_activate_level
 from raftq.broker.queue.commands.sweep import COUNT_DEAD, POLL, PURGE, PURGE_DEAD, REDRIVE
 from raftq.broker.queue.consuming import deliver, session_commands
@@ -66,7 +66,7 @@ def test_a_redrive_that_needs_its_caller_does_not_block_others_for_ever():
     sweep(world, PURGE_DEAD, request=2)
     run_ticks(world)
     assert world.stats().dead == 12
-    world.tick(TURN_MICROS / SECOND)
+    world.tick(TURN_US / SECOND)
     run_ticks(world)
     assert world.stats().dead == 0
 

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from queue_world import QUEUE, CheckedQueue, Client, all_bytes, copy_of
 
-from raftq.base.limits import PRODUCER_EXPIRES_MICROS, SECOND
+from raftq.base.limits import PRODUCER_EXPIRES_US, SECOND
 from raftq.base.security.permissions import NODE_USER
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands.activate import encode_activate_level
@@ -112,7 +112,7 @@ def test_a_restored_replica_decides_alike(world, seed):
                 commands.encode_tick(),
             )
         )
-        world.now += chance.choices((0, 40 * SECOND, PRODUCER_EXPIRES_MICROS), (20, 20, 1))[0]
+        world.now += chance.choices((0, 40 * SECOND, PRODUCER_EXPIRES_US), (20, 20, 1))[0]
         restored = copy_of(world.machine)
         world.apply(header)
         restored.apply(*world.log[-1])

@@ -80,7 +80,7 @@ class OverloadWorld(ServerCluster):
         for source in self.names:
             for target in set(self.names) - {source}:
                 self.fabric.lines[source, target] = SimSlowLink(
-                    delay_micros=500, bytes_per_second=bytes_per_second, buffer_bytes=256 * KIB
+                    delay_us=500, bytes_per_second=bytes_per_second, buffer_bytes=256 * KIB
                 )
 
     def slow_disks(self, seconds):

@@ -3,7 +3,7 @@
 import pytest
 from support.server_world import CLIENT_PORT, NAMES, ServerCluster, read_bodies
 
-from raftq.base.limits import HOLD_MICROS
+from raftq.base.limits import HOLD_US
 from raftq.base.wire.requests import ACKS_LEADER, ACKS_NAMES, ACKS_NONE, ACKS_QUEUE, ACKS_QUORUM, NO_OFFSET
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueFull
@@ -82,7 +82,7 @@ def test_a_publish_during_an_idle_logs_sync_waits_only_for_that_sync(world):
         world.until(lambda: log.unsynced_bytes, 1)
         asked_at = world.loop.now
         client.publish(queue, [b"y"])
-        assert 0 < appended_at[-1] - asked_at < HOLD_MICROS
+        assert 0 < appended_at[-1] - asked_at < HOLD_US
 
 
 def test_a_leaders_own_sync_is_waited_for(world):

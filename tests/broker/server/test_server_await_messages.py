@@ -8,7 +8,7 @@ from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
 import raftq
-from raftq.base.limits import LAZY_ACK_MICROS, SECOND
+from raftq.base.limits import LAZY_ACK_US, SECOND
 from raftq.base.task_groups import cancel_all
 from raftq.base.wire import cbor, requests
 from raftq.base.wire import operations as ops
@@ -279,8 +279,8 @@ def test_only_an_awaited_ack_is_hurried(world):
         delivered = wire.receive(session, queue, max_messages=1)
         world.run(0.3)
         began = world.loop.now
-        wire.settle(session, queue, delivered, time_us=LAZY_ACK_MICROS)
-        assert (world.loop.now - began < LAZY_ACK_MICROS) == is_awaited
+        wire.settle(session, queue, delivered, time_us=LAZY_ACK_US)
+        assert (world.loop.now - began < LAZY_ACK_US) == is_awaited
 
 
 def test_the_commit_that_ends_a_wait_confirms_the_leadership(world, monkeypatch):

@@ -16,9 +16,7 @@ from raftq.log.host.snapshots.kept_files import KeptFileMaintainer
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
 
-TUNING = Tuning(
-    snapshot_entries=20, retention_micros=SECOND, sizes=Sizes(segment_bytes_first=MIB, segment_bytes_max=MIB)
-)
+TUNING = Tuning(snapshot_entries=20, retention_us=SECOND, sizes=Sizes(segment_bytes_first=MIB, segment_bytes_max=MIB))
 
 
 class EndlessJob:
@@ -31,7 +29,7 @@ class EndlessJob:
         self._wake()
 
     def _wake(self):
-        self._allowance.take_turn(self._wake, self._step, step_micros=1_000)
+        self._allowance.take_turn(self._wake, self._step, step_us=1_000)
 
     def _step(self):
         self.stepped_at.append(self._loop.time())
@@ -187,7 +185,7 @@ def test_erasure_meets_its_deadline_among_other_jobs_by_hurrying(monkeypatch, hu
     period_seconds = 6
     if not hurries:
         monkeypatch.setattr(BackgroundAllowance, "hurry", lambda _: None)
-    tuning = replace(TUNING, erase_within_micros=period_seconds * SECOND)
+    tuning = replace(TUNING, erase_within_us=period_seconds * SECOND)
     with ServerCluster("n1", groups=1, tuning=tuning) as world:
         world.carry_out(scenario)
         disk = world.machines["n1"].disk

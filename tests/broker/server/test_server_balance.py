@@ -20,7 +20,7 @@ CALM = 2.0
 
 @pytest.fixture
 def world():
-    with ServerCluster(groups=6, tuning=Tuning(calm_micros=int(CALM * SECOND))) as world:
+    with ServerCluster(groups=6, tuning=Tuning(calm_us=int(CALM * SECOND))) as world:
         yield world
         assert world.failures == []
 

@@ -449,7 +449,7 @@ def test_a_forwarded_ack_passes_the_large_sends_of_its_own_client():
         client.publish(scene.queue, [b"small"])
         held = client.receive(session, scene.queue)
         world.fabric.lines[scene.follower, scene.leader] = SimSlowLink(
-            delay_micros=100, bytes_per_second=10 * MIB, buffer_bytes=64 * KIB
+            delay_us=100, bytes_per_second=10 * MIB, buffer_bytes=64 * KIB
         )
         sends = [client.ask_publish(scene.queue, [body]) for body in scene.bodies]
         assert client.settle(session, scene.queue, held) == ()

@@ -15,7 +15,7 @@ from raftq.log.host.tuning import Tuning
 
 @pytest.fixture(scope="module")
 def world():
-    with ServerCluster(tuning=Tuning(expire_micros=500_000)) as world:
+    with ServerCluster(tuning=Tuning(expire_us=500_000)) as world:
         yield world
         assert world.failures == []
 

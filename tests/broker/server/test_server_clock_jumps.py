@@ -9,7 +9,7 @@ from raftq.log.host.tuning import Tuning
 
 DAY = 86_400
 CONFIRM = 8
-TUNING = Tuning(clock_confirm_micros=CONFIRM * SECOND, expire_micros=SECOND)
+TUNING = Tuning(clock_confirm_us=CONFIRM * SECOND, expire_us=SECOND)
 SIZES = pytest.mark.parametrize("names", [("n1",), ("n1", "n2", "n3")], ids=["one", "three"])
 
 
@@ -137,7 +137,7 @@ def ahead(request):
         send_backlog(world)
         jump(world, -DAY)
         restart(world, reboot=True)
-        assert leader(world).raft.lead_micros() > (DAY - 10) * SECOND
+        assert leader(world).raft.lead_us() > (DAY - 10) * SECOND
         yield world
 
 

@@ -9,7 +9,7 @@ from support.server_world import NAMES, ServerCluster
 from raftq.base.limits import SECOND
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.server.admin.create_pacing import BURST, SPACING_MICROS, WAIT_MICROS_MAX, CreatePacer
+from raftq.broker.server.admin.create_pacing import BURST, SPACING_US, WAIT_US_MAX, CreatePacer
 from raftq.broker.server.controller.members import MembershipController
 from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.errors import Busy
@@ -19,8 +19,8 @@ def test_turns_are_spaced_after_a_burst_and_no_wait_is_long():
     pacer = CreatePacer(lambda _: True)
     for now in (0, 2 * SECOND):
         waits = [pacer.reserve(1, now) for _ in range(1_000)]
-        assert waits[: BURST + 2] == [0] * BURST + [SPACING_MICROS, 2 * SPACING_MICROS]
-        assert max(waits) == WAIT_MICROS_MAX
+        assert waits[: BURST + 2] == [0] * BURST + [SPACING_US, 2 * SPACING_US]
+        assert max(waits) == WAIT_US_MAX
         assert pacer.reserve(2, now) == 0, "another user does not wait"
 
 
@@ -31,7 +31,7 @@ def test_users_share_the_rate_equally(users):
         user = asks_at.index(now)
         asks_at[user] += pacer.reserve(user, now) + 4_000 * users
         created[user] += now >= 10 * SECOND
-    assert created == pytest.approx([10 * SECOND / SPACING_MICROS / users] * users, abs=1)
+    assert created == pytest.approx([10 * SECOND / SPACING_US / users] * users, abs=1)
 
 
 @pytest.fixture
@@ -84,7 +84,7 @@ def test_neither_first_messages_nor_the_audit_trail_slow_creates(waits):
 def test_a_user_who_is_deleted_while_waiting_gets_no_queue(monkeypatch):
     with SecuredWorld("n1") as world:
         world.add_user("bob", manage="*")
-        monkeypatch.setattr(CreatePacer, "reserve", lambda *_: WAIT_MICROS_MAX)
+        monkeypatch.setattr(CreatePacer, "reserve", lambda *_: WAIT_US_MAX)
         request = {"do": "create_queue", "name": "late", "config": {}}
         world.login("bob").ask(FrameKind.CONTROL, cbor.encode(request))
         world.run(0.1)
@@ -102,7 +102,7 @@ def test_a_create_survives_a_new_leader_while_it_waits(monkeypatch):
         assert not leader.leading
         assert [queue.name for queue in await client.list_queues()] == ["late"]
 
-    monkeypatch.setattr(CreatePacer, "reserve", lambda *_: WAIT_MICROS_MAX)
+    monkeypatch.setattr(CreatePacer, "reserve", lambda *_: WAIT_US_MAX)
     with ServerCluster() as world:
         leader, other = world.group(world.leader(0), 0), min({*NAMES} - {world.leader(0)})
         world.carry_out(scenario)

@@ -23,7 +23,7 @@ from raftq.log.storage.segment import segment_name, spare_name
 from raftq.log.storage.sizes import Sizes
 
 PERIOD = 4
-ERASING = replace(SHORT_LOGS, erase_within_micros=PERIOD * SECOND)
+ERASING = replace(SHORT_LOGS, erase_within_us=PERIOD * SECOND)
 MARKER = b"MARKER"
 SECRET = {"key": MARKER + b" key", "headers": {"name": "MARKER header"}}
 
@@ -290,7 +290,7 @@ def test_erased_before_is_wall_clock_time_in_a_log_that_is_ahead():
         send_secret(world)
         for machine in world.machines.values():
             machine.clock.jump_wall(-3_600 * SECOND)
-        world.until(lambda: world.group("n1", 1).raft.lead_micros() > 3_000 * SECOND, 60)
+        world.until(lambda: world.group("n1", 1).raft.lead_us() > 3_000 * SECOND, 60)
         world.run(PERIOD)
         assert 0 < wall_seconds(world) - describe(world).erased_before < PERIOD
 
@@ -450,7 +450,7 @@ def test_a_round_follows_the_end_of_a_move_at_once():
             await asyncio.sleep(3)
         await finished(client, number)
 
-    hourly = replace(ERASING, erase_within_micros=3_600 * SECOND)
+    hourly = replace(ERASING, erase_within_us=3_600 * SECOND)
     with ServerCluster("n1", groups=3, tuning=hourly) as world:
         send_secret(world, audit_retention=3_600)
         world.carry_out(slow_move)
@@ -475,7 +475,7 @@ def test_a_follower_that_was_cut_off_holds_the_report_back_and_then_erases(world
     assert partition.erased_before is None
     assert partition.erasure_blocker == f"node {follower} has not reported"
     (cut_off,) = world.nodes[follower].erasure.replicas()
-    assert cut_off.lag_micros > cut_off.within_micros
+    assert cut_off.lag_us > cut_off.within_us
 
     world.fabric.heal()
     world.until(lambda: len(world.nodes[follower].host.links.up()) == 2, 60)
@@ -616,7 +616,7 @@ def test_a_repair_from_a_peer_that_has_not_erased_is_erased_again(world):
 def test_erasure_ends_and_keeps_live_messages_after_packing_crashes_and_lost_replicas(seed):
     draw = random.Random(seed)
     sizes = Sizes(segment_bytes_first=32 * 1024, segment_bytes_max=64 * 1024)
-    tuning = replace(ERASING, sizes=sizes, snapshot_entries=20, retention_micros=SECOND)
+    tuning = replace(ERASING, sizes=sizes, snapshot_entries=20, retention_us=SECOND)
     live = []
 
     async def traffic(client):
@@ -847,7 +847,7 @@ def test_a_new_leader_reports_truncated_messages_that_a_follower_still_stores(wo
 
 
 def test_a_trim_is_reported_although_the_log_is_truncated_before_the_next_round():
-    hourly = replace(ERASING, erase_within_micros=3_600 * SECOND)
+    hourly = replace(ERASING, erase_within_us=3_600 * SECOND)
     with ServerCluster("n1", tuning=hourly) as world:
         send_secret(world, **LOG)
         world.run(PERIOD)

@@ -10,7 +10,7 @@ from raftq.errors import TransactionAborted
 from raftq.sim.environment.hardware import Hardware
 
 URL = "raftq://" + ",".join(f"{name}:{CLIENT_PORT}" for name in NAMES)
-COMMIT_MICROS = 1_300
+COMMIT_US = 1_300
 """A commit takes less on this quiet cluster."""
 
 
@@ -94,7 +94,7 @@ def test_the_leader_is_lost_at_every_point_of_a_commit(power):
     with ServerCluster(groups=1) as world:
         pipeline = Pipeline(world)
         expected = []
-        for after in range(0, COMMIT_MICROS, 65):
+        for after in range(0, COMMIT_US, 65):
             expected.append(b"%d" % after)
             pipeline.run(pipeline.client.send("in", expected[-1]))
             pipeline.committing = False

@@ -4,7 +4,7 @@ import pytest
 from support.server_world import NAMES, SECOND, ServerCluster, bodies_of, read_bodies
 
 from raftq.base import batch
-from raftq.base.limits import DELAY_MICROS_MAX, MAX_PARTITIONS
+from raftq.base.limits import DELAY_US_MAX, MAX_PARTITIONS
 from raftq.base.wire import reading, requests
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
@@ -149,7 +149,7 @@ def test_a_full_queue_refuses_until_there_is_room(client):
 
 
 def test_nothing_is_scheduled_beyond_the_longest_delay(world, client, queue):
-    far = world.nodes["n1"].environment.clock.wall() + DELAY_MICROS_MAX
+    far = world.nodes["n1"].environment.clock.wall() + DELAY_US_MAX
     with pytest.raises(InvalidArgument, match="deliver_at must be at most 315360000 seconds from now"):
         client.publish(queue, [b"x"], due=[far + 3_600 * SECOND])
 

@@ -6,8 +6,8 @@ from raftq.base.limits import SECOND
 
 
 def test_a_connection_forgets_expired_sessions_and_releases_the_others(monkeypatch):
-    monkeypatch.setattr("raftq.broker.queue.administration.tick.SESSION_EXPIRES_MICROS", 2 * SECOND)
-    monkeypatch.setattr("raftq.broker.queue.state.group.SESSION_EXPIRES_MICROS", 2 * SECOND)
+    monkeypatch.setattr("raftq.broker.queue.administration.tick.SESSION_EXPIRES_US", 2 * SECOND)
+    monkeypatch.setattr("raftq.broker.queue.state.group.SESSION_EXPIRES_US", 2 * SECOND)
     with ServerCluster("n1") as world:
         wire = world.connect()
         queue = wire.create("q", partitions=1, visibility_timeout=600)

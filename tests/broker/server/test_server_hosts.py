@@ -19,7 +19,7 @@ from raftq.log.host import Member
 from raftq.log.raft import Membership
 from raftq.sim.environment.hardware import Hardware
 
-IMPATIENT = replace(SHORT_LOGS, calm_micros=3 * SECOND)
+IMPATIENT = replace(SHORT_LOGS, calm_us=3 * SECOND)
 EVEN = ("a1", "a2", "b1", "b2", "c1", "c2")
 UNEVEN = ("a1", "a2", "a3", "a4", "b1", "c1")
 

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 from support.server_world import CLIENT_PORT
 
-from raftq.base.limits import REBALANCE_DELAY_MICROS, SECOND
+from raftq.base.limits import REBALANCE_DELAY_US, SECOND
 from raftq.base.wire import handshake
 from raftq.client.client import AsyncClient
 from raftq.client.transport.routing import Router
@@ -32,7 +32,7 @@ def queue_group(world):
 async def idle_consumer(world, admin):
     """Yields the router of a consumer that knows only its leader, and has been waiting for a while."""
     await admin.create_queue("q", partitions=1)
-    await asyncio.sleep(REBALANCE_DELAY_MICROS / SECOND + 5)
+    await asyncio.sleep(REBALANCE_DELAY_US / SECOND + 5)
     url = f"raftq://{queue_group(world).leader_node}:{CLIENT_PORT}"
     async with AsyncClient(url, outside=world.client_environment) as client, client.consumer("q"):
         await asyncio.sleep(6)

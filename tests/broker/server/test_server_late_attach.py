@@ -10,7 +10,7 @@ from raftq.broker.server.connection.sessions import AttachedSessions
 
 @pytest.mark.parametrize("goodbye", [False, True])
 def test_only_a_goodbye_requeues_at_once(goodbye):
-    handler = Mock(has_ended=lambda *_: False, reattach_micros=lambda _: 1_000_000)
+    handler = Mock(has_ended=lambda *_: False, reattach_us=lambda _: 1_000_000)
     sessions = AttachedSessions(handler)
     sessions.said_goodbye = goodbye
     sessions.close()

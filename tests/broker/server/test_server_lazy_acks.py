@@ -8,13 +8,13 @@ import pytest
 from support.server_world import ServerCluster, bodies_of
 
 from raftq.base.env.streams import write_vectors
-from raftq.base.limits import LAZY_ACK_MICROS, SESSION_REPLIES
+from raftq.base.limits import LAZY_ACK_US, SESSION_REPLIES
 from raftq.base.wire import requests
 from raftq.base.wire.frames import HEADER, FrameKind, encode_frame
 from raftq.client.client import AsyncClient
 from raftq.client.transport.connection import Connection
 
-HOLD = LAZY_ACK_MICROS / 1_000_000
+HOLD = LAZY_ACK_US / 1_000_000
 SOON = HOLD / 3
 LONG = 20_000_000
 
@@ -44,7 +44,7 @@ class Site:
         self.client.publish(self.queue, [b"x"] * messages, **options)
         return self.client.receive(self.session, self.queue, max_messages=1)
 
-    def ack(self, delivered, time_us=LAZY_ACK_MICROS):
+    def ack(self, delivered, time_us=LAZY_ACK_US):
         session = self.session
         settle = requests.Settle(
             self.number, session.id, session.attachment, session.number, 0, self.queue["id"],

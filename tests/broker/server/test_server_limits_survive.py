@@ -74,7 +74,7 @@ async def check_in_force(client, held, *, since):
 async def kill_leader(world, client):
     (group,) = await groups_of(client, "paused")
     (leader,) = [name for name in world.nodes if world.group(name, group).leading]
-    world.loop.call_at_micros(world.loop.now, world.kill, leader, context=Context())
+    world.loop.call_at_us(world.loop.now, world.kill, leader, context=Context())
     await asyncio.sleep(2)
     assert leader not in world.nodes
 

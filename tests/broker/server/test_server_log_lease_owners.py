@@ -96,7 +96,7 @@ def test_a_user_at_the_limit_trades_the_most_idle_spark_query_for_a_new_reader(w
     assert take(world.login("other"), holder="spark") is None
     assert take(tool, 1, holder="audit") is None
     assert take_all(tool, holder="spark") == 5, "queries that may be running keep theirs"
-    world.run(log_leases.IDLE_QUERY_MICROS / SECOND + 1)
+    world.run(log_leases.IDLE_QUERY_US / SECOND + 1)
     tool = world.login("tool")
     tool.control(do="log_files", lease=1_000)
     assert [take(tool, number) for number in (2, 3, 4, 5)] == [None] * 4
@@ -208,7 +208,7 @@ def test_an_ended_lease_stays_ended_until_its_holder_lets_go(world):
 
 
 def test_a_refusal_lasts_while_the_holder_asks(monkeypatch):
-    monkeypatch.setattr(log_leases, "TOMBSTONE_MICROS_MIN", 4 * SECOND)
+    monkeypatch.setattr(log_leases, "TOMBSTONE_US_MIN", 4 * SECOND)
     with ServerCluster("n1", groups=1) as world:
         wire = world.connect_tool()
         take(wire, ttl_us=SECOND)

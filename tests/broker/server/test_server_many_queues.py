@@ -215,7 +215,7 @@ def test_many_partitions_expire_and_are_released_a_few_at_a_time(monkeypatch, is
     monkeypatch.setattr(retention, "_PARTITIONS_PER_STEP", 3)
     monkeypatch.setattr(truncation, "_PARTITIONS_PER_STEP", 3)
     monkeypatch.setattr(expiry, "_PARTITIONS_PER_STEP", 3)
-    small = {"retention_micros": 10**6, "expire_micros": 10**6, "sizes": Sizes(2**14, 2**16, 0, 0)}
+    small = {"retention_us": 10**6, "expire_us": 10**6, "sizes": Sizes(2**14, 2**16, 0, 0)}
     with ServerCluster("n1", groups=1, tuning=Tuning(snapshot_entries=20, **small)) as world:
         world.carry_out(scenario)
         group = world.group("n1", 1)

@@ -24,10 +24,8 @@ from raftq.errors import Busy, Corrupted
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.group_log import Condition, Sizes
 
-SMALL = Tuning(
-    snapshot_entries=50, retention_micros=500_000, expire_micros=500_000, sizes=Sizes(16 * KIB, 64 * KIB, 0, 0)
-)
-IDLE = replace(SMALL, snapshot_entries=5_000, retention_micros=300_000_000)
+SMALL = Tuning(snapshot_entries=50, retention_us=500_000, expire_us=500_000, sizes=Sizes(16 * KIB, 64 * KIB, 0, 0))
+IDLE = replace(SMALL, snapshot_entries=5_000, retention_us=300_000_000)
 """No snapshot or compaction happens unless a move causes it."""
 COUNT = 80
 
@@ -177,7 +175,7 @@ def site_with():
 
 
 def test_a_partition_returns_to_a_log_that_still_has_its_batches(site_with):
-    site = site_with(replace(SMALL, expire_micros=1 << 40, retention_micros=1 << 40))
+    site = site_with(replace(SMALL, expire_us=1 << 40, retention_us=1 << 40))
     site.send(10)
     site.cancel_at_fence(site.other)
     site.send(2)

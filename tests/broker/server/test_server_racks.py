@@ -123,6 +123,6 @@ def test_replicas_stay_until_a_rolling_restart_has_given_every_node_its_rack(fou
 
 
 def test_a_cluster_that_stays_partly_labelled_is_rebalanced_in_the_end(four, monkeypatch):
-    monkeypatch.setattr(cluster, "RACK_ROLLOUT_MICROS", 15_000_000)
+    monkeypatch.setattr(cluster, "RACK_ROLLOUT_US", 15_000_000)
     restart_in_rack(four, "n4", "c")
     four.until(lambda: all("n4" in nodes for nodes in placement(four)), 60)

@@ -13,7 +13,7 @@ from raftq.log.host.snapshots import transfers
 from raftq.sim.environment.disk import SimDisk, SimFile
 
 CALLS = {"read": SimFile, "size": SimFile, "open": SimDisk, "names": SimDisk, "sync_directory": SimDisk}
-ERROR_MICROS = SECOND // 20
+ERROR_US = SECOND // 20
 CALLERS = 5
 
 
@@ -41,7 +41,7 @@ class FirstCallErrors:
         site = tuple((frame.f_code, frame.f_lineno) for frame in list(frames))
         if now >= self._fails_until and site not in self.sites:
             self.sites.add(site)
-            self._fails_until = now + ERROR_MICROS
+            self._fails_until = now + ERROR_US
         if now < self._fails_until:
             raise self._error(errno.EIO, "Input/output error")
 
@@ -78,7 +78,7 @@ def test_on_a_single_server_that_writes_compacts_and_restarts(call, monkeypatch)
 @pytest.mark.parametrize("call", CALLS)
 def test_on_a_follower_that_catches_up_from_a_snapshot(call, monkeypatch):
     monkeypatch.setattr("raftq.log.raft.log.CACHED_LOG_BYTES", 20_000)
-    monkeypatch.setattr(transfers, "_BACKOFF_MICROS", Backoff(first=ERROR_MICROS, limit=ERROR_MICROS))
+    monkeypatch.setattr(transfers, "_BACKOFF_US", Backoff(first=ERROR_US, limit=ERROR_US))
     with ServerCluster(groups=1, tuning=TUNING) as world:
         world.leader(1)
         world.kill("n3")

@@ -27,7 +27,7 @@ PLAIN = replace(TUNING, live_batches=10_000)
 @pytest.fixture(autouse=True)
 def short_wait_before_exit(monkeypatch):
     for module in rereader, opening, log_writer:
-        monkeypatch.setattr(module, "UNREADABLE_EXIT_MICROS", EXIT_SECONDS * SECOND)
+        monkeypatch.setattr(module, "UNREADABLE_EXIT_US", EXIT_SECONDS * SECOND)
 
 
 @pytest.fixture
@@ -294,7 +294,7 @@ def test_repairs_that_cannot_be_read_back_do_not_pile_up():
 
 
 def test_a_single_server_outlives_a_bad_sector_that_has_only_settled_messages(monkeypatch):
-    monkeypatch.setattr("raftq.log.host.repair.kept._SOLE_REREAD_MICROS", 3_000_000)
+    monkeypatch.setattr("raftq.log.host.repair.kept._SOLE_REREAD_US", 3_000_000)
     real = SimFile.read
 
     def read(file, position, length):

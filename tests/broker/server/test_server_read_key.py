@@ -330,7 +330,7 @@ def test_a_snapshot_of_the_versions_ignores_later_changes():
 
 def test_a_replaced_replica_builds_its_index_from_kept_files():
     sizes = Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024)
-    tuning = Tuning(snapshot_entries=20, retention_micros=SECOND, live_batches=2, sizes=sizes)
+    tuning = Tuning(snapshot_entries=20, retention_us=SECOND, live_batches=2, sizes=sizes)
 
     async def age(client):
         await fill(client)
@@ -370,7 +370,7 @@ def test_a_trim_within_a_run_frees_its_rows(monkeypatch):
 
 def test_settled_messages_behind_a_dead_letter_cost_no_pages_and_no_rows(monkeypatch):
     sizes = Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024)
-    tuning = Tuning(snapshot_entries=20, retention_micros=SECOND, sizes=sizes)
+    tuning = Tuning(snapshot_entries=20, retention_us=SECOND, sizes=sizes)
     pages, real = [], read._fill_page
     monkeypatch.setattr(read, "_fill_page", lambda *given: pages.append(real(*given)))
 

@@ -17,7 +17,7 @@ DIFFERENCE = SECOND // 2
 
 @pytest.fixture(scope="module")
 def world():
-    with ServerCluster(tuning=Tuning(expire_micros=500_000)) as world:
+    with ServerCluster(tuning=Tuning(expire_us=500_000)) as world:
         yield world
         assert world.failures == []
 
@@ -131,7 +131,7 @@ def test_a_burst_of_requests_on_one_connection_does_not_starve_others(world, cli
     busy = world.connect("n2")
     request = cbor.encode({"do": "list_queues"})
     # Requests take no simulated time, so the other one must arrive in the same instant as the burst.
-    world.fabric.set_latency(Latency(micros_min=100, micros_max=100, spike_micros=0, bytes_per_micro=10**9))
+    world.fabric.set_latency(Latency(micros_min=100, micros_max=100, spike_us=0, bytes_per_micro=10**9))
     asked = [busy.ask(FrameKind.CONTROL, request) for _ in range(500)]
     quick = client.ask(FrameKind.CONTROL, request)
     world.until(lambda: quick, 1)

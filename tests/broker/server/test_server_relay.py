@@ -173,8 +173,8 @@ def test_a_reattached_session_keeps_its_guests_until_it_is_closed(caller, world)
 
 
 def test_a_session_outlives_its_idle_time_while_a_guest_may_hold_messages(monkeypatch):
-    monkeypatch.setattr("raftq.broker.queue.administration.tick.SESSION_EXPIRES_MICROS", 5 * SECOND)
-    monkeypatch.setattr("raftq.broker.queue.state.group.SESSION_EXPIRES_MICROS", 5 * SECOND)
+    monkeypatch.setattr("raftq.broker.queue.administration.tick.SESSION_EXPIRES_US", 5 * SECOND)
+    monkeypatch.setattr("raftq.broker.queue.state.group.SESSION_EXPIRES_US", 5 * SECOND)
     with ServerCluster("n1", groups=3) as world:
         caller = Caller(world.connect(), "q", visibility_timeout=600)
         caller.publish(b"slow")

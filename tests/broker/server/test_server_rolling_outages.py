@@ -35,7 +35,7 @@ class Outages:
 
         # A leader would send the missed entries from its memory, and no snapshot.
         monkeypatch.setattr("raftq.log.raft.log.CACHED_LOG_BYTES", 20_000)
-        monkeypatch.setattr("raftq.log.host.snapshots.transfers.SNAPSHOT_KEPT_MICROS", 500_000)
+        monkeypatch.setattr("raftq.log.host.snapshots.transfers.SNAPSHOT_KEPT_US", 500_000)
         monkeypatch.setattr(RepairServer, "step", withhold)
         monkeypatch.setattr(RepairServer, "_send_entries", count)
 
@@ -75,7 +75,7 @@ class Outages:
         self.withheld.clear()
         for name in self.world.nodes:  # Their pauses have grown while no peer served them.
             fetcher = self.world.group(name, 1).maintenance.repair.fetcher
-            fetcher._pauses = fetch._BACKOFF_MICROS.pauses()
+            fetcher._pauses = fetch._BACKOFF_US.pauses()
 
     def lose_leader_and_drain(self):
         if self.leader in self.world.nodes:

@@ -14,7 +14,7 @@ from support.secured_world import SecuredWorld
 from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
 
 from raftq.base.limits import KIB
-from raftq.broker.server.controller.starvation import LASTING_MICROS
+from raftq.broker.server.controller.starvation import LASTING_US
 from raftq.broker.server.replicas.manifest import move_aside, moved_aside
 from raftq.broker.server.replicas.store import ReplicaStore
 from raftq.embedded.readiness import not_ready
@@ -28,7 +28,7 @@ from raftq.sim.faults.corruption import stored_units
 SMALL = Tuning(
     sizes=Sizes(segment_bytes_first=16 * KIB, segment_bytes_max=64 * KIB, reserve_bytes=64 * KIB, pressed_bytes=0)
 )
-TRUNCATING = replace(SMALL, snapshot_entries=20, log_entries=60, retention_micros=SECOND // 2)
+TRUNCATING = replace(SMALL, snapshot_entries=20, log_entries=60, retention_us=SECOND // 2)
 """Old messages move to kept files, and the log's first segments are deleted."""
 BODIES = [b"%03d" % number + bytes(10 * KIB) for number in range(200)]
 
@@ -434,7 +434,7 @@ def throttle(world, name, *, share, period=1.0, after=0.0):
     """Lets the node run for this share of each period."""
     limit = CpuThrottle(world.loop, world.machines[name])
     burst = int(share * period * SECOND)
-    limit.start_bursts(burst_micros=burst, gap_micros=int(period * SECOND) - burst, after_micros=int(after * SECOND))
+    limit.start_bursts(burst_us=burst, gap_us=int(period * SECOND) - burst, after_us=int(after * SECOND))
     return limit
 
 
@@ -481,7 +481,7 @@ def test_a_group_whose_work_starves_any_leader_does_not_go_round():
         for _ in range(3):
             leaders.append(leader := world.leader(1))
             limit = throttle(world, leader, share=0.1, period=0.15)
-            world.run(4 * LASTING_MICROS / SECOND)
+            world.run(4 * LASTING_US / SECOND)
             limit.end_bursts()
         assert len(set(leaders)) == 3
         assert world.leader(1) == leaders[-1]

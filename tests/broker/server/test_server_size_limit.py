@@ -13,8 +13,8 @@ from raftq.broker.server.keys.superseded import WindowSearch
 from raftq.errors import Busy
 from raftq.log.storage.retained_size import RetainedSize
 
-EXPIRING = replace(SHORT_LOGS, expire_micros=SECOND // 2)
-ERASING = replace(EXPIRING, erase_within_micros=2 * SECOND)
+EXPIRING = replace(SHORT_LOGS, expire_us=SECOND // 2)
+ERASING = replace(EXPIRING, erase_within_us=2 * SECOND)
 LOG = {"retain": "log", "index_keys": True}
 BATCHES = 8
 EVENTS = 50

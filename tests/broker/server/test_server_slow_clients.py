@@ -20,7 +20,7 @@ MBIT = 125_000
 def shape(world, *, mbit=1_000, round_trip=0.0):
     """One link between the client and all nodes, behind a buffer that hides an upload's progress."""
     up, down = (
-        SimSlowLink(delay_micros=int(round_trip * 500_000), bytes_per_second=int(mbit * MBIT), buffer_bytes=4 * MIB)
+        SimSlowLink(delay_us=int(round_trip * 500_000), bytes_per_second=int(mbit * MBIT), buffer_bytes=4 * MIB)
         for _ in range(2)
     )
     for name in world.names:

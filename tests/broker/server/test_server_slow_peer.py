@@ -4,11 +4,11 @@ import pytest
 from support.server_world import ServerCluster
 
 from raftq.base.ids import METADATA_GROUP
-from raftq.base.limits import REQUEUE_DELAY_MICROS, SECOND
+from raftq.base.limits import REQUEUE_DELAY_US, SECOND
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import DeleteQueue
-from raftq.broker.server.controller.move_watch import TARGET_DEAD_MICROS, MoveMonitor
+from raftq.broker.server.controller.move_watch import TARGET_DEAD_US, MoveMonitor
 from raftq.broker.server.handlers.disconnect import DisconnectHandler
 from raftq.errors import Busy
 from raftq.sim.environment.slow_link import SimSlowLink
@@ -21,10 +21,10 @@ def cluster():
         world.run(2)
         leader = world.leader(METADATA_GROUP)
         fast, slow = (name for name in world.nodes if name != leader)
-        line = SimSlowLink(delay_micros=SECOND // 5, bytes_per_second=10**7, buffer_bytes=10**6)
+        line = SimSlowLink(delay_us=SECOND // 5, bytes_per_second=10**7, buffer_bytes=10**6)
         world.fabric.lines[fast, slow] = world.fabric.lines[slow, fast] = line
         world.run(4)
-        assert world.nodes[fast].host.delays.commit_micros() > SECOND // 2
+        assert world.nodes[fast].host.delays.commit_us() > SECOND // 2
         yield world, leader, fast, slow
 
 
@@ -50,11 +50,11 @@ def test_a_follower_allows_no_time_for_a_peer_outside_the_quorum(cluster):
     context = calls._context
     assert calls.needed_by(METADATA_GROUP) == [leader, fast]
     disconnects = DisconnectHandler(context, calls, None)
-    assert disconnects.reattach_micros([METADATA_GROUP]) == REQUEUE_DELAY_MICROS
+    assert disconnects.reattach_us([METADATA_GROUP]) == REQUEUE_DELAY_US
     watch = MoveMonitor(context, calls._router, calls, None)
-    watch._dead_since[METADATA_GROUP] = context.now() - TARGET_DEAD_MICROS
+    watch._dead_since[METADATA_GROUP] = context.now() - TARGET_DEAD_US
     assert watch.stays_dead(METADATA_GROUP)
     world.kill(leader)
     world.run(0.1)
-    assert disconnects.reattach_micros([METADATA_GROUP]) > REQUEUE_DELAY_MICROS + SECOND
+    assert disconnects.reattach_us([METADATA_GROUP]) > REQUEUE_DELAY_US + SECOND
     assert not watch.stays_dead(METADATA_GROUP)

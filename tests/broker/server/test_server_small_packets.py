@@ -125,13 +125,13 @@ def test_without_a_third_node_both_ends_name_the_fault(pairs):
         world.until(lambda: is_direct(world), 5)
 
 
-@pytest.mark.parametrize(("delay_micros", "bytes_per_second"), [(1_000, 32_000), (100_000, 125_000)])
-def test_a_slow_link_is_not_cut_even_when_it_is_dialled_again(delay_micros, bytes_per_second):
+@pytest.mark.parametrize(("delay_us", "bytes_per_second"), [(1_000, 32_000), (100_000, 125_000)])
+def test_a_slow_link_is_not_cut_even_when_it_is_dialled_again(delay_us, bytes_per_second):
     with ServerCluster(groups=1) as world:
         settled(world)
         for pair in DIRECTIONS["both"]:
             world.fabric.lines[pair] = SimSlowLink(
-                delay_micros=delay_micros, bytes_per_second=bytes_per_second, buffer_bytes=100_000
+                delay_us=delay_us, bytes_per_second=bytes_per_second, buffer_bytes=100_000
             )
         epoch = ends(world)[0].epoch
         world.run(5)

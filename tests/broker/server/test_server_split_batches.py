@@ -22,7 +22,7 @@ from raftq.past.lives import history
 
 TUNING = Tuning(
     snapshot_entries=10,
-    retention_micros=SECOND,
+    retention_us=SECOND,
     sizes=Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024),
 )
 PASSES_ALL = replace(TUNING, live_batches=1)

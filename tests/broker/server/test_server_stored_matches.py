@@ -194,7 +194,7 @@ def test_a_count_that_outlasts_its_requests_goes_on(world, monkeypatch):
         assert (await client.seek("q", "s", to=0, dry_run=True)).repeated == 1_000
 
     monkeypatch.setattr(stored_matches, "_MESSAGES_PER_STEP", 1)
-    monkeypatch.setattr(stored_matches, "_WAIT_MICROS", 1_000)
+    monkeypatch.setattr(stored_matches, "_WAIT_US", 1_000)
     world.carry_out(scenario)
 
 

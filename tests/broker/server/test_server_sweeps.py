@@ -83,7 +83,7 @@ def test_a_node_dies_midway(world, victim, is_redrive):
 
 
 def test_a_sweep_that_outlasts_an_attempt_is_still_one_call(world, monkeypatch):
-    monkeypatch.setattr(sweep, "_ATTEMPT_MICROS", 0)
+    monkeypatch.setattr(sweep, "_ATTEMPT_US", 0)
 
     async def scenario(client):
         await fail_every_second(client, reject=False)
@@ -119,7 +119,7 @@ def test_a_call_outlasts_the_timeout_while_it_runs(world, monkeypatch, is_redriv
 
 @pytest.mark.parametrize("call", ["purge_dead", "redrive"])
 def test_a_client_that_does_not_identify_its_calls_gets_the_total(world, monkeypatch, call):
-    monkeypatch.setattr(sweep, "_ATTEMPT_MICROS", 0)
+    monkeypatch.setattr(sweep, "_ATTEMPT_US", 0)
     monkeypatch.setattr(Administration, "_call_until_done", Administration._call)
 
     async def scenario(client):
@@ -159,7 +159,7 @@ def test_a_change_that_visits_a_large_backlog_is_refused(world, monkeypatch, opt
 
 @pytest.mark.parametrize("makes_room", [False, True])
 def test_a_redrive_waits_for_room_until_its_timeout(world, monkeypatch, makes_room):
-    monkeypatch.setattr(sweep, "_ATTEMPT_MICROS", 0)
+    monkeypatch.setattr(sweep, "_ATTEMPT_US", 0)
     world.carry_out(lambda client: fail_every_second(client, reject=True, partitions=1))
 
     async def scenario(client):
@@ -210,7 +210,7 @@ def test_a_purge_that_misses_a_partition_has_an_unknown_outcome(world, monkeypat
         await client.send_many("jobs", [b"x"] * 20, keys=[b"%d" % at for at in range(20)])
         with monkeypatch.context() as patch:
             patch.setattr(NodeCalls, "send", without_last_leader)
-            patch.setattr(sweep, "_RETRY_MICROS", 0)
+            patch.setattr(sweep, "_RETRY_US", 0)
             with pytest.raises(RaftqError) as failed:
                 await client.purge_queue("jobs")
         assert 0 < (await client.describe_queue("jobs")).ready < 20

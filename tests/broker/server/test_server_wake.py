@@ -7,7 +7,7 @@ from support.server_moves import move
 from support.server_world import ServerCluster
 from support.standby_world import Sites, sync
 
-from raftq.base.limits import DELAY_MICROS_MAX, SECOND
+from raftq.base.limits import DELAY_US_MAX, SECOND
 from raftq.client.internal.waking import MessageWaker
 from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.jobs.calls.format import Call, encode
@@ -40,7 +40,7 @@ def test_only_a_delayed_message_is_woken_also_after_a_move(world):
     async def scenario(client):
         receipts = await fill(client)
         ready = await client.send("q", b"ready")
-        parked = await client.send("q", b"parked", delay=DELAY_MICROS_MAX // SECOND)
+        parked = await client.send("q", b"parked", delay=DELAY_US_MAX // SECOND)
         dry, first, second = (MessageWaker(client, "q", dry_run=each) for each in (True, False, False))
         left = await first.wake([ready, parked, (0, 2**64 - 1)])
         assert [each.state for each in left] == ["ready", "parked", "unknown"]

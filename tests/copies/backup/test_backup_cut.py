@@ -24,9 +24,7 @@ from raftq.log.host.tuning import Tuning
 from raftq.log.storage.group_log import Sizes
 
 BODIES = [b"%03d" % number for number in range(60)]
-EAGER = Tuning(
-    snapshot_entries=20, retention_micros=200_000, expire_micros=200_000, sizes=Sizes(16 * KIB, 64 * KIB, 0, 0)
-)
+EAGER = Tuning(snapshot_entries=20, retention_us=200_000, expire_us=200_000, sizes=Sizes(16 * KIB, 64 * KIB, 0, 0))
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from support.server_world import ServerCluster
 
 from raftq.base.limits import KIB
 from raftq.copies.backup.create import create
-from raftq.copies.backup.locks import LOCK_MICROS
+from raftq.copies.backup.locks import LOCK_US
 from raftq.copies.backup.prune import prune
 from raftq.copies.backup.restore import restore
 from raftq.copies.backup.verify import verify
@@ -210,7 +210,7 @@ def test_a_prune_whose_lock_has_expired_deletes_nothing(node, monkeypatch):
     sizes = repository.sizes
 
     def suspended():
-        now[0] += LOCK_MICROS
+        now[0] += LOCK_US
         return sizes()
 
     monkeypatch.setattr(repository, "sizes", suspended)
@@ -222,7 +222,7 @@ def test_a_prune_whose_lock_has_expired_deletes_nothing(node, monkeypatch):
 
 def test_a_lock_from_a_clock_that_is_ahead_says_how_long_it_lasts():
     repository = new_repository()
-    repository.lock("prune", lambda: 100 * LOCK_MICROS, run=1).renew()
+    repository.lock("prune", lambda: 100 * LOCK_US, run=1).renew()
     with pytest.raises(Busy, match="wait 1,010 minutes, or delete locks/prune-1"):
         repository.lock("create", lambda: 0, run=2).renew()
 
@@ -289,7 +289,7 @@ def test_prune_and_create_exclude_each_other(node):
         back_up(node, repository)
     with repository.locked("create", now, 1), pytest.raises(Busy, match="create"):
         prune(repository, 1, node.client_environment)
-    with repository.locked("create", lambda: now() - LOCK_MICROS, 1):
+    with repository.locked("create", lambda: now() - LOCK_US, 1):
         assert prune(repository, 1, node.client_environment).kept
 
 

@@ -23,7 +23,7 @@ COMPACTING = Tuning(
     sizes=Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024),
     snapshot_entries=50,
     snapshot_bytes=64 * 1024,
-    retention_micros=SECOND // 2,
+    retention_us=SECOND // 2,
 )
 LOST = numbered(10, 100)
 

@@ -17,13 +17,13 @@ from raftq.copies.standby.partition import FollowedPartition
 from raftq.errors import InvalidArgument, QueueExists, RaftqError
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.sizes import Sizes
-from raftq.sim.environment.hardware import WALL_ERROR_MICROS_MAX
+from raftq.sim.environment.hardware import WALL_ERROR_US_MAX
 
 QUICK_RETENTION = Tuning(
     sizes=Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024),
     snapshot_entries=50,
     snapshot_bytes=256 * 1024,
-    retention_micros=SECOND // 2,
+    retention_us=SECOND // 2,
 )
 
 
@@ -137,7 +137,7 @@ def test_a_pipeline_survives_faults_and_a_failover(seed):
         (cut_at,) = {each["cut_at"] for each in rows}
         done = [each.split(b"/") for each in third]
         found = {*first, *(each.body for each in second), *(body for *_, body in done)}
-        expected = {body for body, time in pipeline.sent.items() if time < cut_at - 2 * WALL_ERROR_MICROS_MAX}
+        expected = {body for body, time in pipeline.sent.items() if time < cut_at - 2 * WALL_ERROR_US_MAX}
         assert len(expected) > 10
         assert expected <= found
         # Each message of `b` is either waiting, or was acknowledged together with one output.

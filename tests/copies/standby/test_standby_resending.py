@@ -18,7 +18,7 @@ from raftq.errors import QueueNotFound
 from raftq.federation.member import ClusterClient
 
 COMPACTING = replace(
-    SHORT_LOGS, snapshot_entries=20, retention_micros=SECOND, expire_micros=SECOND, live_batches=0, log_entries=1
+    SHORT_LOGS, snapshot_entries=20, retention_us=SECOND, expire_us=SECOND, live_batches=0, log_entries=1
 )
 
 
@@ -396,7 +396,7 @@ def test_a_message_that_has_become_too_large_does_not_stop_the_other_queues(run)
 
 def test_a_run_that_the_target_may_have_forgotten_is_repeated_only_with_consent(run, monkeypatch):
     for module in (producers, resending):
-        monkeypatch.setattr(module, "PRODUCER_EXPIRES_MICROS", 20 * SECOND)
+        monkeypatch.setattr(module, "PRODUCER_EXPIRES_US", 20 * SECOND)
 
     async def scenario(east, west):
         for name in ("idle", "q"):

@@ -10,7 +10,7 @@ from raftq.base.limits import (
     CATCH_UP_PERCENT,
     SECOND,
 )
-from raftq.log.host.catch_up import WAITER_TIMEOUT_MICROS, WINDOW_MICROS, CatchUpBudget, CatchUpShare
+from raftq.log.host.catch_up import WAITER_TIMEOUT_US, WINDOW_US, CatchUpBudget, CatchUpShare
 
 PIECE = 256 * 1_024
 
@@ -63,7 +63,7 @@ def test_a_node_with_little_to_do_gives_the_floor(clock, budget):
 
 def test_the_catch_up_rate_exceeds_the_growth_of_the_log(clock, budget):
     rate = 3 * CATCH_UP_FLOOR_BYTES_PER_SECOND
-    spend(clock, [], micros=2 * WINDOW_MICROS, busy=(budget, rate))
+    spend(clock, [], micros=2 * WINDOW_US, busy=(budget, rate))
     (got,) = spend(clock, [CatchUpShare(budget)], micros=SECOND, busy=(budget, rate))
     assert got == pytest.approx(rate * CATCH_UP_PERCENT / 100, rel=0.1)
     assert got > rate
@@ -72,7 +72,7 @@ def test_the_catch_up_rate_exceeds_the_growth_of_the_log(clock, budget):
 def test_a_node_that_is_idle_again_gives_much_again(clock, budget):
     budget.applied(1)
     assert budget.bytes_per_second(clock.now) == CATCH_UP_FLOOR_BYTES_PER_SECOND
-    clock.now += 2 * WINDOW_MICROS
+    clock.now += 2 * WINDOW_US
     assert budget.bytes_per_second(clock.now) == CATCH_UP_IDLE_BYTES_PER_SECOND
 
 
@@ -101,9 +101,9 @@ def test_a_waiter_that_stops_polling_blocks_others_only_until_its_timeout(clock,
     lost, other = CatchUpShare(budget), CatchUpShare(budget)
     lost.spent(2 * CATCH_UP_BURST_BYTES)
     assert not lost.may_spend()
-    clock.now += WAITER_TIMEOUT_MICROS // 2
+    clock.now += WAITER_TIMEOUT_US // 2
     assert not other.may_spend(), "the other one was first"
-    clock.now += WAITER_TIMEOUT_MICROS
+    clock.now += WAITER_TIMEOUT_US
     assert other.may_spend()
 
 

@@ -3,7 +3,7 @@
 import pytest
 from proposals_world import NOW, Verdicts, add, apply, fail, proposed, take
 
-from raftq.base.limits import HOLD_MICROS, TARGET_ENTRY_BYTES
+from raftq.base.limits import HOLD_US, TARGET_ENTRY_BYTES
 from raftq.errors import RaftqError
 from raftq.log.host.proposals.coalesced import too_late
 from raftq.log.host.proposals.pending import Redirect
@@ -99,7 +99,7 @@ def test_an_entry_waits_for_members_as_for_others(proposals, answers, add_coales
     add(proposals, answers, b"a")
     assert not proposals.is_due(now=NOW, unsynced_bytes=0, applied=0)
     assert company.wake_at_count == 2, "the company does not know when a turn is wanted"
-    assert proposals.is_due(now=NOW + HOLD_MICROS, unsynced_bytes=0, applied=0)
+    assert proposals.is_due(now=NOW + HOLD_US, unsynced_bytes=0, applied=0)
     company.names.append(b"v")
     assert proposals.is_due(now=NOW, unsynced_bytes=0, applied=0)
 

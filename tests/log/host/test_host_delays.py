@@ -4,7 +4,7 @@ import pytest
 from host_world import NAMES, SECOND, HostCluster
 
 from raftq.base.env.pauses import OwnPauses, Pauses
-from raftq.base.limits import SLOW_MEMORY_MICROS
+from raftq.base.limits import SLOW_MEMORY_US
 from raftq.log.host.delays.samples import DelaySamples
 
 
@@ -33,7 +33,7 @@ def sampled(*pauses):
 def test_only_a_pattern_recurs_and_it_is_forgotten(pauses, seconds):
     samples, now = sampled(*pauses)
     assert samples.recurring(now) == round(seconds * SECOND)
-    assert samples.expected(now + SLOW_MEMORY_MICROS + 1) == 0
+    assert samples.expected(now + SLOW_MEMORY_US + 1) == 0
 
 
 def test_the_latest_sample_is_expected_until_a_fast_one_follows():
@@ -77,7 +77,7 @@ def test_starvation_recurs_and_failures_do_not(pauses, seconds, once_steady):
     assert found.recurring(now) == round(seconds * SECOND)
     found.ran_at = now = now + 3 * SECOND
     assert found.recurring(now) == round(once_steady * SECOND)
-    assert found.recurring(now + SLOW_MEMORY_MICROS) == 0
+    assert found.recurring(now + SLOW_MEMORY_US) == 0
 
 
 @pytest.mark.parametrize("has_timer_fired", [False, True])

@@ -2,7 +2,7 @@
 
 from raftq.base.ids import METADATA_GROUP
 from raftq.log.host import alarms
-from raftq.log.host.alarms import DISK_QUIET_MICROS, DiskAlarm
+from raftq.log.host.alarms import DISK_QUIET_US, DiskAlarm
 
 
 def test_a_full_disk_and_its_recovery_are_logged_once_and_seldom(monkeypatch):
@@ -22,6 +22,6 @@ def test_a_full_disk_and_its_recovery_are_logged_once_and_seldom(monkeypatch):
     for now in range(10):
         alarm.check(is_full=now % 2 == 0, now=now)
     assert said == [("disk full", "n1")]
-    alarm.check(is_full=False, now=DISK_QUIET_MICROS)
-    alarm.check(is_full=False, now=3 * DISK_QUIET_MICROS)
+    alarm.check(is_full=False, now=DISK_QUIET_US)
+    alarm.check(is_full=False, now=3 * DISK_QUIET_US)
     assert said == [("disk full", "n1"), ("disk has room again", "n1")]

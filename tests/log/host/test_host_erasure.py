@@ -33,14 +33,14 @@ def test_a_round_begins_four_times_in_a_period():
     assert rounds.erased_before == START.cutoff
     assert not rounds.is_due(199, 400)
     assert rounds.is_due(200, 400)
-    assert rounds.lag_micros(250) == 150
+    assert rounds.lag_us(250) == 150
 
 
 def test_a_round_that_left_messages_does_not_count():
     rounds = begun()
     rounds.finish(counts=False)
     assert rounds.erased_before is None
-    assert rounds.lag_micros(250) == 250
+    assert rounds.lag_us(250) == 250
 
 
 def test_a_round_waits_for_its_leaders_last_entry_only_in_that_term():
@@ -91,7 +91,7 @@ def test_the_truncation_passes_due_patches_and_packed_segments():
 
 def test_the_period_falls_at_once_and_rises_only_when_all_have_reported():
     reports = ErasureReports()
-    reports.add(1, ErasureReport(within_micros=60))
+    reports.add(1, ErasureReport(within_us=60))
     assert reports.period(0, REPLICAS) == 60
     assert reports.period(90, REPLICAS) == 60
     assert reports.period(30, REPLICAS) == 30
@@ -115,7 +115,7 @@ def test_a_group_is_as_far_as_its_slowest_replica():
 
 
 def test_the_period_is_a_duration():
-    assert read_tuning(None, None, None, erase_within="1h").erase_within_micros == 3_600_000_000
+    assert read_tuning(None, None, None, erase_within="1h").erase_within_us == 3_600_000_000
 
 
 @pytest.mark.parametrize("period", [0, -1, "500ms", "366d", "soon", True, float("nan")])

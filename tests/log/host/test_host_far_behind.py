@@ -3,7 +3,7 @@
 import pytest
 from host_world import HostCluster
 
-from raftq.base.limits import SNAPSHOT_KEPT_MICROS
+from raftq.base.limits import SNAPSHOT_KEPT_US
 from raftq.log.host import catch_up
 from raftq.log.host.snapshots import transfers
 from raftq.log.host.tuning import Tuning
@@ -145,7 +145,7 @@ def test_a_slow_transfer_ends_although_newer_snapshots_are_taken(world, monkeypa
     assert world.group(leader).log.snapshot.index >= index + 3 * EVERY
     world.until(lambda: equal(world, world.names), 30)
     store = world.group(leader).log.snapshots
-    world.run(SNAPSHOT_KEPT_MICROS / 1e6 + 1)
+    world.run(SNAPSHOT_KEPT_US / 1e6 + 1)
     write(world, leader, EVERY, prefix=b"e")
     world.run(0.5)
     assert store.bound == store.good[-2].index, "it is let go of"

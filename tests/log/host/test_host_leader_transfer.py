@@ -4,7 +4,7 @@ import pytest
 from host_world import NAMES, HostCluster
 
 from raftq.base.limits import DISK_RESERVE_BYTES, MIB
-from raftq.log.host.leader.transfer import FULL_RETRY_MICROS, choose_transferee
+from raftq.log.host.leader.transfer import FULL_RETRY_US, choose_transferee
 
 
 @pytest.fixture
@@ -88,5 +88,5 @@ def test_a_full_disk_is_said_now_and_then_and_by_the_leader_alone(world):
 
     world.run(0.1)
     assert said() == [1, 0, 0]
-    world.run(FULL_RETRY_MICROS / 1e6)
+    world.run(FULL_RETRY_US / 1e6)
     assert said() == [2, 0, 0]

@@ -19,7 +19,7 @@ from raftq.sim.environment.loop import SimulationError
 
 HOUR = 3_600 * SECOND
 DAY = 24 * HOUR
-TUNING = replace(SHORT_LOGS, clock_confirm_micros=0)
+TUNING = replace(SHORT_LOGS, clock_confirm_us=0)
 OLD, NEW = {LOWEST_LIVE_LEVEL}, {FEATURE_LEVEL}
 
 
@@ -179,7 +179,7 @@ def test_a_jump_that_is_about_to_take_effect_does_not_use_up_the_wait():
 
 
 def test_a_date_in_the_future_does_not_hold_it_for_ever():
-    with upgraded(tuning=replace(TUNING, level_wait_micros=60 * SECOND)) as world:
+    with upgraded(tuning=replace(TUNING, level_wait_us=60 * SECOND)) as world:
         later(world, 1_000 * DAY, "n2")
         old_client(world, "n2").transport.close()
         world.run(8)

@@ -295,7 +295,7 @@ def test_a_silent_link_is_broken_at_both_ends_and_made_anew(world, way):
 
 def test_a_distant_peer_that_begins_to_starve_keeps_its_link(world):
     for pair in (("n1", "n2"), ("n2", "n1")):
-        world.fabric.lines[pair] = SimSlowLink(delay_micros=340_000, bytes_per_second=10**9, buffer_bytes=10**6)
+        world.fabric.lines[pair] = SimSlowLink(delay_us=340_000, bytes_per_second=10**9, buffer_bytes=10**6)
     starved = "n2" if world.group("n1").leading else "n1"
     observer = world.nodes["n2" if starved == "n1" else "n1"]
     world.run(3)

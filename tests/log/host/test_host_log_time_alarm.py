@@ -3,9 +3,9 @@
 import pytest
 from host_world import SECOND, HostCluster
 
-from raftq.base.limits import LOG_TIME_ALARM_MICROS as LIMIT
+from raftq.base.limits import LOG_TIME_ALARM_US as LIMIT
 from raftq.log.host import alarms
-from raftq.log.host.alarms import LOG_TIME_QUIET_MICROS, LogTimeAlarm
+from raftq.log.host.alarms import LOG_TIME_QUIET_US, LogTimeAlarm
 
 EPOCH = 1_700_000_000 * SECOND
 
@@ -60,7 +60,7 @@ def test_a_lasting_anomaly_is_always_counted_and_seldom_logged(said):
     for number in range(100):
         entry(alarm, number * SECOND, wall_off=LIMIT + 1)
     assert alarm.count == 100
-    assert [line["entries"] for line in said] == [1, LOG_TIME_QUIET_MICROS // SECOND + 1]
+    assert [line["entries"] for line in said] == [1, LOG_TIME_QUIET_US // SECOND + 1]
 
 
 def test_the_wall_of_a_leader_that_is_set_forward_is_noticed(said):

@@ -3,7 +3,7 @@
 import pytest
 from proposals_world import NOW, add, apply, fail, proposed, take
 
-from raftq.base.limits import HOLD_BYTES, HOLD_MICROS, IN_LOG_BYTES_MAX, MAX_COMMANDS, TARGET_ENTRY_BYTES
+from raftq.base.limits import HOLD_BYTES, HOLD_US, IN_LOG_BYTES_MAX, MAX_COMMANDS, TARGET_ENTRY_BYTES
 from raftq.errors import InvalidArgument, Timeout
 from raftq.log.host.proposals.acks import SYNCED, TAKEN, LogPosition
 from raftq.log.host.proposals.pending import Proposal, Redirect
@@ -136,8 +136,8 @@ def test_proposals_are_held_briefly_while_the_log_is_busy(proposals, answers):
     assert not proposals.is_due(now=NOW, unsynced_bytes=0, applied=0)
     add(proposals, answers, b"a")
     assert proposals.is_due(now=NOW, unsynced_bytes=0, applied=0)
-    assert not proposals.is_due(now=NOW + HOLD_MICROS - 1, unsynced_bytes=1, applied=0)
-    assert proposals.is_due(now=NOW + HOLD_MICROS, unsynced_bytes=1, applied=0)
+    assert not proposals.is_due(now=NOW + HOLD_US - 1, unsynced_bytes=1, applied=0)
+    assert proposals.is_due(now=NOW + HOLD_US, unsynced_bytes=1, applied=0)
     add(proposals, answers, b"b", body=bytes(HOLD_BYTES))
     assert proposals.is_due(now=NOW, unsynced_bytes=1, applied=0)
 
@@ -148,7 +148,7 @@ def test_an_entry_waits_for_as_many_as_are_on_their_way(proposals, answers):
     proposed(proposals, 1)
     add(proposals, answers, b"c")
     assert not proposals.is_due(now=NOW, unsynced_bytes=0, applied=0)
-    assert proposals.is_due(now=NOW + HOLD_MICROS, unsynced_bytes=0, applied=0)
+    assert proposals.is_due(now=NOW + HOLD_US, unsynced_bytes=0, applied=0)
     add(proposals, answers, b"d")
     assert proposals.is_due(now=NOW, unsynced_bytes=0, applied=0)
     take(proposals, 2)

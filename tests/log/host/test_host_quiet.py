@@ -6,7 +6,7 @@ import pytest
 from host_world import NAMES, HostCluster
 
 from raftq.base.ids import NEVER, NOBODY
-from raftq.base.limits import ELECTION_MICROS_MAX, HEARTBEAT_MICROS, SECOND
+from raftq.base.limits import ELECTION_US_MAX, HEARTBEAT_US, SECOND
 from raftq.base.wire.frames import FrameKind
 from raftq.log.host.group import Group
 from raftq.log.host.transport.link import Link
@@ -84,7 +84,7 @@ def test_a_proposal_needs_no_heartbeat_first_and_wakes_only_its_group(world, mon
     world.until(lambda: answer, seconds=0.015)
     assert set(sent) == {"Append", "AppendReply"}
     index = answer[0][1].index
-    world.run(HEARTBEAT_MICROS / SECOND)
+    world.run(HEARTBEAT_US / SECOND)
     assert [world.group(name).applied_index for name in NAMES] == [index] * 3
     world.run(0.4)
     assert (quiet(world), quiet(world, 2)) == ([False] * 3, [True] * 3)
@@ -184,7 +184,7 @@ def test_a_quiet_leader_without_running_followers_steps_down_in_the_usual_time(w
     leader = settle(world)
     for name in others(leader):
         world.nodes[name].host.remove_group(1)
-    world.run((ELECTION_MICROS_MAX + 2 * HEARTBEAT_MICROS) / SECOND)
+    world.run((ELECTION_US_MAX + 2 * HEARTBEAT_US) / SECOND)
     assert world.group(leader).raft.role is not Role.LEADER
     assert all(quiet(world, 2))
 

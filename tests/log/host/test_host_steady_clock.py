@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from raftq.base.env.clock import RealClock
-from raftq.base.limits import CLOCK_CONFIRM_MICROS, CLOCK_STEP_MICROS, SECOND
+from raftq.base.limits import CLOCK_CONFIRM_US, CLOCK_STEP_US, SECOND
 from raftq.log.host.steady_clock import PATH, SteadyClock
 from raftq.sim.environment.hardware import Hardware
 from raftq.sim.environment.loop import SimLoop
@@ -32,7 +32,7 @@ class Machine:
 
     def start(self, **changes):
         environment = replace(self.environment, **changes)
-        self.steady = SteadyClock(environment, confirm_micros=CLOCK_CONFIRM_MICROS)
+        self.steady = SteadyClock(environment, confirm_us=CLOCK_CONFIRM_US)
         self.steady.start()
 
     def shown_error(self, after=0):
@@ -48,23 +48,23 @@ def machine():
         yield machine
 
 
-@pytest.mark.parametrize("step", [CLOCK_STEP_MICROS, -CLOCK_STEP_MICROS])
+@pytest.mark.parametrize("step", [CLOCK_STEP_US, -CLOCK_STEP_US])
 def test_a_small_step_is_followed_at_once(machine, step):
     machine.error = step
     assert machine.shown_error() == step
 
 
-@pytest.mark.parametrize("jump", [CLOCK_STEP_MICROS + 1, DAY, -DAY])
+@pytest.mark.parametrize("jump", [CLOCK_STEP_US + 1, DAY, -DAY])
 def test_a_jump_is_followed_when_it_has_lasted(machine, jump):
     machine.error = jump
-    assert machine.shown_error() == machine.shown_error(CLOCK_CONFIRM_MICROS - 1) == 0
+    assert machine.shown_error() == machine.shown_error(CLOCK_CONFIRM_US - 1) == 0
     assert machine.shown_error(1) == jump
 
 
 @pytest.mark.parametrize("errors", [(DAY, 0) * 3, (DAY, 2 * DAY) * 3])
 def test_separate_jumps_do_not_add_up(machine, errors):
     for machine.error in errors:
-        assert machine.shown_error() == machine.shown_error(CLOCK_CONFIRM_MICROS - 1) == 0
+        assert machine.shown_error() == machine.shown_error(CLOCK_CONFIRM_US - 1) == 0
 
 
 def test_a_restart_neither_ends_nor_prolongs_the_wait(machine):
@@ -72,7 +72,7 @@ def test_a_restart_neither_ends_nor_prolongs_the_wait(machine):
     for _ in range(3):
         machine.start()
         assert machine.shown_error() == 0
-        machine.now += CLOCK_CONFIRM_MICROS // 3
+        machine.now += CLOCK_CONFIRM_US // 3
     machine.start()
     assert machine.shown_error() == DAY
 

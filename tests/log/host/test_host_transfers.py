@@ -3,7 +3,7 @@
 import pytest
 
 from raftq.base.ids import NEVER
-from raftq.base.limits import CATCH_UP_BURST_BYTES, SNAPSHOT_KEPT_MICROS
+from raftq.base.limits import CATCH_UP_BURST_BYTES, SNAPSHOT_KEPT_US
 from raftq.errors import Corrupted
 from raftq.log.host.catch_up import CatchUpBudget, CatchUpShare
 from raftq.log.host.snapshots.transfers import SnapshotTransfers
@@ -239,11 +239,11 @@ def test_pieces_wait_for_the_budget(transfers, group, budget, clock):
 
 def test_a_snapshot_is_kept_while_it_is_asked_for(transfers, group, clock):
     serve(transfers, ready(send=[SnapshotRequest(2, 40, 0)]))
-    serve(transfers, ready(send=[SnapshotRequest(3, 50, 0)]), SNAPSHOT_KEPT_MICROS // 2)
+    serve(transfers, ready(send=[SnapshotRequest(3, 50, 0)]), SNAPSHOT_KEPT_US // 2)
     assert group.log.kept == {40, 50}
-    assert transfers.deadline == SNAPSHOT_KEPT_MICROS
-    transfers.tick(SNAPSHOT_KEPT_MICROS)
+    assert transfers.deadline == SNAPSHOT_KEPT_US
+    transfers.tick(SNAPSHOT_KEPT_US)
     assert group.log.kept == {50}
-    transfers.tick(2 * SNAPSHOT_KEPT_MICROS)
+    transfers.tick(2 * SNAPSHOT_KEPT_US)
     assert group.log.kept == set()
     assert transfers.deadline == NEVER

@@ -9,7 +9,7 @@ and commit, and a replica that was cut off must come back without deposing anybo
 from raft_harness import Cluster, NotLeader, Violated
 
 from raftq.base.ids import ReplicaId
-from raftq.base.limits import DEFERRAL_MICROS
+from raftq.base.limits import DEFERRAL_US
 from raftq.log.raft import Role
 
 
@@ -23,7 +23,7 @@ class Explorer(Cluster):
         self.answered = 0
         self.top = 0
         self.steps = steps
-        super().__init__(size, seed=seed, auto_sync=False, promises=promises, rest=seed % 2 * DEFERRAL_MICROS)
+        super().__init__(size, seed=seed, auto_sync=False, promises=promises, rest=seed % 2 * DEFERRAL_US)
         random = self.random
         for node in self.nodes.values():
             node.wall_offset = random.choice((0, 0, 1_000, -1_000, 3_600_000_000))

@@ -61,7 +61,7 @@ class Node:
             wall=Micros(self.wall()),
             may_vote=self.may_vote,
             allowance=self.allowance,
-            defer_micros=Micros(self.cluster.rest),
+            defer_us=Micros(self.cluster.rest),
         )
 
     def wall(self):

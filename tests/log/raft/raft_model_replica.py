@@ -28,7 +28,7 @@ from typing import NamedTuple
 from raft_harness import WALL, Cluster, Node, Violated
 
 from raftq.base.ids import NEVER, NOBODY, Micros, WriteSeq
-from raftq.base.limits import ELECTION_MICROS_MIN
+from raftq.base.limits import ELECTION_US_MIN
 from raftq.log.raft import ChangeRefused, Membership, Role
 from raftq.log.raft.entry import MEMBERSHIP
 from raftq.log.raft.messages import VoteRequest
@@ -215,11 +215,11 @@ class Bench(Cluster):
         """As if whatever lies in the past or future had just been, or just been put off."""
         core = node.core
         now = core.now
-        waited = now - core.contact >= ELECTION_MICROS_MIN or not self.config.pre_vote
+        waited = now - core.contact >= ELECTION_US_MIN or not self.config.pre_vote
         core.contact = LONG_AGO if waited else now
         core.leader_link_active = False
         if core.election_deadline != NEVER:
-            core.election_deadline = Micros(now + ELECTION_MICROS_MIN)
+            core.election_deadline = Micros(now + ELECTION_US_MIN)
         for progress in core.progress.values():
             progress.last_contact = now
         if core.role is Role.LEADER:

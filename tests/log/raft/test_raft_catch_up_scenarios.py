@@ -4,7 +4,7 @@ import pytest
 from raft_scenarios import led
 
 from raftq.base.ids import Index, ReplicaId
-from raftq.base.limits import CATCH_UP_CHUNK_BYTES, CATCH_UP_INFLIGHT_BYTES, HEARTBEAT_MICROS
+from raftq.base.limits import CATCH_UP_CHUNK_BYTES, CATCH_UP_INFLIGHT_BYTES, HEARTBEAT_US
 from raftq.log.raft import ChangeRefused, RefusalReason, Role
 from raftq.log.raft.messages import Append, TimeoutNow
 
@@ -229,6 +229,6 @@ def test_a_lost_append_is_sent_again_when_every_heartbeat_is_answered_late(is_pr
     cluster.deliver_once()
     cluster.heal()
     for _ in range(40):
-        cluster.advance(HEARTBEAT_MICROS, deliver=False)
+        cluster.advance(HEARTBEAT_US, deliver=False)
         cluster.deliver_once()
     assert cluster.core(3).last_index == cluster.core(1).last_index == progress.match

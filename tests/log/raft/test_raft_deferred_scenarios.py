@@ -4,15 +4,15 @@ import pytest
 from raft_scenarios import led
 
 from raftq.base.ids import ReplicaId
-from raftq.base.limits import DEFERRAL_MICROS, ELECTION_MICROS_MIN, FAST_ELECTION_BASE_MICROS, HEARTBEAT_MICROS
+from raftq.base.limits import DEFERRAL_US, ELECTION_US_MIN, FAST_ELECTION_BASE_US, HEARTBEAT_US
 from raftq.log.raft import Role
 from raftq.log.raft.messages import Append, Heartbeat, VoteReply, VoteRequest
 
 
 def resting(size=3):
     """1 leads a group that has had some load, and those who are spare at the moment."""
-    cluster = led(size, rest=DEFERRAL_MICROS)
-    one_by_one(cluster, 2 * HEARTBEAT_MICROS // 1_000)
+    cluster = led(size, rest=DEFERRAL_US)
+    one_by_one(cluster, 2 * HEARTBEAT_US // 1_000)
     return cluster, spares(cluster)
 
 
@@ -48,7 +48,7 @@ def one_that_rests(cluster):
     """The spare one of two, when it was sent something a moment ago: its rest has hardly begun."""
     for _ in range(100):
         (late,) = spares(cluster)
-        if cluster.core(1).progress[late].deferred_until > cluster.now + DEFERRAL_MICROS * 3 // 4:
+        if cluster.core(1).progress[late].deferred_until > cluster.now + DEFERRAL_US * 3 // 4:
             return late
         one_by_one(cluster, 1)
     raise AssertionError("nobody rests")
@@ -64,7 +64,7 @@ def test_one_of_two_followers_gets_entries_at_once_and_the_other_in_batches():
     few = [len(append.entries) for append in sent if append.to == late]
     assert len(few) < 10
     assert max(few) > 5
-    cluster.advance(2 * HEARTBEAT_MICROS)
+    cluster.advance(2 * HEARTBEAT_US)
     assert cluster.converged()
 
 
@@ -72,7 +72,7 @@ def at_a_low_rate(cluster, count):
     """One entry for each period of deferral. Returns how long each took to commit."""
     times = []
     for _ in range(count):
-        cluster.advance(DEFERRAL_MICROS, latency=250)
+        cluster.advance(DEFERRAL_US, latency=250)
         times += one_by_one(cluster, 1)
     return times
 
@@ -82,9 +82,9 @@ def test_at_a_low_rate_the_deferred_follower_gets_its_entries_with_the_heartbeat
     at_a_low_rate(cluster, 5)
     (late,), sent, begun = spares(cluster), seen(cluster, Append), cluster.now
     at_a_low_rate(cluster, 40)
-    heartbeats = (cluster.now - begun) // HEARTBEAT_MICROS
+    heartbeats = (cluster.now - begun) // HEARTBEAT_US
     assert len([append for append in sent if append.to == late]) <= heartbeats + 2 < 20
-    cluster.advance(HEARTBEAT_MICROS + DEFERRAL_MICROS)
+    cluster.advance(HEARTBEAT_US + DEFERRAL_US)
     assert cluster.core(late).last_index == cluster.core(1).last_index
 
 
@@ -94,13 +94,13 @@ def test_at_a_low_rate_an_entry_does_not_wait_for_the_heartbeat_when_a_follower_
     (needed,) = {2, 3} - spares(cluster)
     cluster.isolate(needed)
     first, *others = at_a_low_rate(cluster, 10)
-    assert first <= DEFERRAL_MICROS + 1_000
+    assert first <= DEFERRAL_US + 1_000
     assert max(others) <= 1_000
 
 
 def test_a_follower_applies_one_entry_after_its_sync_and_more_at_once():
     cluster, _ = resting()
-    cluster.advance(2 * HEARTBEAT_MICROS)
+    cluster.advance(2 * HEARTBEAT_US)
     cluster.propose(1, bytes(5_000))  # Too much to wait for the next heartbeat.
     one_by_one(cluster, 2)
     (needed,) = {2, 3} - spares(cluster)
@@ -109,7 +109,7 @@ def test_a_follower_applies_one_entry_after_its_sync_and_more_at_once():
     one_by_one(cluster, 1, pace=100)
     assert follower.applied_index == follower.commit_index - 1
     one_by_one(cluster, 1)
-    cluster.advance(2 * HEARTBEAT_MICROS)
+    cluster.advance(2 * HEARTBEAT_US)
     assert follower.applied_index == follower.commit_index == follower.last_index
 
 
@@ -118,7 +118,7 @@ def unapplied_after_each(cluster, follower, body, count):
     counts = []
     for _ in range(count):
         cluster.propose(1, body)
-        cluster.advance(DEFERRAL_MICROS, latency=250)
+        cluster.advance(DEFERRAL_US, latency=250)
         counts.append(follower.commit_index - follower.applied_index)
     return counts
 
@@ -130,8 +130,8 @@ def test_a_follower_applies_a_few_small_entries_with_the_next_heartbeat(size, wa
     (needed,) = {2, 3} - spares(cluster)
     follower = cluster.core(needed)
     most = max(unapplied_after_each(cluster, follower, bytes(size), 20))
-    assert 2 <= most <= HEARTBEAT_MICROS // DEFERRAL_MICROS if waits else most == 0
-    cluster.advance(HEARTBEAT_MICROS + DEFERRAL_MICROS)
+    assert 2 <= most <= HEARTBEAT_US // DEFERRAL_US if waits else most == 0
+    cluster.advance(HEARTBEAT_US + DEFERRAL_US)
     assert follower.applied_index == cluster.core(1).last_index
 
 
@@ -142,7 +142,7 @@ def test_a_follower_applies_what_it_held_back_when_its_leader_falls_silent():
     follower = cluster.core(needed)
     assert any(unapplied_after_each(cluster, follower, b"x", 1)[0] for _ in range(10))
     cluster.isolate(needed)
-    cluster.advance(2 * ELECTION_MICROS_MIN + HEARTBEAT_MICROS)
+    cluster.advance(2 * ELECTION_US_MIN + HEARTBEAT_US)
     assert follower.applied_index == follower.commit_index
 
 
@@ -157,7 +157,7 @@ def test_a_message_is_at_most_a_rest_late_when_the_needed_one_falls_silent():
     (needed,) = {2, 3} - spares(cluster)
     cluster.isolate(needed)
     first, *others = one_by_one(cluster, 20)
-    assert first <= DEFERRAL_MICROS + 1_000
+    assert first <= DEFERRAL_US + 1_000
     assert max(others) <= 1_000, "who answered is not spare any more"
     assert spares(cluster) == {needed}
 
@@ -167,12 +167,12 @@ def test_no_follower_is_deferred_while_the_leaders_disk_lags():
     cluster[1].auto_sync = False
     for _ in range(8):
         cluster.propose(1)
-        cluster.advance(HEARTBEAT_MICROS)
+        cluster.advance(HEARTBEAT_US)
     assert spares(cluster) == set()
     assert max(one_by_one(cluster, 20)) <= 1_000
     cluster.sync(1)
     cluster[1].auto_sync = True
-    cluster.advance(2 * HEARTBEAT_MICROS)
+    cluster.advance(2 * HEARTBEAT_US)
     assert len(spares(cluster)) == 1
 
 
@@ -194,7 +194,7 @@ def test_a_chosen_successor_does_not_rest_while_it_catches_up():
     cluster[late].auto_sync = False
     one_by_one(cluster, 20)
     assert cluster.core(1).transfer_leadership(ReplicaId(late))
-    one_by_one(cluster, 2 * HEARTBEAT_MICROS // 1_000)
+    one_by_one(cluster, 2 * HEARTBEAT_US // 1_000)
     assert cluster.core(1).transfer_to == late
     assert late not in spares(cluster)
 
@@ -224,9 +224,9 @@ def test_a_lost_append_to_a_deferred_follower_is_resent_at_once():
 @pytest.mark.parametrize(("ahead", "is_early"), [(10_000, True), (20_000, False)])
 def test_a_heartbeat_that_is_almost_due_follows_the_commit(ahead, is_early):
     cluster, _ = resting()
-    cluster.advance(HEARTBEAT_MICROS)
+    cluster.advance(HEARTBEAT_US)
     core = cluster.core(1)
-    due = core.heartbeat_at + HEARTBEAT_MICROS
+    due = core.heartbeat_at + HEARTBEAT_US
     cluster.advance(due - ahead - cluster.now)
     sent = seen(cluster, Heartbeat)
     one_by_one(cluster, 1)
@@ -234,7 +234,7 @@ def test_a_heartbeat_that_is_almost_due_follows_the_commit(ahead, is_early):
     assert len(sent) == (2 if is_early else 0)
     cluster.advance(ahead)
     assert len(sent) == 2
-    assert core.heartbeat_at == due + HEARTBEAT_MICROS
+    assert core.heartbeat_at == due + HEARTBEAT_US
 
 
 def test_granting_a_pre_vote_postpones_the_voters_own_campaign():
@@ -263,10 +263,10 @@ def test_the_up_to_date_follower_is_elected_when_a_deferred_one_campaigns_first(
         for other in (late, needed):
             cluster.core(other).link_lost(ReplicaId(1))
     else:
-        cluster.core(needed).election_deadline += ELECTION_MICROS_MIN
-        cluster.advance(ELECTION_MICROS_MIN)
+        cluster.core(needed).election_deadline += ELECTION_US_MIN
+        cluster.advance(ELECTION_US_MIN)
     cluster.core(late).fast_deadline = cluster.now
     cluster.tick()
-    cluster.advance(FAST_ELECTION_BASE_MICROS + 3_000)
+    cluster.advance(FAST_ELECTION_BASE_US + 3_000)
     assert refused[0].granted is False
     assert cluster.core(needed).role is Role.LEADER

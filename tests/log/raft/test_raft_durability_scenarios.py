@@ -4,7 +4,7 @@ from raft_harness import WALL
 from raft_scenarios import deposed_with_tail, led
 
 from raftq.base.ids import Index, Micros, ReplicaId, Term, WriteSeq
-from raftq.base.limits import HEARTBEAT_MICROS
+from raftq.base.limits import HEARTBEAT_US
 from raftq.log.raft import HardState, Raft, Role, election
 from raftq.log.raft.messages import Amnesiac, HeartbeatReply, VoteReply, VoteRequest
 
@@ -241,7 +241,7 @@ def test_overtaken_heartbeat_reply_is_not_amnesia():
     cluster = led()
     slow = []
     cluster.drop = lambda m: isinstance(m, HeartbeatReply) and not slow.append(m)
-    cluster.advance(2 * HEARTBEAT_MICROS)
+    cluster.advance(2 * HEARTBEAT_US)
     cluster.drop = lambda m: False
     cluster.propose(1, b"x")
     cluster.advance(1_000)

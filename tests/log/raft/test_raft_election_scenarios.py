@@ -5,7 +5,7 @@ from raft_harness import WALL, Cluster
 from raft_scenarios import deposed_with_tail, led
 
 from raftq.base.ids import Index, Micros, ReplicaId, Term
-from raftq.base.limits import ELECTION_MICROS_MAX, ELECTION_MICROS_MIN, HEARTBEAT_MICROS
+from raftq.base.limits import ELECTION_US_MAX, ELECTION_US_MIN, HEARTBEAT_US
 from raftq.log.raft import Membership, Role, election
 from raftq.log.raft.messages import Append, Heartbeat, HeartbeatReply, VoteReply, VoteRequest
 from raftq.log.raft.timing import MeasuredDelays
@@ -67,24 +67,24 @@ def test_a_pre_candidate_that_withdrew_campaigns_again():
     cluster.deliver(only=lambda message: isinstance(message, VoteRequest) and message.to == 3)
     assert cluster.core(3).role is Role.FOLLOWER
     cluster.crash(2)
-    cluster.advance(ELECTION_MICROS_MAX)
+    cluster.advance(ELECTION_US_MAX)
     assert cluster.core(3).role is Role.PRE_CANDIDATE
 
 
-def lose_leader(cluster, sync_micros=0):
+def lose_leader(cluster, sync_us=0):
     """Kill 1; its links break for all at once. Gives the time until there is another leader."""
     begun = cluster.now
     cluster.crash(1)
     for replica, node in cluster.nodes.items():
         if node.alive:
-            node.auto_sync = not sync_micros
+            node.auto_sync = not sync_us
             cluster.core(replica).link_lost(ReplicaId(1))
     due = {}
     while cluster.leader() is None:
         cluster.advance(500)
         for replica, node in cluster.nodes.items():
             if node.alive and node.log.pending:
-                due.setdefault(replica, cluster.now + sync_micros)
+                due.setdefault(replica, cluster.now + sync_us)
                 if cluster.now >= due[replica]:
                     del due[replica]
                     cluster.sync(replica)
@@ -98,7 +98,7 @@ def test_fast_failover_does_not_split_its_vote():
     for seed in range(40):
         cluster = led(seed=seed)
         before = cluster.core(1).term
-        times.append(lose_leader(cluster, sync_micros=20_000))
+        times.append(lose_leader(cluster, sync_us=20_000))
         terms.append(max(node.core.term for node in cluster.nodes.values()) - before)
     assert sorted(times)[len(times) // 2] < 120_000
     assert max(times) < 400_000
@@ -208,7 +208,7 @@ def test_returning_replica_disturbs_nobody():
 def test_leader_that_hears_no_quorum_steps_down():
     cluster = led()
     cluster.isolate(1)
-    cluster.advance(ELECTION_MICROS_MAX + 2 * HEARTBEAT_MICROS)
+    cluster.advance(ELECTION_US_MAX + 2 * HEARTBEAT_US)
     assert cluster.core(1).role is not Role.LEADER
     assert cluster.core(1).leader == 0
 
@@ -234,7 +234,7 @@ def test_restarted_voter_waits_before_it_grants():
     cluster.wire.clear()
     cluster.step(ask)
     assert cluster.wire.pop().granted is False
-    cluster.now += ELECTION_MICROS_MIN
+    cluster.now += ELECTION_US_MIN
     core.tick(Micros(cluster.now), Micros(WALL))
     cluster.wire.clear()
     cluster.step(ask)
@@ -311,9 +311,9 @@ def test_the_only_electable_voter_asks_a_restarted_one_again_despite_a_long_time
     cluster.crash(2)
     cluster.crash(3)
     cluster.propose(1)
-    cluster.advance(2 * ELECTION_MICROS_MAX)
+    cluster.advance(2 * ELECTION_US_MAX)
     cluster.core(1).delays = MeasuredDelays({}, round_trip=4_000_000)
-    cluster.advance(ELECTION_MICROS_MAX)
+    cluster.advance(ELECTION_US_MAX)
     cluster.restart(2)
-    cluster.advance(ELECTION_MICROS_MAX + HEARTBEAT_MICROS)
+    cluster.advance(ELECTION_US_MAX + HEARTBEAT_US)
     assert cluster.leader() == 1

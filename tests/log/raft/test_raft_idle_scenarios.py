@@ -4,20 +4,20 @@ import pytest
 from raft_scenarios import led
 
 from raftq.base.ids import ReplicaId
-from raftq.base.limits import ELECTION_MICROS_MAX, HEARTBEAT_MICROS, IDLE_GROUP_MICROS, SECOND
+from raftq.base.limits import ELECTION_US_MAX, HEARTBEAT_US, IDLE_GROUP_US, SECOND
 from raftq.log.raft import Role
 from raftq.log.raft.messages import Heartbeat
 from raftq.log.raft.timing import MeasuredDelays, Timing
 
-USUAL = SECOND // HEARTBEAT_MICROS
+USUAL = SECOND // HEARTBEAT_US
 
 
 def idle():
     """A group that has just sent a heartbeat, and will skip the next."""
     cluster = led()
-    cluster.advance(IDLE_GROUP_MICROS + SECOND)
+    cluster.advance(IDLE_GROUP_US + SECOND)
     cluster.advance(cluster.core(1).heartbeat_at - cluster.now + 5_000)
-    assert cluster.core(1).heartbeat_at - cluster.now > HEARTBEAT_MICROS
+    assert cluster.core(1).heartbeat_at - cluster.now > HEARTBEAT_US
     return cluster
 
 
@@ -39,7 +39,7 @@ def test_an_idle_group_sends_half_as_many_heartbeats_and_keeps_its_leader():
 def test_followers_learn_of_the_first_commit_within_the_usual_interval():
     cluster = idle()
     index = cluster.propose(1, b"x")
-    cluster.advance(HEARTBEAT_MICROS)
+    cluster.advance(HEARTBEAT_US)
     assert [cluster.core(each).commit_index for each in (1, 2, 3)] == [index] * 3
     assert heartbeats(cluster, SECOND // 2) == USUAL // 2
 
@@ -51,14 +51,14 @@ def test_trouble_brings_the_usual_rate_back(trouble):
         cluster.isolate(3)
     else:
         cluster.core(1).delays = MeasuredDelays({}, round_trip=200_000)
-    cluster.advance(4 * HEARTBEAT_MICROS)
+    cluster.advance(4 * HEARTBEAT_US)
     assert heartbeats(cluster, SECOND) == USUAL
 
 
 def test_an_idle_leader_that_is_cut_off_is_replaced_and_steps_down_in_the_usual_time():
     cluster = idle()
     cluster.isolate(1)
-    cluster.advance(ELECTION_MICROS_MAX + HEARTBEAT_MICROS)
+    cluster.advance(ELECTION_US_MAX + HEARTBEAT_US)
     assert cluster.core(1).role is not Role.LEADER
     assert cluster.leader() in {ReplicaId(2), ReplicaId(3)}
 

@@ -7,7 +7,7 @@ from raft_harness import Violated
 from raft_scenarios import led
 
 from raftq.base.ids import Index, ReplicaId
-from raftq.base.limits import ELECTION_MICROS_MAX, HEARTBEAT_MICROS
+from raftq.base.limits import ELECTION_US_MAX, HEARTBEAT_US
 from raftq.log.raft import Membership, Role, election
 from raftq.log.raft.messages import Append, TimeoutNow
 from raftq.sim.faults.mutations import planted
@@ -34,7 +34,7 @@ def test_joint_change_waits_for_the_half_that_is_lost():
     # It cannot confirm a read either, and does not stay in office.
     core.read_index("r")
     cluster.pump(cluster[1])
-    cluster.advance(ELECTION_MICROS_MAX + 2 * HEARTBEAT_MICROS)
+    cluster.advance(ELECTION_US_MAX + 2 * HEARTBEAT_US)
     assert cluster[1].reads == {}
     assert core.role is not Role.LEADER
     # Nobody is elected by one half.
@@ -57,7 +57,7 @@ def test_old_half_is_asked_too():
     cluster.advance(100_000)
     assert cluster.core(6).durable_index == index
     assert core.commit_index < index
-    cluster.advance(ELECTION_MICROS_MAX + 2 * HEARTBEAT_MICROS)
+    cluster.advance(ELECTION_US_MAX + 2 * HEARTBEAT_US)
     assert cluster[1].reads == {}
     assert core.role is not Role.LEADER
     cluster.advance(3_000_000)
@@ -232,7 +232,7 @@ def test_retired_leader_without_a_successor_stops():
     cluster.advance(100_000)
     assert cluster.core(1).role is Role.LEADER
     assert not cluster.core(1).can_propose()
-    cluster.advance(ELECTION_MICROS_MAX + 2 * HEARTBEAT_MICROS)
+    cluster.advance(ELECTION_US_MAX + 2 * HEARTBEAT_US)
     assert cluster.core(1).role is Role.FOLLOWER
     cluster.advance(2_000_000)
     assert cluster.leader() in {2, 3}

@@ -5,7 +5,7 @@ from raft_harness import Cluster, NotLeader, Violated
 from raft_scenarios import led
 
 from raftq.base.ids import ReplicaId
-from raftq.base.limits import ELECTION_MICROS_MAX, HEARTBEAT_MICROS
+from raftq.base.limits import ELECTION_US_MAX, HEARTBEAT_US
 from raftq.log.raft import ChangeRefused, Membership, RefusalReason, Role, election
 from raftq.log.raft.entry import MEMBERSHIP
 from raftq.log.raft.messages import Append, TimeoutNow, VoteReply, VoteRequest
@@ -155,7 +155,7 @@ def test_change_that_would_stop_the_group_is_refused():
     """3 is dead: without 2 the group would have to wait for it."""
     cluster = led()
     cluster.crash(3)
-    cluster.advance(ELECTION_MICROS_MAX + HEARTBEAT_MICROS)
+    cluster.advance(ELECTION_US_MAX + HEARTBEAT_US)
     assert refusal(cluster, 1, (1, 3)) is RefusalReason.NO_QUORUM
     cluster.change(1, (1, 2))
     cluster.advance(100_000)
@@ -302,7 +302,7 @@ def test_a_retired_leader_leaves_in_time_despite_repeated_transfer_requests():
     while core.role is Role.LEADER:
         core.transfer_leadership(ReplicaId(2 + cluster.now // 100_000 % 2))
         cluster.advance(100_000)
-        assert cluster.now - retired_at < ELECTION_MICROS_MAX + 4 * HEARTBEAT_MICROS
+        assert cluster.now - retired_at < ELECTION_US_MAX + 4 * HEARTBEAT_US
 
 
 def test_follower_cannot_change_the_group():

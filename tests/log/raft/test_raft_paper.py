@@ -8,7 +8,7 @@ import pytest
 from raft_harness import WALL, Cluster, NotLeader
 
 from raftq.base.ids import Index, Micros, ReplicaId, Term
-from raftq.base.limits import ELECTION_MICROS_MAX, ELECTION_MICROS_MIN, HEARTBEAT_MICROS
+from raftq.base.limits import ELECTION_US_MAX, ELECTION_US_MIN, HEARTBEAT_US
 from raftq.log.raft import Role, election
 from raftq.log.raft.messages import Append, AppendReply, Heartbeat, VoteReply, VoteRequest
 
@@ -68,7 +68,7 @@ def test_servers_begin_as_followers():
 def test_leader_sends_heartbeats_to_all():
     """5.2: Leaders send periodic heartbeats to all followers in order to maintain their authority."""
     cluster = led()
-    beats = sent_by(cluster, lambda: cluster.advance(HEARTBEAT_MICROS, deliver=False), Heartbeat)
+    beats = sent_by(cluster, lambda: cluster.advance(HEARTBEAT_US, deliver=False), Heartbeat)
     assert sorted(beat.to for beat in beats) == [2, 3]
 
 
@@ -80,9 +80,9 @@ def test_silence_starts_an_election():
     """
     cluster = led()
     cluster.crash(1)
-    cluster.core(3).election_deadline = Micros(cluster.now + 10 * ELECTION_MICROS_MAX)
+    cluster.core(3).election_deadline = Micros(cluster.now + 10 * ELECTION_US_MAX)
     term = cluster.core(2).term
-    cluster.advance(ELECTION_MICROS_MAX)
+    cluster.advance(ELECTION_US_MAX)
     assert cluster.core(2).term == term + 1
     assert cluster.core(2).vote == 2
     assert cluster.core(2).role is Role.LEADER
@@ -132,7 +132,7 @@ def test_election_timeouts_are_random():
     timeouts = set()
     for seed in range(50):
         timeout = Cluster(3, seed=seed).core(1).election_timeout
-        assert ELECTION_MICROS_MIN <= timeout < ELECTION_MICROS_MAX
+        assert ELECTION_US_MIN <= timeout < ELECTION_US_MAX
         timeouts.add(timeout)
     assert len(timeouts) > 40
 
@@ -316,6 +316,6 @@ def test_reads_ask_a_quorum():
     cluster.pump(cluster[1])
     cluster.deliver()
     assert cluster[1].reads == {}
-    cluster.advance(2 * ELECTION_MICROS_MAX)
+    cluster.advance(2 * ELECTION_US_MAX)
     with pytest.raises(NotLeader):
         cluster.core(1).read_index("r")

@@ -6,7 +6,7 @@ import pytest
 from raft_scenarios import led
 
 from raftq.base.ids import Index, ReplicaId, Term
-from raftq.base.limits import ELECTION_MICROS_MIN
+from raftq.base.limits import ELECTION_US_MIN
 from raftq.log.raft import ChangeRefused, Membership, RefusalReason, Role, election
 from raftq.log.raft.messages import Append, VoteReply, VoteRequest
 
@@ -151,7 +151,7 @@ def test_removed_servers_disrupt_nobody():
     """
     cluster = led()
     term = cluster.core(1).term
-    for wait, granted in ((0, False), (ELECTION_MICROS_MIN + 1, True)):
+    for wait, granted in ((0, False), (ELECTION_US_MIN + 1, True)):
         cluster.drop = lambda m: m.sender == 1
         cluster.advance(wait)
         cluster.wire.clear()

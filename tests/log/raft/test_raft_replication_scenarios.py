@@ -7,7 +7,7 @@ from raft_harness import Violated
 from raft_scenarios import deposed_with_tail, led
 
 from raftq.base.ids import Index, ReplicaId, Term
-from raftq.base.limits import HEARTBEAT_MICROS, MAX_INFLIGHT_APPENDS
+from raftq.base.limits import HEARTBEAT_US, MAX_INFLIGHT_APPENDS
 from raftq.log.raft.messages import Append, AppendReply, Heartbeat, VoteRequest
 from raftq.sim.faults.mutations import planted
 
@@ -155,7 +155,7 @@ def heartbeat_before_append(cluster):
     cluster.heal()
     cluster.wire.clear()
     cluster.drop = lambda m: isinstance(m, Append)
-    cluster.advance(2 * HEARTBEAT_MICROS)
+    cluster.advance(2 * HEARTBEAT_US)
     core = cluster.core(1)
     assert core.leader == 2
     return core
@@ -221,7 +221,7 @@ def test_machine_digests_are_compared():
     for replica in (1, 2, 3):
         cluster.core(replica).checkpoint(Index(1), b"same" * 4 if replica < 3 else b"else" * 4)
     with pytest.raises(Violated, match="machine"):
-        cluster.advance(2 * HEARTBEAT_MICROS)
+        cluster.advance(2 * HEARTBEAT_US)
     assert cluster.core(2).diverged is None
     assert "machine" in cluster.core(3).diverged
 
@@ -250,12 +250,12 @@ def test_a_follower_whose_sync_stalls_gets_every_entry_once(is_probing):
     cluster.drop = lambda m: isinstance(m, Append) and m.to == 3 and sent.extend(m.entries)
     for _ in range(MAX_INFLIGHT_APPENDS + 10):
         cluster.propose(1)
-        cluster.advance(HEARTBEAT_MICROS)
-    cluster.advance(3 * HEARTBEAT_MICROS)
+        cluster.advance(HEARTBEAT_US)
+    cluster.advance(3 * HEARTBEAT_US)
     last = cluster.core(1).last_index
     assert (cluster.core(3).commit_index, progress.match) == (last, before)
     cluster.sync(3)
-    cluster.advance(HEARTBEAT_MICROS)
+    cluster.advance(HEARTBEAT_US)
     assert (progress.match, progress.inflight_bytes, len(sent)) == (last, 0, last - before)
 
 

@@ -5,7 +5,7 @@ from raft_harness import WALL, Cluster, roles
 from raft_scenarios import deposed_with_tail, led
 
 from raftq.base.ids import Index, ReplicaId, Term
-from raftq.base.limits import ELECTION_MICROS_MAX, HEARTBEAT_MICROS
+from raftq.base.limits import ELECTION_US_MAX, HEARTBEAT_US
 from raftq.log.raft import Membership, Role, election
 from raftq.log.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 
@@ -14,7 +14,7 @@ def test_read_waits_for_a_round_begun_after_it():
     cluster = led()
     rounds = []
     cluster.drop = lambda m: isinstance(m, HeartbeatReply) and not rounds.append(m)
-    cluster.advance(HEARTBEAT_MICROS)
+    cluster.advance(HEARTBEAT_US)
     cluster.drop = lambda m: False
     cluster.core(1).read_index("r")
     cluster.pump(cluster[1])
@@ -72,7 +72,7 @@ def test_hand_over_to_the_dead_is_given_up():
     cluster.crash(3)
     cluster.propose(1, b"x")
     cluster.core(1).transfer_leadership(ReplicaId(3))
-    cluster.advance(ELECTION_MICROS_MAX + 2 * HEARTBEAT_MICROS)
+    cluster.advance(ELECTION_US_MAX + 2 * HEARTBEAT_US)
     assert cluster.leader() == 1
 
 
@@ -85,12 +85,12 @@ def test_a_hand_over_times_out_despite_repeated_requests():
     begun = cluster.now
     assert core.transfer_leadership(ReplicaId(3))
     deadline = core.transfer_deadline
-    assert deadline == begun + ELECTION_MICROS_MAX
-    while cluster.now < deadline - HEARTBEAT_MICROS:
+    assert deadline == begun + ELECTION_US_MAX
+    while cluster.now < deadline - HEARTBEAT_US:
         assert core.transfer_leadership(ReplicaId(2 + cluster.now // 10_000 % 2))
         cluster.advance(10_000)
     assert core.transfer_deadline == deadline
-    cluster.advance(2 * HEARTBEAT_MICROS)
+    cluster.advance(2 * HEARTBEAT_US)
     assert core.transfer_to == 0
     assert cluster.leader() == 1
     assert core.transfer_leadership(ReplicaId(3))
@@ -196,7 +196,7 @@ def test_log_time_never_falls():
     assert cluster.core(3).log.last_log_time >= late
     before = cluster.core(3).log_time()
     cluster.advance(10_000_000)
-    assert cluster.core(3).log_time() - before == pytest.approx(9_990_000, abs=HEARTBEAT_MICROS)
+    assert cluster.core(3).log_time() - before == pytest.approx(9_990_000, abs=HEARTBEAT_US)
 
 
 def test_no_op_is_stamped_from_the_votes():
@@ -214,7 +214,7 @@ def test_heartbeats_leave_together():
     cluster.drop = lambda m: isinstance(m, Heartbeat) and bool(sent.append(cluster.now)) and False
     cluster.advance(500_000)
     assert sent
-    assert all(time % HEARTBEAT_MICROS == 0 for time in sent)
+    assert all(time % HEARTBEAT_US == 0 for time in sent)
 
 
 def test_heartbeats_do_not_wait_for_the_disk():

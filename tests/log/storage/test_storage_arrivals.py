@@ -7,7 +7,7 @@ from storage_files import directory_of
 from storage_world import ReplicaStorage
 
 from raftq.base.batch import IMPORTED, encode, encode_stamp
-from raftq.base.limits import STALLED_SYNC_MICROS
+from raftq.base.limits import STALLED_SYNC_US
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import Command, is_whole
 from raftq.log.storage.group_log import Condition
@@ -141,7 +141,7 @@ def test_truncating_an_import_leaves_the_arrival_before_it():
 def test_queued_entries_of_a_new_arrival_hide_the_written_ones():
     world = returned()
     world.log.write(world.writer.write([[local(24, 2)]]))
-    world.time.now += STALLED_SYNC_MICROS
+    world.time.now += STALLED_SYNC_US
     world.log.write(world.writer.write([[local(25, 2)], [MOVE, imported(9, 3), imported(25, 3)]]))
     assert world.log.pending
     assert stored(world) == bodies([9, 25], 3)

@@ -7,7 +7,7 @@ import pytest
 from storage_files import units_of
 from storage_world import MEMBERS, ReplicaStorage
 
-from raftq.base.limits import STALLED_SYNC_MICROS
+from raftq.base.limits import STALLED_SYNC_US
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.group_log import GroupLog, Sizes
 from raftq.log.storage.old_snapshots import OLD_SNAPSHOTS, OLD_SNAPSHOTS_BYTES, OldSnapshots
@@ -74,8 +74,8 @@ def test_what_is_written_from_within_a_report_joins_the_next_sync(world):
 def test_behind_a_stalled_sync_writes_wait_in_a_queue_that_can_be_read(world):
     world.disk.stall(500_000)
     world.write(2, 50)
-    world.time.run(STALLED_SYNC_MICROS)
-    assert world.log.sync_age(world.time.now) == STALLED_SYNC_MICROS
+    world.time.run(STALLED_SYNC_US)
+    assert world.log.sync_age(world.time.now) == STALLED_SYNC_US
     written = world.log.bytes_written
     world.write(3, 50)
     world.write(2, 50, truncate_from=4)
@@ -99,7 +99,7 @@ def test_behind_a_stalled_sync_writes_wait_in_a_queue_that_can_be_read(world):
 def test_a_reset_voids_what_waits_in_the_queue(world):
     world.disk.stall(500_000)
     world.write(2, 50)
-    world.time.run(STALLED_SYNC_MICROS)
+    world.time.run(STALLED_SYNC_US)
     world.write(3, 50)
     meta = SnapshotMeta(40, 2, b"c" * 16, 7, MEMBERS)
     snapshot = world.log.begin_snapshot(meta, lambda: None)

@@ -7,7 +7,7 @@ from storage_files import units_of
 from storage_world import MEMBERS, ReplicaStorage, make_batch
 
 from raftq.base import batch
-from raftq.base.limits import STALLED_SYNC_MICROS
+from raftq.base.limits import STALLED_SYNC_US
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import BODY_IS_DIGEST, HEADER
 from raftq.log.raft.ready import SnapshotMeta
@@ -97,7 +97,7 @@ def test_batches_of_queued_writes_are_found_too(world):
     world.disk.stall(500_000)
     world.time.run()
     world.log.write(world.writer.write([[make_batch(3)]]))
-    world.time.run(STALLED_SYNC_MICROS)
+    world.time.run(STALLED_SYNC_US)
     world.log.write(world.writer.write([[make_batch(6)], [make_batch(9)]]))
     found = world.log.batches(5, 2, 1, 9, 1 << 20)
     assert [(b.base_offset, b.index) for b in found] == [(0, 1), (3, 2), (6, 3)]

@@ -7,7 +7,7 @@ from repair_world import heal
 from storage_world import ReplicaStorage, make_batch, publish
 
 from raftq.base.batch import IMPORTED, encode, encode_stamp
-from raftq.base.limits import MIB, STALLED_SYNC_MICROS
+from raftq.base.limits import MIB, STALLED_SYNC_US
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import Command
 from raftq.log.storage import reading
@@ -119,7 +119,7 @@ def test_a_queued_batch_does_not_overtake_one_that_did_not_fit():
     world.disk.stall(500_000)
     world.time.run()
     world.log.write(world.writer.write([[make_batch(1, 30)]]))
-    world.time.run(STALLED_SYNC_MICROS)
+    world.time.run(STALLED_SYNC_US)
     world.log.write(world.writer.write([[make_batch(31, 1)]]))
     assert world.log.pending
     assert [each.base_offset for each in world.log.batches(5, 2, 0, END, 1_000)] == [0]

@@ -278,7 +278,7 @@ class Server:
         padding = bytes(mode.message_bytes)
         number = 0
         while True:
-            await asyncio.sleep(entropy.below(2 * mode.pause_micros) / 1_000_000)
+            await asyncio.sleep(entropy.below(2 * mode.pause_us) / 1_000_000)
             if self.cluster.is_loaded:
                 number += 1
                 self._put(f"{self.name}.{starts}.{number}", padding)

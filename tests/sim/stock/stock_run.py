@@ -31,7 +31,7 @@ SECONDS = 10
 SETTLE_SECONDS = 5
 NODES = 3
 FAULTS = 3
-WRITE_BACK_MICROS = 5 * SECOND
+WRITE_BACK_US = 5 * SECOND
 TIMER_SLACK = 200
 NEVER = 1 << 30
 
@@ -49,7 +49,7 @@ class Mode(typing.NamedTuple):
     """Logs are compacted when they have so many entries."""
     batched: bool = True
     message_bytes: int = 100
-    pause_micros: int = 20_000
+    pause_us: int = 20_000
     """Between two puts of a node, on average."""
     latency: Latency = Latency()
 
@@ -71,7 +71,7 @@ MODES = {
         cure=Cure.TRUNCATION,
         batched=False,
         message_bytes=20_000,
-        pause_micros=60_000,
+        pause_us=60_000,
         latency=Latency(micros_min=20_000, micros_max=60_000, bytes_per_micro=2),
     ),
     # A piece of a snapshot commits whatever its receiver has. Logs are compacted often here, so
@@ -121,7 +121,7 @@ class Cluster:
         choose = generator(seed, "kernels")
         for name in self.nodes:
             self.restart(name)
-            self._later(choose.randrange(WRITE_BACK_MICROS), self._write_back, name)
+            self._later(choose.randrange(WRITE_BACK_US), self._write_back, name)
 
     def tell(self, node, text):
         self.loop.trace.event(self.loop.now, node, text)
@@ -130,11 +130,11 @@ class Cluster:
         return self._machines[name].starts
 
     def _later(self, delay, function, *args):
-        self.loop.call_at_micros(self.loop.now + delay, function, *args)
+        self.loop.call_at_us(self.loop.now + delay, function, *args)
 
     def _write_back(self, name):
         write_back(self._machines[name].disk)
-        self._later(WRITE_BACK_MICROS, self._write_back, name)
+        self._later(WRITE_BACK_US, self._write_back, name)
 
     # --- What a nemesis does -------------------------------------------------------------------
 

@@ -27,7 +27,7 @@ import pysyncobj.serializer
 import pysyncobj.syncobj
 
 LOOKS_FREE = 100
-LOOK_MICROS = 1_000
+LOOK_US = 1_000
 SECOND = 1_000_000
 CHANCES = 1 << 53
 
@@ -52,7 +52,7 @@ class System:
         now = self._clock.monotonic()
         self._looks = self._looks + 1 if now == self._instant else 0
         self._instant = now
-        spent = max(0, self._looks - LOOKS_FREE) * LOOK_MICROS
+        spent = max(0, self._looks - LOOKS_FREE) * LOOK_US
         self._reading = max(self._reading, now + spent)
         return self._reading / SECOND
 

@@ -23,8 +23,8 @@ from raftq.base.wire.operations.declaration import (
     Timestamp,
 )
 
-BACKUP_LEASE_MICROS = 30 * SECOND
-BACKUP_HOLD_MICROS_MAX = 60 * SECOND
+BACKUP_LEASE_US = 30 * SECOND
+BACKUP_HOLD_US_MAX = 60 * SECOND
 BACKUP_CAPTURES_MAX = 100
 
 
@@ -137,7 +137,7 @@ have had such queues. It needs feature level 10."""
 
 class HoldGroup(TypedDict):
     group: GroupNumber
-    hold_us: Annotated[int, Field(low=1, high=BACKUP_HOLD_MICROS_MAX)]
+    hold_us: Annotated[int, Field(low=1, high=BACKUP_HOLD_US_MAX)]
 
 
 _SHIPMENT = "queue, partition, subscription, to_queue, to_partition, producer, sequence"

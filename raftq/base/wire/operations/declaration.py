@@ -24,7 +24,7 @@ from typing import (
 
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.levels import Rule
-from raftq.base.limits import MAX_ANSWER_BYTES, MAX_PARTITIONS, TIMESTAMP_MICROS_MAX
+from raftq.base.limits import MAX_ANSWER_BYTES, MAX_PARTITIONS, TIMESTAMP_US_MAX
 from raftq.base.wire import cbor, control
 from raftq.errors import InvalidArgument
 
@@ -66,7 +66,7 @@ U32 = Annotated[int, Field(high=U32_MAX)]
 GroupNumber = Annotated[GroupId, Field(high=U32_MAX)]
 QueueNumber = Annotated[QueueId, Field(high=U32_MAX)]
 PartitionNumber = Annotated[int, Field(high=MAX_PARTITIONS - 1)]
-Timestamp = Annotated[int, Field(high=TIMESTAMP_MICROS_MAX)]
+Timestamp = Annotated[int, Field(high=TIMESTAMP_US_MAX)]
 PageStart = Annotated[int, Field(low=-1, high=U32_MAX)]
 
 Empty = TypedDict("Empty", {})

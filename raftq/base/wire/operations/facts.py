@@ -6,7 +6,7 @@ from raftq.base.ids import GroupId, ReplicaId
 from raftq.base.wire.operations.declaration import Empty, Operation
 from raftq.base.wire.operations.users import TokenRow
 
-RECENT_LOGIN_MICROS: Final = 30_000_000
+RECENT_LOGIN_US: Final = 30_000_000
 
 
 class TlsFacts(TypedDict):

@@ -7,7 +7,7 @@ that move or mirror a queue to another cluster. A mirror's *hold* keeps messages
 
 from typing import Annotated, NotRequired, TypedDict
 
-from raftq.base.limits import DELAY_MICROS_MAX, MAX_PARTITIONS
+from raftq.base.limits import DELAY_US_MAX, MAX_PARTITIONS
 from raftq.base.wire.operations.declaration import (
     U32,
     Empty,
@@ -345,7 +345,7 @@ REMOVE_HOLD = Operation("remove_hold", OfHold, Empty, "manage", "all group leade
 
 class SubscribePartition(OfPartition):
     subscription: SubscriptionName
-    expires_after: Annotated[int, Field(high=DELAY_MICROS_MAX)]
+    expires_after: Annotated[int, Field(high=DELAY_US_MAX)]
     start: NotRequired[int | None]
 
 

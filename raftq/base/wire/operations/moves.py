@@ -7,7 +7,7 @@ rest and its delivery state, and then switches to the copy. A *piece* is a run o
 from typing import Annotated, NotRequired, TypedDict
 
 from raftq.base.ids import GroupId, QueueId
-from raftq.base.limits import KIB, MAX_BATCH_BYTES, MAX_REASON_BYTES, MIB, TIMESTAMP_MICROS_MAX
+from raftq.base.limits import KIB, MAX_BATCH_BYTES, MAX_REASON_BYTES, MIB, TIMESTAMP_US_MAX
 from raftq.base.wire.operations.declaration import (
     Empty,
     Field,
@@ -22,7 +22,7 @@ from raftq.base.wire.operations.queues import StoredConfig
 
 MoveNumber = Annotated[int, Field(low=1, high=1 << 62)]
 MoveNote = Annotated[str, Field(high=MAX_REASON_BYTES // 4)]
-TimeShift = Annotated[int, Field(low=-TIMESTAMP_MICROS_MAX, high=TIMESTAMP_MICROS_MAX)]
+TimeShift = Annotated[int, Field(low=-TIMESTAMP_US_MAX, high=TIMESTAMP_US_MAX)]
 
 
 class MovedPartition(TypedDict):

@@ -9,7 +9,7 @@ from typing import Annotated, Any, NotRequired, TypedDict
 from raftq.base import levels
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import (
-    DELAY_MICROS_MAX,
+    DELAY_US_MAX,
     KIB,
     MAX_ACK_RANGES,
     MAX_KEY_BYTES,
@@ -924,7 +924,7 @@ know that queue yet, or knows fewer than `partitions` of it, responds with `Busy
 
 class Subscribe(OfSubscription):
     start: Annotated[str | int | dict[str, int], Field("start")]
-    expires_after: NotRequired[Annotated[int, Field(low=1, high=DELAY_MICROS_MAX)] | None]
+    expires_after: NotRequired[Annotated[int, Field(low=1, high=DELAY_US_MAX)] | None]
     filter: NotRequired[Annotated[str, Field(low=1, high=64 * KIB)] | None]
     options: NotRequired[dict[str, Any] | None]
 

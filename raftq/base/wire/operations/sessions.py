@@ -8,7 +8,7 @@ that belongs to no session, and is settled by its handle.
 from typing import Annotated, NotRequired, TypedDict
 
 from raftq.base.ids import Offset, Partition, ProducerId, QueueId, SessionId
-from raftq.base.limits import MAX_FRAME_BYTES, MAX_LEASES, ROOM_WAIT_MICROS_MAX, VISIBILITY_MICROS_MAX
+from raftq.base.limits import MAX_FRAME_BYTES, MAX_LEASES, ROOM_WAIT_US_MAX, VISIBILITY_US_MAX
 from raftq.base.wire import leases, planned
 from raftq.base.wire.operations.declaration import (
     U32,
@@ -89,7 +89,7 @@ class WaitForRoom(TypedDict):
     partition: PartitionNumber
     sender: int
     size: Annotated[int, Field(low=1, high=MAX_FRAME_BYTES)]
-    timeout: Annotated[int, Field(high=ROOM_WAIT_MICROS_MAX)]
+    timeout: Annotated[int, Field(high=ROOM_WAIT_US_MAX)]
     batches: NotRequired[Annotated[bytes, Field(high=planned.PLANNED_BYTES_MAX)] | None]
 
 
@@ -114,7 +114,7 @@ class OfLeases(GroupRequest):
 
 class Lease(OfLeases):
     max_messages: Annotated[int, Field(low=1, high=MAX_LEASES)]
-    visibility: NotRequired[Annotated[int, Field(high=VISIBILITY_MICROS_MAX)] | None]
+    visibility: NotRequired[Annotated[int, Field(high=VISIBILITY_US_MAX)] | None]
     request_id: Word
 
 

@@ -5,7 +5,7 @@ from typing import Annotated, Final, Generic, NotRequired, TypedDict, TypeVar
 from raftq.base import levels
 from raftq.base.wire.operations.declaration import Empty, Field, Operation, QueueName, Word
 
-TOKEN_MICROS_MAX: Final = 100 * 366 * 86_400 * 1_000_000
+TOKEN_US_MAX: Final = 100 * 366 * 86_400 * 1_000_000
 Limit = Annotated[int, Field(low=1, high=1 << 50)]
 
 ListRequest = TypedDict("ListRequest", {"after": Annotated[str, Field(high=256)] | None}, total=False)
@@ -89,7 +89,7 @@ class NewToken(TypedDict):
     id: Word
     user: NotRequired[Word | None]
     verifier: Word
-    expires_in: NotRequired[Annotated[int, Field(low=1, high=TOKEN_MICROS_MAX)] | None]
+    expires_in: NotRequired[Annotated[int, Field(low=1, high=TOKEN_US_MAX)] | None]
 
 
 TokenRow = TypedDict("TokenRow", {"id": str, "user": str, "expires_at": int})

@@ -12,7 +12,7 @@ from raftq.broker.queue.consuming.bulk_expiry import OFFSETS_PER_WORK, block_aro
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery
 from raftq.broker.queue.consuming.requeueing import DELIVERY_WORK, expire, requeue_rest
 from raftq.broker.queue.effects import Effect
-from raftq.broker.queue.state.expiry_slack import expiry_slack_micros
+from raftq.broker.queue.state.expiry_slack import expiry_slack_us
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.structures.ranges import RangeSet, union
@@ -28,7 +28,7 @@ def end_lifetimes(state: QueueGroupState, meta: Meta, partition: Partition, most
     Adjacent batches are merged first, so that each range is withdrawn once.
     """
     state.touch(partition)
-    if expiry_slack_micros(state.level, partition):
+    if expiry_slack_us(state.level, partition):
         return most, _end_jointly(state, meta, partition, most)
     if block := _overdue_block(state, partition, most):
         work, effects = _end_block(state, meta, partition, *block)

@@ -17,8 +17,8 @@ from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.log.machine import RetentionBound
 
-_ROUND_MICROS: Final = 10 * SECOND
-_RETRY_MICROS: Final = 60 * SECOND
+_ROUND_US: Final = 10 * SECOND
+_RETRY_US: Final = 60 * SECOND
 """Expired ids stay this long, because the response to a retried send names its duplicates."""
 _SEARCHED_RECORDS: Final = 400
 _STEP_WORK: Final = 200
@@ -40,7 +40,7 @@ class IdleScan:
         if not self._round and now >= self._next_round:
             # A resting partition is idle, and left out of other periodic work.
             self._round = [*state.activity.active, *state.activity.resting_with_ids]
-            self._next_round = now + _ROUND_MICROS
+            self._next_round = now + _ROUND_US
             self._offsets = {key: at for key, at in self._offsets.items() if key in state.partitions}
         found, work = [], 0
         while self._round and work < _STEP_WORK:
@@ -59,7 +59,7 @@ class IdleScan:
 
 def _expired_ids(partition: Partition, now: int) -> int:
     """The number of its dedup ids if all have expired, and otherwise 0."""
-    ids, since = len(partition.dedup), now - partition.config.dedup_window_us - _RETRY_MICROS
+    ids, since = len(partition.dedup), now - partition.config.dedup_window_us - _RETRY_US
     return 0 if ids < IDS_MIN or partition.dedup.stored_bytes(after=since) else ids
 
 

@@ -58,10 +58,10 @@ from raftq.broker.queue.structures.spans import BOUNDS, MessageSpan
 from raftq.errors import Busy, QueueFull
 from raftq.log.machine import Applied, Meta
 
-RETRY_MICROS: Final = 30 * SECOND
-SILENT_MICROS: Final = 1 * SECOND
+RETRY_US: Final = 30 * SECOND
+SILENT_US: Final = 1 * SECOND
 """A caller that has not polled for this long has gone."""
-TURN_MICROS: Final = 10 * SECOND
+TURN_US: Final = 10 * SECOND
 """How long a sweep that needs its caller keeps its turn without a poll. It outlasts an election."""
 _FIRST_STEP_SHARE: Final = 16
 """One entry may start a sweep in every partition, so the first step is smaller by this factor."""
@@ -316,7 +316,7 @@ def _runs_by_ticks(partition: Partition, progress: SweepProgress) -> bool:
 def _current(partition: Partition, subscription: Subscription, now: int) -> SweepProgress | None:
     """Return the sweep that may run now (rule 5)."""
     for each in subscription.sweeps:
-        if _runs_by_ticks(partition, each) or (each.stage != DONE and now < each.polled + TURN_MICROS):
+        if _runs_by_ticks(partition, each) or (each.stage != DONE and now < each.polled + TURN_US):
             return each
     return None
 
@@ -326,7 +326,7 @@ def _tidy(state: QueueGroupState, partition: Partition, subscription: Subscripti
     subscription.sweeps = [
         each
         for each in subscription.sweeps
-        if (each.request and now < each.polled + RETRY_MICROS) or _runs_by_ticks(partition, each)
+        if (each.request and now < each.polled + RETRY_US) or _runs_by_ticks(partition, each)
     ]
     current = _current(partition, subscription, now)
     if current is None or not any(_runs_by_ticks(partition, each) for each in subscription.sweeps):
@@ -336,7 +336,7 @@ def _tidy(state: QueueGroupState, partition: Partition, subscription: Subscripti
         subscription.sweep_at = 0  # The next MATCH_STORED sets it.
         return
     # The next step comes after every other timer that is due now.
-    due = now + 1 if _runs_by_ticks(partition, current) else current.polled + TURN_MICROS
+    due = now + 1 if _runs_by_ticks(partition, current) else current.polled + TURN_US
     if not 0 < subscription.sweep_at <= due:
         subscription.sweep_at = due
         state.watch_sweeps(partition)
@@ -436,11 +436,11 @@ def _decide(partition: Partition, subscription: Subscription, new: SweepProgress
         and each.is_anonymous
         and not (each.is_closed or each.refusal or each.stage == UNDECIDED)
         # A caller's last poll may enter the log just after its retry.
-        and new.started - RETRY_MICROS < each.polled < new.started + SILENT_MICROS
+        and new.started - RETRY_US < each.polled < new.started + SILENT_US
     ]
     original = max(candidates, key=lambda each: (each.is_handed_over, -each.polled), default=None)
     if original is not None:
-        is_recent = now < original.polled + SILENT_MICROS
+        is_recent = now < original.polled + SILENT_US
         if is_recent and original.is_handed_over and new.action in {REDRIVE, COUNT_DEAD}:
             subscription.sweeps.remove(new)
             original.request, original.polled, original.is_closed = new.request, now, new.is_closed

@@ -23,7 +23,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base import levels
 from raftq.base.ids import Micros
-from raftq.base.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS, VISIBILITY_MICROS_MAX
+from raftq.base.limits import DEADLINE_FLOOR_US, SESSION_EXPIRES_US, VISIBILITY_US_MAX
 from raftq.broker.queue.administration import folding
 from raftq.broker.queue.administration.expiry import end_lifetimes
 from raftq.broker.queue.administration.operations import has_other_subscription, remove_subscription
@@ -372,15 +372,15 @@ def _expire_session(state: QueueGroupState, meta: Meta, due: Deadline) -> tuple[
     number = due.number
     session = state.sessions[number]
     state.touch(session)
-    expires = session.used + SESSION_EXPIRES_MICROS
+    expires = session.used + SESSION_EXPIRES_US
     # Partitions are moving or have left. A guest is such a proxy itself.
     if state.transits and not session.guest:
-        expires += VISIBILITY_MICROS_MAX  # Its proxies in other groups may have deliveries.
+        expires += VISIBILITY_US_MAX  # Its proxies in other groups may have deliveries.
     if expires <= meta.log_time:
         if not session.holds_any:
             state.close_session(session)
             return ()
-        expires = meta.log_time + SESSION_EXPIRES_MICROS
+        expires = meta.log_time + SESSION_EXPIRES_US
     session.check_at = expires
     state.watch_session(session)
     return ()
@@ -421,7 +421,7 @@ ON_DEADLINE: Final[dict[int, Callable[[QueueGroupState, Meta, Deadline], Iterabl
 
 def leader_changed(state: QueueGroupState, meta: Meta, gap: Micros) -> None:
     """Postpone the visibility deadlines that would end too soon after a `gap` without a leader (rule 3)."""
-    most = min(DEADLINE_FLOOR_MICROS, gap)
+    most = min(DEADLINE_FLOOR_US, gap)
     if most <= 0:
         return
     for partition in state.activity.active.values():

@@ -6,7 +6,7 @@ They serve callers without a lasting connection, such as HTTP and SQS clients. `
 from typing import Final, NamedTuple
 
 from raftq.base.ids import QueueId
-from raftq.base.limits import FORMAT_VERSION, MAX_LEASES, VISIBILITY_MICROS_MAX
+from raftq.base.limits import FORMAT_VERSION, MAX_LEASES, VISIBILITY_US_MAX
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, packed, packed_names, read_names, unpacked
 from raftq.errors import InvalidArgument, ProtocolError
@@ -57,7 +57,7 @@ def read_take(header: bytes) -> TakeLeases:
     _, _, queue, count, visibility, request_id, key = unpacked(layout.LEASE_STRUCT, header)
     (_, name), end = read_names(header, layout.LEASE_STRUCT.size, 1)
     check_end(header, end)
-    if not (1 <= count <= MAX_LEASES and QUEUE_VISIBILITY <= visibility <= VISIBILITY_MICROS_MAX):
+    if not (1 <= count <= MAX_LEASES and QUEUE_VISIBILITY <= visibility <= VISIBILITY_US_MAX):
         raise InvalidArgument(f"cannot lease {count} messages for {visibility} microseconds")
     return TakeLeases(queue, name, count, visibility, request_id, key)
 
@@ -77,6 +77,6 @@ def read_settle(header: bytes) -> SettleLeases:
         raise ProtocolError(f"a command claims {count} leases in {len(header)} bytes")
     changes = tuple(map(LeaseChange._make, layout.LEASE_CHANGE_STRUCT.iter_unpack(header[end:])))
     for change in changes:
-        if change.offset >= OFFSET_MAX or not PURGE <= change.action <= VISIBILITY_MICROS_MAX:
+        if change.offset >= OFFSET_MAX or not PURGE <= change.action <= VISIBILITY_US_MAX:
             raise InvalidArgument(f"a lease's offset or visibility is out of range: {change}")
     return SettleLeases(queue, name, changes)

@@ -7,7 +7,7 @@ partition that has moved. A generation is one checkpoint of a standby.
 from typing import NamedTuple
 
 from raftq.base.ids import Partition, QueueId, SessionId
-from raftq.base.limits import FORMAT_VERSION, MAX_REASON_BYTES, TIMESTAMP_MICROS_MAX
+from raftq.base.limits import FORMAT_VERSION, MAX_REASON_BYTES, TIMESTAMP_US_MAX
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import exactly, packed, unpacked
 from raftq.errors import ProtocolError
@@ -87,7 +87,7 @@ def read_move(header: bytes) -> Move:
         layout.MOVE_STRUCT, header
     )
     text = header[layout.MOVE_STRUCT.size :]
-    if action > CONFIRM or len(text) > MAX_REASON_BYTES or abs(shift) > TIMESTAMP_MICROS_MAX:
+    if action > CONFIRM or len(text) > MAX_REASON_BYTES or abs(shift) > TIMESTAMP_US_MAX:
         raise ProtocolError("a MOVE has an unknown action, or a value that is out of range")
     where = (QueueId(queue), Partition(partition), move, bool(external))
     return Move(action, *where, origin, stream, position, shift, text.decode(errors="replace"))

@@ -21,7 +21,7 @@ import msgspec
 from raftq.base.batch import STAMP_BYTES, read_stamp
 from raftq.base.ids import MAX_GENERATION, Partition, ProducerId, QueueId, SessionId
 from raftq.base.limits import (
-    DELAY_MICROS_MAX,
+    DELAY_US_MAX,
     FORMAT_VERSION,
     MAX_ACK_RANGES,
     MAX_COMMANDS,
@@ -29,8 +29,8 @@ from raftq.base.limits import (
     MAX_REASON_BYTES,
     MAX_RECEIVE_BYTES,
     MAX_RECEIVE_MESSAGES,
-    RETENTION_MICROS_MAX,
-    VISIBILITY_MICROS_MAX,
+    RETENTION_US_MAX,
+    VISIBILITY_US_MAX,
 )
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue.commands import core, layout, leases, removal
@@ -192,8 +192,8 @@ def _read_commit(header: bytes) -> Commit:
 def _read_nack(header: bytes) -> core.Nack:
     by, items, end = _items(header, layout.NACK_STRUCT.size)
     delay, flags, length = unpacked(layout.NACK_STRUCT, header, layout.BY_STRUCT.size)
-    if not 0 <= delay <= DELAY_MICROS_MAX:
-        raise InvalidArgument(f"a delay is 0 to {DELAY_MICROS_MAX} us, not {delay}")
+    if not 0 <= delay <= DELAY_US_MAX:
+        raise InvalidArgument(f"a delay is 0 to {DELAY_US_MAX} us, not {delay}")
     if flags > 3 or length > MAX_REASON_BYTES:
         raise ProtocolError(f"a nack has flags {flags} and a reason of {length} bytes")
     check_end(header, end + length)
@@ -206,8 +206,8 @@ def _read_extend(header: bytes) -> core.Extend:
     by, items, end = _items(header, layout.EXTEND_STRUCT.size)
     (visibility,) = unpacked(layout.EXTEND_STRUCT, header, layout.BY_STRUCT.size)
     check_end(header, end)
-    if not 1 <= visibility <= VISIBILITY_MICROS_MAX:
-        raise InvalidArgument(f"a visibility is 1 to {VISIBILITY_MICROS_MAX} us, not {visibility}")
+    if not 1 <= visibility <= VISIBILITY_US_MAX:
+        raise InvalidArgument(f"a visibility is 1 to {VISIBILITY_US_MAX} us, not {visibility}")
     return core.Extend(by, items, visibility)
 
 
@@ -257,7 +257,7 @@ def _read_deliver(header: bytes) -> core.Deliver:
                 names[name],
                 min(max(messages, 1), MAX_RECEIVE_MESSAGES),
                 min(max(size, 1), MAX_RECEIVE_BYTES),
-                min(visibility, VISIBILITY_MICROS_MAX),
+                min(visibility, VISIBILITY_US_MAX),
                 partitions,
                 bool(flags),
             )
@@ -286,8 +286,8 @@ def _read_subscribe(header: bytes) -> core.Subscribe:
         text = read_filter_text(str(header[end:], "latin-1"))
     else:
         check_end(header, end)
-    if not 0 <= expires <= RETENTION_MICROS_MAX:
-        raise InvalidArgument(f"expires_after is 0 to {RETENTION_MICROS_MAX} us, not {expires}")
+    if not 0 <= expires <= RETENTION_US_MAX:
+        raise InvalidArgument(f"expires_after is 0 to {RETENTION_US_MAX} us, not {expires}")
     if origin > 2 or offset > OFFSET_MAX:
         raise InvalidArgument("a subscription starts at earliest, latest or an offset")
     start = (core.EARLIEST, core.LATEST, offset)[origin]
@@ -412,7 +412,7 @@ def _read_add_partition(header: bytes) -> core.Configure:
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"malformed ADD_PARTITION: {error}") from error
     specs = tuple(starmap(_spec, settings.items()))
-    if not all(0 <= spec.expires_us <= DELAY_MICROS_MAX for spec in specs):
+    if not all(0 <= spec.expires_us <= DELAY_US_MAX for spec in specs):
         raise ProtocolError("ADD_PARTITION needs subscriptions with valid expiry times")
     command = _read_configure(header[:size] + bytes(config))
     return command._replace(subscriptions=specs)

@@ -32,7 +32,7 @@ from raftq.broker.queue.structures.spans import MessageSpan
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.log.machine import Applied, Meta
 
-RETRY_MICROS: Final = 300 * SECOND
+RETRY_US: Final = 300 * SECOND
 MAX_REQUESTS: Final = 10_000
 """A subscription remembers request ids for that long, and this many in each partition."""
 
@@ -125,7 +125,7 @@ def _renew(
     now = meta.log_time
     for partition, subscription in subscriptions:
         first, stop, since = subscription.lease_requests.get(command.request_id, (0, 0, 0))
-        if now >= since + RETRY_MICROS:
+        if now >= since + RETRY_US:
             continue
         for delivery in range(first, stop):
             flight = subscription.in_flight.peek(delivery)
@@ -200,7 +200,7 @@ def _forget_requests(subscription: Subscription, now: int) -> None:
     requests = subscription.lease_requests
     while requests:
         _, stop, since = next(iter(requests.values()))
-        is_needed = now < since + RETRY_MICROS and stop - 1 in subscription.in_flight
+        is_needed = now < since + RETRY_US and stop - 1 in subscription.in_flight
         if is_needed and len(requests) < MAX_REQUESTS:
             return
         requests.popitem(last=False)

@@ -321,7 +321,7 @@ def _backoff(partition: Partition, config: QueueConfig, span: MessageSpan) -> in
 
     The jitter spreads out retries. It is a hash, because every replica must compute the same time.
     """
-    longest = min(config.backoff_us << min(span.failures - 1, 40), config.longest_pause_micros)
+    longest = min(config.backoff_us << min(span.failures - 1, 40), config.longest_pause_us)
     attempt = _ATTEMPT.pack(partition.queue, partition.number, span.start, span.failures)
     return longest - xxh3_64_intdigest(attempt) % (longest // 2 + 1)
 

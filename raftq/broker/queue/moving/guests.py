@@ -12,7 +12,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base.ids import ClusterId, GroupId, QueueId, SessionId
 from raftq.base.ids import Partition as PartitionNumber
-from raftq.base.limits import MAX_SESSIONS, SESSION_EXPIRES_MICROS
+from raftq.base.limits import MAX_SESSIONS, SESSION_EXPIRES_US
 from raftq.broker.queue.commands.move import OpenGuest
 from raftq.broker.queue.consuming.session_commands import evict_session
 from raftq.broker.queue.effects import Result
@@ -43,7 +43,7 @@ def is_guest_id(session: int) -> bool:
 
 
 def new_guest(guest: GuestIdentity, owner: int, now: int) -> Session:
-    session = Session(guest_id(*guest), now, now + SESSION_EXPIRES_MICROS)
+    session = Session(guest_id(*guest), now, now + SESSION_EXPIRES_US)
     session.guest = guest
     session.owner = owner
     return session

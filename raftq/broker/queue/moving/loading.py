@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from raftq.base import levels
 from raftq.base.ids import SessionId
-from raftq.base.limits import DEADLINE_FLOOR_MICROS, SESSION_EXPIRES_MICROS
+from raftq.base.limits import DEADLINE_FLOOR_US, SESSION_EXPIRES_US
 from raftq.broker.queue.administration import jumping
 from raftq.broker.queue.consuming.fairness import adapt
 from raftq.broker.queue.effects import Effect, Opened
@@ -187,7 +187,7 @@ def install(state: QueueGroupState, transit: TransitRecord, now: int) -> tuple[E
         partition.configure(*transit.replaced, sealed=False, keeps_floor=state.has(levels.LASTING_FLOORS))
         adapt(partition)  # Gives it the ready queues and limits of that configuration.
     # Consumers could not settle during the pause, as after a leader change.
-    grace = min(DEADLINE_FLOOR_MICROS, now - export.fenced_at)
+    grace = min(DEADLINE_FLOOR_US, now - export.fenced_at)
     if grace > 0:
         for subscription in partition.subscriptions.values():
             subscription.in_flight.postpone(now, grace)
@@ -196,7 +196,7 @@ def install(state: QueueGroupState, transit: TransitRecord, now: int) -> tuple[E
             producer.used = min(producer.used, now)
     for guest in export.guests:
         guest.used = now
-        guest.check_at = now + SESSION_EXPIRES_MICROS
+        guest.check_at = now + SESSION_EXPIRES_US
         state.add_session(guest)
     state.adopt_partition(partition)
     jumping.reach_floor(state, partition, transit.floor)

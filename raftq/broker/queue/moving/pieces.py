@@ -20,7 +20,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.base import batch
 from raftq.base.batch import Buffer
 from raftq.base.ids import Offset, Partition, QueueId
-from raftq.base.limits import MAX_COMMANDS, TIMESTAMP_MICROS_MAX
+from raftq.base.limits import MAX_COMMANDS, TIMESTAMP_US_MAX
 from raftq.broker.queue.commands.packing import OFFSET_MAX
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
@@ -96,7 +96,7 @@ def decode(piece: Buffer, partition: Partition) -> list[tuple[CopiedBatch, batch
             header = batch.verify(data)
         except RaftqError as error:
             raise Corrupted(f"the batch at offset {base} is damaged: {error}") from error
-        is_in_range = stop <= base <= OFFSET_MAX - header.count and time <= TIMESTAMP_MICROS_MAX
+        is_in_range = stop <= base <= OFFSET_MAX - header.count and time <= TIMESTAMP_US_MAX
         if not is_in_range or header.checksum != checksum or header.partition != partition:
             raise Corrupted(f"the batch at offset {base} does not belong there")
         found.append((new(CopiedBatch, (base, time, data)), header))

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from raftq.base.limits import UNNAMED_PRODUCER_EXPIRES_MICROS
+from raftq.base.limits import UNNAMED_PRODUCER_EXPIRES_US
 from raftq.broker.queue.moving.rewrite import SORT_COLUMN, STEP_ROWS, rewrite_column, rewritten
 from raftq.broker.queue.ordering.by_time import NONE_DELIVERED, TimestampQueue
 from raftq.broker.queue.ordering.fair import FairQueue
@@ -46,7 +46,7 @@ class LogTimeShift:
     """Adds a fixed number of microseconds to every log time in a partition."""
 
     def __init__(self, micros: int) -> None:
-        self._micros = micros
+        self._us = micros
 
     def partition(self, partition: Partition) -> Steps:
         for schedule in partition.timers.schedules:
@@ -69,7 +69,7 @@ class LogTimeShift:
 
     def _time(self, time: int) -> int:
         """Convert one time. 0 means none, so it stays 0 and no other time becomes 0."""
-        return time and min(max(time + self._micros, 1), _UNSIGNED_MAX)
+        return time and min(max(time + self._us, 1), _UNSIGNED_MAX)
 
     def _span(self, span: MessageSpan) -> MessageSpan:
         if not span.history:
@@ -105,7 +105,7 @@ class LogTimeShift:
         return timed
 
     def _timestamps(self, column: MessageColumn) -> Steps:
-        micros = self._micros
+        micros = self._us
         for values in column.arrays():
             for start in range(0, len(values), BATCH_ROWS):
                 part = slice(start, start + BATCH_ROWS)
@@ -119,13 +119,13 @@ class LogTimeShift:
         index._batches = RecordPages(old._width)
         for part in old.between(0, old.end):
             numbers = array("q", part)  # Two for each batch, of which the first is a time.
-            numbers[::2] = array("q", [time + self._micros for time in numbers[::2]])
+            numbers[::2] = array("q", [time + self._us for time in numbers[::2]])
             index._batches.extend(numbers.tobytes())
             yield
 
     def _evicted(self, evicted: EvictedProducers) -> None:
         """Convert the periods in which producers were evicted. It rounds up, so that nothing is forgotten early."""
-        periods = -(-self._micros // UNNAMED_PRODUCER_EXPIRES_MICROS)
+        periods = -(-self._us // UNNAMED_PRODUCER_EXPIRES_US)
         evicted.periods = {at + periods: time for at, time in evicted.periods.items()}
 
     def _subscription(self, subscription: Subscription) -> Steps:
@@ -134,7 +134,7 @@ class LogTimeShift:
         subscription.check_at = time(subscription.check_at)
         subscription.sweep_at = time(subscription.sweep_at)
         if subscription.throttle is not None:
-            subscription.throttle.shift(self._micros)
+            subscription.throttle.shift(self._us)
         for sweep in subscription.sweeps:  # Purges, redrives and the like.
             sweep.started = time(sweep.started)
             sweep.polled = time(sweep.polled)
@@ -166,7 +166,7 @@ class LogTimeShift:
             waiting = queue.ready.waiting
             waiting._rows = yield from rewritten(waiting._rows, SpanRows(), row)
             if queue.rates is not None:
-                yield from queue.rates.shift(self._micros)
+                yield from queue.rates.shift(self._us)
         elif isinstance(queue, PriorityQueue):
             for fifo in queue._fifos:
                 yield from self._ready(fifo)

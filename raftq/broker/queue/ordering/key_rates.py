@@ -82,7 +82,7 @@ class KeyRates:
             return 0
         token_at, _ = self._empty[0]
         _, key_rate = self.rates
-        return key_rate.refill_micros(token_at, self._now)
+        return key_rate.refill_us(token_at, self._now)
 
     def shift(self, micros: int) -> Steps:
         """Convert all times for a move to a group whose log time is `micros` ahead."""

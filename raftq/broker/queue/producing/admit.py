@@ -47,7 +47,7 @@ from raftq.base.batch import (
 from raftq.base.batch.conditions import decode_conditions
 from raftq.base.ids import Index, Micros, Offset, QueueId
 from raftq.base.limits import (
-    DELAY_MICROS_MAX,
+    DELAY_US_MAX,
     MAX_BATCH_BYTES,
     MAX_FAILED_SPANS,
     MAX_INDEXED_KEYS,
@@ -73,7 +73,7 @@ from raftq.broker.queue.commands.sweep import Sweep
 from raftq.broker.queue.config import REJECT
 from raftq.broker.queue.consuming.transactions import Transactions
 from raftq.broker.queue.producing import filter_admission, foreign, overflow
-from raftq.broker.queue.producing.apply_budget import ApplyBudget, command_micros, publish_micros, takers_micros
+from raftq.broker.queue.producing.apply_budget import ApplyBudget, command_us, publish_us, takers_us
 from raftq.broker.queue.producing.conditions import ConditionChecker
 from raftq.broker.queue.producing.delivery_options import check_options
 from raftq.broker.queue.producing.gaps import declared_gap
@@ -216,7 +216,7 @@ class QueueAdmission:
         elif isinstance(command, (ActivateLevel, JumpGroup)):
             self._activation = index
         self._transactions.pending_settles.note(header, index, log_time)
-        self._budget.charge(command_micros(self._state, header, command), index)
+        self._budget.charge(command_us(self._state, header, command), index)
         return Admitted(header)
 
     def admit_deliver(self, header: bytes, takers: Sequence[DeliverRequest], index: Index) -> bool:
@@ -224,7 +224,7 @@ class QueueAdmission:
         if self._activation or self._budget.wait() is not None:
             return False
         self._delivers.append((index, header))
-        self._budget.charge(takers_micros(self._state, takers), index)
+        self._budget.charge(takers_us(self._state, takers), index)
         return True
 
     def publishing(self) -> dict[QueueId, int]:
@@ -303,8 +303,8 @@ class QueueAdmission:
         micros = self._filter_steps
         for (batch, body), stamp in zip(batches, stamps, strict=True):
             self._conditions.note(batch, body, stamp, index)
-            micros += publish_micros(self._state, batch)
-        self._budget.charge(micros + command_micros(self._state, header, command), index)
+            micros += publish_us(self._state, batch)
+        self._budget.charge(micros + command_us(self._state, header, command), index)
         return Admitted(with_stamps(header, stamps), tuple(stamps), keeps_body=False)
 
     def _proposed_end(self, key: _Key) -> int | Later | None:
@@ -353,7 +353,7 @@ class QueueAdmission:
 
     def _admit_within_budget(self, body: Buffer, index: Index, gap: int) -> Verdict:
         batch = read_header(body)
-        micros = publish_micros(self._state, batch)
+        micros = publish_us(self._state, batch)
         if micros and (later := self._budget.wait()) is not None:
             return later
         verdict = self._admit_publish(batch, body, index, gap)
@@ -385,7 +385,7 @@ class QueueAdmission:
                 earlier = batch.producer and self._check_producer(batch, body, partition, tail, gap)
                 return earlier if isinstance(earlier, (DuplicateOf, Later)) else refused
             size = sum(message_sizes(batch, body, config)[1])
-            is_past = batch.max_expire > DELAY_MICROS_MAX and batch.min_expire <= self._log_time
+            is_past = batch.max_expire > DELAY_US_MAX and batch.min_expire <= self._log_time
             # With KEEPS_AGE, retention counts from an earlier time, as for a forwarded dead letter.
             if is_past or batch.ttl == KEEPS_AGE:
                 self.expiring[batch.queue] = index

@@ -3,7 +3,7 @@
 An entry is applied in one step, and its size says little about how long that takes: a few kilobytes
 of nacks, receives or delayed sends can touch thousands of ranges. When many workers fail or retry their jobs
 at once, such commands would share an entry and stop the event loop for seconds. So each gets an
-estimated cost, and once the unapplied ones reach `APPLY_BUDGET_MICROS`, the next waits for them.
+estimated cost, and once the unapplied ones reach `APPLY_BUDGET_US`, the next waits for them.
 
 Only the leader's admission uses the estimates, so they can change without a feature level.
 """
@@ -15,7 +15,7 @@ from typing import Final
 
 from raftq.base.batch import DEDUP, DUE, EXPIRE, TIMES, Header
 from raftq.base.ids import Index, QueueId
-from raftq.base.limits import APPLY_BUDGET_MICROS
+from raftq.base.limits import APPLY_BUDGET_US
 from raftq.broker.queue.commands import Deliver, DeliverRequest, layout, peek
 from raftq.broker.queue.commands.chosen import Redeliver, Skip
 from raftq.broker.queue.commands.core import Release
@@ -30,25 +30,25 @@ from raftq.broker.queue.structures.spans import ROWS_PER_SPAN
 from raftq.errors import RaftqError
 from raftq.log.machine import Later
 
-_COMMAND_MICROS: Final = 20
-_SETTLED_RANGE_MICROS: Final = 2
-_REQUEUED_MICROS: Final = 25
+_COMMAND_US: Final = 20
+_SETTLED_RANGE_US: Final = 2
+_REQUEUED_US: Final = 25
 """Per message, because adjacent messages can differ in their keys or their earlier attempts."""
-_DELIVERED_RANGE_MICROS: Final = 8
-_DELIVERED_PRIORITY_MICROS: Final = 1
-_LISTED_MICROS: Final = 1
+_DELIVERED_RANGE_US: Final = 8
+_DELIVERED_PRIORITY_US: Final = 1
+_LISTED_US: Final = 1
 """Per published message and subscription of a fair queue."""
-_SCANNED_MICROS: Final = 4
+_SCANNED_US: Final = 4
 """Per published message and subscription of a queue with priorities and order by key."""
-_VERSION_MICROS: Final = 2
+_VERSION_US: Final = 2
 """Per published message of a queue with `index_keys`, and per forgotten key."""
-_REMOVED_RANGE_MICROS: Final = 15
+_REMOVED_RANGE_US: Final = 15
 """Per removed range and subscription."""
-_OPTION_MICROS: Final = 6
+_OPTION_US: Final = 6
 """Per published message, for each of a due time, an expiry, a dedup id and a timestamp to sort by."""
 
 
-def delivery_micros(state: QueueGroupState, queue: QueueId, subscription: str, messages: int) -> int:
+def delivery_us(state: QueueGroupState, queue: QueueId, subscription: str, messages: int) -> int:
     """The estimated time to deliver up to `messages`. A run of new messages costs almost nothing."""
     ranges = with_priorities = 0
     for partition in state.queues.get(queue, ()):
@@ -61,18 +61,18 @@ def delivery_micros(state: QueueGroupState, queue: QueueId, subscription: str, m
                 ranges += ready.encoding_cost * ROWS_PER_SPAN  # About its number of ranges.
             if traits.levels is not None:
                 with_priorities += ready.messages
-    return min(messages, ranges) * _DELIVERED_RANGE_MICROS + min(messages, with_priorities) * _DELIVERED_PRIORITY_MICROS
+    return min(messages, ranges) * _DELIVERED_RANGE_US + min(messages, with_priorities) * _DELIVERED_PRIORITY_US
 
 
-def takers_micros(state: QueueGroupState, takers: Sequence[DeliverRequest]) -> int:
+def takers_us(state: QueueGroupState, takers: Sequence[DeliverRequest]) -> int:
     """The estimated time to apply a DELIVER."""
-    micros = _COMMAND_MICROS
+    micros = _COMMAND_US
     for each in takers:
-        micros += delivery_micros(state, each.queue, each.subscription, each.max_messages)
+        micros += delivery_us(state, each.queue, each.subscription, each.max_messages)
     return micros
 
 
-def publish_micros(state: QueueGroupState, batch: Header) -> int:
+def publish_us(state: QueueGroupState, batch: Header) -> int:
     """The estimated time to apply a publish. It is 0 unless each message needs work of its own."""
     columns = batch.flags & (DUE | EXPIRE | DEDUP | TIMES)
     if not (columns or batch.key_bytes):
@@ -80,45 +80,45 @@ def publish_micros(state: QueueGroupState, batch: Header) -> int:
     partition = state.partitions.get((batch.queue, batch.partition))
     if partition is None or partition.traits.times is None:
         columns &= ~TIMES
-    listing = _LISTED_MICROS * len(partition.subscriptions) if partition and partition.is_fair else 0
+    listing = _LISTED_US * len(partition.subscriptions) if partition and partition.is_fair else 0
     if partition and partition.versions is not None and batch.count > 1:
-        listing += _VERSION_MICROS
+        listing += _VERSION_US
     scanned = 0
     if partition and partition.traits.scan_budget and partition.traits.levels:
         scanned = min(batch.count * len(partition.subscriptions), SCAN_WORK)
-    return batch.count * (columns.bit_count() * _OPTION_MICROS + listing) + scanned * _SCANNED_MICROS
+    return batch.count * (columns.bit_count() * _OPTION_US + listing) + scanned * _SCANNED_US
 
 
-def command_micros(state: QueueGroupState, header: bytes, command: Command | None) -> int:
+def command_us(state: QueueGroupState, header: bytes, command: Command | None) -> int:
     """The estimated time to apply any other command. `command` is the result of `check(header)`."""
     if header[0] == layout.DELIVER:
         with suppress(RaftqError):  # Apply refuses it too.
             command = decode(header)
     if isinstance(command, Deliver):
-        return takers_micros(state, command.takers)
+        return takers_us(state, command.takers)
     if header[0] == layout.NACK:
-        micros = peek.nacked_messages(header) * _REQUEUED_MICROS
+        micros = peek.nacked_messages(header) * _REQUEUED_US
     elif isinstance(command, Release):  # A session has disconnected.
-        micros = _requeued_messages(state, command) * _REQUEUED_MICROS
+        micros = _requeued_messages(state, command) * _REQUEUED_US
     elif isinstance(command, TakeLeases):  # A receive without a session, as over HTTP.
-        micros = command.max_messages * _REQUEUED_MICROS
+        micros = command.max_messages * _REQUEUED_US
     elif isinstance(command, SettleLeases):
-        micros = len(command.changes) * _REQUEUED_MICROS
+        micros = len(command.changes) * _REQUEUED_US
     elif isinstance(command, RemoveMessages):
         partition = state.partitions.get((command.queue, command.partition))
         subscriptions = len(partition.subscriptions) if partition else 0
-        micros = len(command.ranges) * subscriptions * _REMOVED_RANGE_MICROS
+        micros = len(command.ranges) * subscriptions * _REMOVED_RANGE_US
     elif isinstance(command, Wake):  # Makes delayed messages ready early.
         partition = state.partitions.get((command.queue, command.partition))
         subscriptions = len(partition.subscriptions) if partition else 0
-        micros = command.messages * subscriptions * _REQUEUED_MICROS
+        micros = command.messages * subscriptions * _REQUEUED_US
     elif isinstance(command, (Skip, Redeliver)):
-        micros = len(command.offsets) * _REMOVED_RANGE_MICROS
+        micros = len(command.offsets) * _REMOVED_RANGE_US
     elif isinstance(command, ForgetKeys):
-        micros = len(command.rows) * _VERSION_MICROS
+        micros = len(command.rows) * _VERSION_US
     else:
-        micros = len(header) // layout.ITEM_STRUCT.size * _SETTLED_RANGE_MICROS
-    return _COMMAND_MICROS + micros
+        micros = len(header) // layout.ITEM_STRUCT.size * _SETTLED_RANGE_US
+    return _COMMAND_US + micros
 
 
 def _requeued_messages(state: QueueGroupState, command: Release) -> int:
@@ -147,7 +147,7 @@ class ApplyBudget:
 
     def wait(self) -> Later | None:
         """Return what the next command must wait for; None if the budget allows it now."""
-        return Later(self._charges[0][0]) if self._spent >= APPLY_BUDGET_MICROS else None
+        return Later(self._charges[0][0]) if self._spent >= APPLY_BUDGET_US else None
 
     def charge(self, micros: int, index: Index) -> None:
         """Count an admitted command of the entry at `index`."""

@@ -23,7 +23,7 @@ from raftq.base.batch import (
     column,
 )
 from raftq.base.endings import LATE, REPEATED
-from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX
 from raftq.broker.queue.config import BY_TIME, QueueConfig
 from raftq.broker.queue.consuming.requeueing import dead_letter, expire
 from raftq.broker.queue.effects import Effect
@@ -185,9 +185,7 @@ class _BatchClock(NamedTuple):
         if lead != NO_LEAD:
             # If the nodes' clocks are the slow ones, the producer's clock is nearer to log time.
             shift_max = max(now - producer_time, 0)
-            values = [
-                min(lead.log_time_of(each), each + shift_max) if each > DELAY_MICROS_MAX else each for each in values
-            ]
+            values = [min(lead.log_time_of(each), each + shift_max) if each > DELAY_US_MAX else each for each in values]
         return [absolute_time(value, now) for value in values]
 
 

@@ -10,22 +10,22 @@ from raftq.base.limits import SECOND
 from raftq.broker.queue.state.partition import Partition
 
 MANY_SUBSCRIPTIONS = 16
-_MICROS_PER_SUBSCRIPTION: Final = 5_000
+_US_PER_SUBSCRIPTION: Final = 5_000
 """About a hundred times the cost of visiting one, so that expiry takes about a hundredth of a core."""
-_SLACK_MICROS_MAX: Final = SECOND
+_SLACK_US_MAX: Final = SECOND
 
 
-def expiry_slack_micros(level: int, partition: Partition) -> int:
+def expiry_slack_us(level: int, partition: Partition) -> int:
     """It is 0 unless the partition expires its messages jointly. SQS's expiry also ends leases, which cannot wait."""
     count = len(partition.subscriptions)
     if count < MANY_SUBSCRIPTIONS or partition.config.is_sqs or not levels.JOINT_EXPIRY.at(level):
         return 0
-    return min(count * _MICROS_PER_SUBSCRIPTION, _SLACK_MICROS_MAX)
+    return min(count * _US_PER_SUBSCRIPTION, _SLACK_US_MAX)
 
 
 def has_gathered_expiries(level: int, partition: Partition, now: int) -> bool:
     """Whether the partition has expired messages for which no tick need have come yet."""
-    if not expiry_slack_micros(level, partition):
+    if not expiry_slack_us(level, partition):
         return False
     expiry = partition.timers.next_expiry()
     return expiry is not None and expiry[0] <= now

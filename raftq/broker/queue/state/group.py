@@ -20,14 +20,14 @@ from weakref import ref
 from raftq.base import levels
 from raftq.base.ids import Index, QueueId, SessionId
 from raftq.base.ids import Partition as PartitionNumber
-from raftq.base.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_MICROS
+from raftq.base.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_US
 from raftq.broker.queue.config import BY_KEY
 from raftq.broker.queue.journal import MessageChange
 from raftq.broker.queue.ordering.by_time import TimestampQueue
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.state import stranded
 from raftq.broker.queue.state.activity import PartitionActivity
-from raftq.broker.queue.state.expiry_slack import expiry_slack_micros
+from raftq.broker.queue.state.expiry_slack import expiry_slack_us
 from raftq.broker.queue.state.in_flight import InFlight
 from raftq.broker.queue.state.key_scans import KeyScans
 from raftq.broker.queue.state.partition import Partition
@@ -317,7 +317,7 @@ class QueueGroupState:
         return self.shared.dropped.first_missing(number) > number
 
     def open_session(self, session: SessionId, now: int) -> None:
-        self.add_session(Session(session, now, now + SESSION_EXPIRES_MICROS))
+        self.add_session(Session(session, now, now + SESSION_EXPIRES_US))
 
     def add_session(self, session: Session) -> None:
         self.sessions[session.id] = session
@@ -586,7 +586,7 @@ class QueueGroupState:
     def _slack_of(self, entry: Deadline) -> int:
         if entry.kind != LIFETIME:
             return 0
-        return expiry_slack_micros(self.level, self.partitions[entry.queue, entry.partition])
+        return expiry_slack_us(self.level, self.partitions[entry.queue, entry.partition])
 
     def _is_live(self, entry: Deadline) -> bool:
         if entry.kind == REQUEUEING:

@@ -29,7 +29,7 @@ from weakref import ref
 
 from raftq.base.batch import Header
 from raftq.base.ids import Index, Offset
-from raftq.base.limits import PRODUCER_EXPIRES_MICROS, PRODUCER_WINDOW, UNNAMED_PRODUCER_EXPIRES_MICROS
+from raftq.base.limits import PRODUCER_EXPIRES_US, PRODUCER_WINDOW, UNNAMED_PRODUCER_EXPIRES_US
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps
 from raftq.broker.queue.structures.deferred import read_rows, row_chunks
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, RaftqError, SequenceGap, SessionExpired
@@ -196,14 +196,14 @@ class EvictedProducers:
         """The highest time by period of log time, for the last two periods. A move between groups may add the next."""
 
     def add(self, max_time: int, now: int) -> None:
-        period = now // UNNAMED_PRODUCER_EXPIRES_MICROS
+        period = now // UNNAMED_PRODUCER_EXPIRES_US
         if period not in self.periods:
             self.periods = {at: time for at, time in self.periods.items() if at >= period - 1}
         self.periods[period] = max(self.periods.get(period, -1), max_time)
 
     def max_time(self, now: int) -> int:
         """Return the highest producer time that a recently evicted producer stored; -1 if there is none."""
-        first = now // UNNAMED_PRODUCER_EXPIRES_MICROS - 1
+        first = now // UNNAMED_PRODUCER_EXPIRES_US - 1
         return max((time for at, time in self.periods.items() if at >= first), default=-1)
 
 
@@ -229,7 +229,7 @@ def table_full(limit: int) -> Busy:
 
 def idle_us(epoch: int) -> int:
     """How long an idle producer is remembered. Epoch 0 means that it was never opened."""
-    return PRODUCER_EXPIRES_MICROS if epoch else UNNAMED_PRODUCER_EXPIRES_MICROS
+    return PRODUCER_EXPIRES_US if epoch else UNNAMED_PRODUCER_EXPIRES_US
 
 
 def out_of_order(header: Header, epoch: int | None, next_sequence: int) -> RaftqError | None:

@@ -18,7 +18,7 @@ from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.producers import table_full
 from raftq.errors import RaftqError
 
-_IDLE_MICROS: Final = 60 * SECOND
+_IDLE_US: Final = 60 * SECOND
 """A user at the limit loses a session unused for this long; a crashed client never closes its own."""
 
 _SESSION_TRIES: Final = 64
@@ -84,7 +84,7 @@ def make_room_for_session(state: QueueGroupState, tenant: Tenant, size: int, now
     abandoned = holdings.count(*tenant.deleted_users)
     held, free = holdings.count(tenant.user), size - holdings.count(*holdings.owners()) + abandoned
     if exceeds_share(held=held, free=free, quota=tenant.quota):
-        if _end_idle_session(state, tenant.user, now, _IDLE_MICROS):
+        if _end_idle_session(state, tenant.user, now, _IDLE_US):
             return None
         advice = "share or close clients, or ask an administrator for `raftq quota set --sessions`"
         what = "sessions in this group"
@@ -94,11 +94,11 @@ def make_room_for_session(state: QueueGroupState, tenant: Tenant, size: int, now
     return None
 
 
-def _end_idle_session(state: QueueGroupState, owner: int, now: int, idle_micros: int) -> bool:
+def _end_idle_session(state: QueueGroupState, owner: int, now: int, idle_us: int) -> bool:
     """End the owner's least recently used session that has nothing in flight; return whether there was one."""
     for _ in range(_SESSION_TRIES):
         session = state.sessions[state.session_holdings.oldest(owner)]
-        if session.used + idle_micros > now:
+        if session.used + idle_us > now:
             return False
         state.touch(session)
         if not session.holds_any:

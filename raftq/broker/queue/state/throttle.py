@@ -55,7 +55,7 @@ class Throttle:
         rate = self.limits.rate
         if rate is None or self._tokens():
             return 0
-        return rate.refill_micros(rate.next_token(self.full_at), self.now)
+        return rate.refill_us(rate.next_token(self.full_at), self.now)
 
     def reached(self, in_flight: int) -> str:
         """Return the option that is limiting deliveries, or "". A rate counts once its bucket is half empty."""

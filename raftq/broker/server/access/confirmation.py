@@ -1,7 +1,7 @@
 """Bounds how stale a node's copy of the users and permissions can be when it checks a request.
 
 The node confirms its copy by a linearizable read (`routing/confirmation.py`).
-The node is then confirmed for `CONFIRMED_MICROS`, counted on its own clock from when
+The node is then confirmed for `CONFIRMED_US`, counted on its own clock from when
 it sent the read. So a revocation takes effect within that time everywhere, also on a node that is cut off.
 
 On a slow link a confirmation can arrive after that time has run out. It still covers the requests that

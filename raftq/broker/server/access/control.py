@@ -27,7 +27,7 @@ from raftq.broker.server.routing.router import Router
 _log = logger("raftq.server")
 
 _TICK_SECONDS: Final = 0.25
-_MASTER_KEYS_MICROS: Final = 5 * SECOND
+_MASTER_KEYS_US: Final = 5 * SECOND
 
 
 class AccessControl:
@@ -102,7 +102,7 @@ class AccessControl:
         services.usage.tick(now)
         self._securing.tick()
         if self._policy.is_secured and now >= self._master_keys_at:
-            self._master_keys_at = now + _MASTER_KEYS_MICROS
+            self._master_keys_at = now + _MASTER_KEYS_US
             rows = self._policy.directory.access_keys.values()
             if any(row.master not in self.master_keys for row in rows):
                 self._calls.spawn(self._fetch_master_keys())

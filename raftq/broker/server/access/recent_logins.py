@@ -26,7 +26,7 @@ class RecentLogins:
             return  # A browser that is left open outlives its session.
         key = (peer.rpartition(":")[0], name)
         last = self._outcomes.pop(key, None)
-        earlier = last.refusals if last and now - last.at < ops.RECENT_LOGIN_MICROS else 0
+        earlier = last.refusals if last and now - last.at < ops.RECENT_LOGIN_US else 0
         self._outcomes[key] = _LoginOutcome(now, refusals=earlier + 1 if is_refused else 0)
         if len(self._outcomes) > LOGINS_MAX:
             del self._outcomes[next(iter(self._outcomes))]
@@ -35,5 +35,5 @@ class RecentLogins:
         return [
             {"host": host, "name": name, "refusals": last.refusals, "age_us": now - last.at}
             for (host, name), last in self._outcomes.items()
-            if now - last.at < ops.RECENT_LOGIN_MICROS
+            if now - last.at < ops.RECENT_LOGIN_US
         ]

@@ -29,7 +29,7 @@ _BATCH_BYTES: Final = 256 * 1024
 _RETRY_SECONDS: Final = 0.25
 _DETAIL_CHARACTERS: Final = 1_000
 _SUMMARIES_MAX: Final = 100
-_FLUSH_MICROS: Final = 5 * SECOND
+_FLUSH_US: Final = 5 * SECOND
 _COUNTERS: Final = ("sent", "sent_bytes", "received", "received_bytes", "throttled")
 SENT, RECEIVED, THROTTLED = 0, 2, 4  # Positions in `_COUNTERS`.
 
@@ -126,7 +126,7 @@ class AuditTrail:
 
     def tick(self, now: int) -> None:
         if now >= self._flush_at:
-            self._flush_at = now + _FLUSH_MICROS
+            self._flush_at = now + _FLUSH_US
             self.flush()
 
     def flush(self) -> None:
@@ -170,7 +170,7 @@ class UsageMeter:
 
     def tick(self, now: int) -> None:
         if now >= self._flush_at:
-            self._flush_at = now + _FLUSH_MICROS
+            self._flush_at = now + _FLUSH_US
             self.flush()
 
     def flush(self) -> None:

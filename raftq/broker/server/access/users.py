@@ -173,7 +173,7 @@ class UserOperations:
     @serves(ops.CREATE_TOKEN)
     async def _create_token(self, call: ServerCall, fields: ops.NewToken) -> ops.TokenRow:
         # Expired tokens are deleted here. By this node's clock, which may be wrong, that could be all that expire.
-        now = call.group.raft.log_time() - call.group.raft.lead_micros()
+        now = call.group.raft.log_time() - call.group.raft.lead_us()
         caller = await self._confirm(call, fields)
         user = _target(caller, fields.get("user"))
         if not scram.TOKEN_ID.fullmatch(fields["id"]):

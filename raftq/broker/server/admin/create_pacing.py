@@ -7,12 +7,12 @@ disks busy, and each step of a send waits behind them.
 from collections.abc import Callable
 from typing import Final
 
-SPACING_MICROS: Final = 20_000
+SPACING_US: Final = 20_000
 
 BURST: Final = 64
 """After a pause, this many do not wait, such as the queues of a service that is starting."""
 
-WAIT_MICROS_MAX: Final = 500_000
+WAIT_US_MAX: Final = 500_000
 """With more concurrent requests the rate rises instead, so that none times out."""
 
 
@@ -26,9 +26,9 @@ class CreatePacer:
 
     def reserve(self, user: int, now: int) -> int:
         """Take the user's next start time, and return the microseconds until it."""
-        earliest = now - (BURST - 1) * SPACING_MICROS
-        latest = now + WAIT_MICROS_MAX if self._has_steady_traffic(now) else now
+        earliest = now - (BURST - 1) * SPACING_US
+        latest = now + WAIT_US_MAX if self._has_steady_traffic(now) else now
         self._next_starts = {each: at for each, at in self._next_starts.items() if at > earliest}
         start = min(self._next_starts.pop(user, earliest), latest)
-        self._next_starts[user] = start + (1 + len(self._next_starts)) * SPACING_MICROS
+        self._next_starts[user] = start + (1 + len(self._next_starts)) * SPACING_US
         return max(start - now, 0)

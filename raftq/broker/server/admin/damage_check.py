@@ -26,7 +26,7 @@ from raftq.log.storage.kept.lookup import UnrecordedLossError
 
 _log = logger("raftq.server")
 
-_REFUSAL_MICROS: Final = 5 * SECOND
+_REFUSAL_US: Final = 5 * SECOND
 """How long a refusal waits for the request to be retried. After that the replicas are asked again."""
 
 _Damage = UnrecordedDamageError | UnrecordedLossError  # In log entries, or in a kept file.
@@ -97,7 +97,7 @@ class DamageCheck:
         self._asking.discard(problem)
         if not is_repairable:
             _report(group, damage)
-            self._refused_until[problem] = Micros(self._context.now() + _REFUSAL_MICROS)
+            self._refused_until[problem] = Micros(self._context.now() + _REFUSAL_US)
         elif group.stopped:
             return
         elif isinstance(damage, UnrecordedDamageError):

@@ -178,7 +178,7 @@ class GroupDescription:
         erasure = self.erasure.status(group)
         if erasure is None:
             return None
-        return {"within_us": erasure.within_micros, "erased_before": erasure.erased_before, "blocker": erasure.blocker}
+        return {"within_us": erasure.within_us, "erased_before": erasure.erased_before, "blocker": erasure.blocker}
 
     def _row(self, call: ServerCall, stats: PartitionStats) -> ops.PartitionStatus:
         row: ops.PartitionStatus = {

@@ -76,8 +76,8 @@ class SubscriptionHolders:
         for partition, subscription in self._subscribed(partitions):
             for holder, message in self._first_messages(partition, subscription.in_flight).items():
                 if holder in candidates:
-                    age_micros = lag.age_micros(self._group, partition, message.offset)
-                    candidates[holder].append((age_micros, partition, message))
+                    age_us = lag.age_us(self._group, partition, message.offset)
+                    candidates[holder].append((age_us, partition, message))
         keys = KeyReader(self._group)
         return {
             holder: self._described(keys, *max(found, key=lambda each: each[0]))
@@ -105,16 +105,14 @@ class SubscriptionHolders:
             note(holder, _HeldMessage(offset, delivery))
         return first
 
-    def _described(
-        self, keys: KeyReader, age_micros: int, partition: Partition, message: _HeldMessage
-    ) -> ops.OldestHeld:
+    def _described(self, keys: KeyReader, age_us: int, partition: Partition, message: _HeldMessage) -> ops.OldestHeld:
         flight = partition.subscriptions[self._name].in_flight.peek(message.delivery, 0, 0)
         assert flight is not None, "a held message has a delivery"
         return {
             "partition": partition.number,
             "offset": message.offset,
             "key": keys.read(partition, message.offset) or None,
-            "age_us": age_micros,
+            "age_us": age_us,
             "held_us": max(self._group.raft.log_time() - flight.since, 0),
         }
 

@@ -35,7 +35,7 @@ class MessageDetailsOperation:
             rows, stop = [details.detail_at(partition, subscription, start)], partition.next_offset
         else:
             rows, stop = details.page(partition, subscription, start, tried)
-        lead = call.group.raft.lead_micros()  # How far the group's clock is ahead of wall time.
+        lead = call.group.raft.lead_us()  # How far the group's clock is ahead of wall time.
         reply: ops.MessageDetails = {
             "id": call.partition[0],
             "ranges": [_row(each, lead) for each in rows],

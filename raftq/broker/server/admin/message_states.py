@@ -38,7 +38,7 @@ async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops
     unfinished = [each for each in standings if each.state in _UNFINISHED]
     if len(unfinished) > PAGE_RANGES:
         stop = unfinished[PAGE_RANGES].start
-    lead = call.group.raft.lead_micros()  # How far the group's clock is ahead of wall time.
+    lead = call.group.raft.lead_us()  # How far the group's clock is ahead of wall time.
     reply: ops.MessageStates = {
         "ranges": [
             (each.start, each.stop, each.state, each.delivery_count, max(each.until - lead, 0))

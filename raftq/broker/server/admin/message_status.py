@@ -102,7 +102,7 @@ async def _rows(
     """Return the statuses. Errors can quote bodies, so they are only for those who may read the bodies."""
     request = call.request
     may_read = not request.user_id or request.principal.may("receive", fields["name"], fields["subscription"])
-    lead = call.group.raft.lead_micros()  # How far the group's clock is ahead of wall time.
+    lead = call.group.raft.lead_us()  # How far the group's clock is ahead of wall time.
     found = await full_statuses(call.group.log, partition, _subscription(partition, fields), offsets)
     if not may_read:
         found = [each._replace(error=only_marks(each.error)) for each in found]

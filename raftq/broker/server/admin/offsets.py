@@ -149,7 +149,7 @@ async def _subscribe(call: ServerCall, fields: ops.Subscribe) -> ops.Subscriptio
         # It succeeds if every partition is known to have the subscription.
         if not await renew_if_complete(call, queue, spec):
             raise
-    if queue.expires_micros:
+    if queue.expires_us:
         await call.cluster.call(ops.RENEW_QUEUES(queues=[queue.queue]))
     return {}
 

@@ -26,20 +26,20 @@ def oldest_message(
 ) -> ops.OldestMessage | None:
     """Describe the message that determines the lag of the subscription `name`."""
     candidates = [
-        (lag.age_micros(group, partition, found.oldest), found.oldest, partition)
+        (lag.age_us(group, partition, found.oldest), found.oldest, partition)
         for partition in partitions
         if name in partition.subscriptions
         and (found := lag.unfinished(partition, partition.subscriptions[name], queue_name))
     ]
     if not candidates:
         return None
-    age_micros, offset, partition = max(candidates, key=lambda each: each[0])
+    age_us, offset, partition = max(candidates, key=lambda each: each[0])
     subscription = partition.subscriptions[name]
     key = KeyReader(group).read(partition, offset)
     followers = key_followers(partition, subscription, offset)
     oldest: ops.OldestMessage = {
         "partition": partition.number,
-        "age_us": age_micros,
+        "age_us": age_us,
         "key": None if key is None else start_of(key, _KEY_BYTES_MAX),
         "message": _wait(group, partition, subscription, offset, holders),
         "limit": holding_limit(subscription, group.raft.log_time()),

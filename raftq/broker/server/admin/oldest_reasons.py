@@ -14,7 +14,7 @@ from raftq.broker.queue.config import BY_KEY, QueueConfig
 from raftq.broker.queue.state.throttle import MAX_IN_FLIGHT, PAUSED
 from raftq.broker.server.admin.holders import unnamed_consumer
 
-OVERTAKEN_MICROS: Final = 5 * SECOND
+OVERTAKEN_US: Final = 5 * SECOND
 """A message that waits this long while others flow is a reason of its own."""
 _NAMED_MAX: Final = 3
 _SKIPPED: Final = ". It is skipped, and becomes a dead letter when that delivery ends; restart the consumer if it hangs"
@@ -94,9 +94,9 @@ def _cause(oldest: ops.OldestMessage, config: QueueConfig) -> str:
 def _is_overtaken(oldest: ops.OldestMessage, waits_for: str) -> bool:
     """A failing message and a hot key count in every state, or the answer would depend on the moment."""
     message = oldest["message"]
-    if oldest["age_us"] < OVERTAKEN_MICROS:
+    if oldest["age_us"] < OVERTAKEN_US:
         return False
-    if message["failures"] or waits_for in {"retry", "key"} or message["held_us"] >= OVERTAKEN_MICROS:
+    if message["failures"] or waits_for in {"retry", "key"} or message["held_us"] >= OVERTAKEN_US:
         return True
     return oldest["is_hot"] or (waits_for == "delay" and oldest["followers"] > 0)
 

@@ -31,7 +31,7 @@ from raftq.log.raft import Command
 
 _VERIFIED_AT_ONCE_BYTES: Final = 16 * KIB
 """A smaller state is decoded by VERIFY itself, which saves a commit."""
-_ROWS_MICROS: Final = SECOND // 4
+_ROWS_US: Final = SECOND // 4
 """Reading the node status table computes this node's row, which is too slow for every piece."""
 
 
@@ -108,7 +108,7 @@ class PartitionImport:
         """The free disk space of this node, and what the group's other running nodes have last reported."""
         context = self._context
         if (now := context.now()) >= self._rows_until:
-            self._rows_until = now + _ROWS_MICROS
+            self._rows_until = now + _ROWS_US
             loads = {name: load_of(row.facts) for name, row in self._rows().items()}
             up = context.host.links.up()
             self._free_bytes = {name: load.free_bytes for name in up if (load := loads.get(name))}

@@ -361,7 +361,7 @@ async def _once_active(call: ServerCall, name: str, reply: QueueReply) -> ops.Qu
         return call.metadata.queue_by_id(reply.queue)
 
     await call.until(lambda: (found := find()) is None or found.state == "active")
-    is_too_late = (queue := find()) and queue.expires_micros and await queue_expiry.renew(call, [queue.queue])
+    is_too_late = (queue := find()) and queue.expires_us and await queue_expiry.renew(call, [queue.queue])
     if queue is None or is_too_late:
         raise Busy(f"queue {name!r} was deleted meanwhile", retry_after=0.1)
     return shown_queue(call.context, queue)

@@ -52,7 +52,7 @@ from raftq.broker.server.admin.oldest_reasons import explain
 from raftq.broker.server.admin.topic_reasons import near_miss_text, queue_full_text
 from raftq.broker.server.stats.failures import DIED_WITHIN_MINUTES, REPEATED_FAILURES, RecentFailures, is_failing
 from raftq.broker.server.stats.lag import MeasuredLag
-from raftq.broker.server.stats.lease_clients import RECENT_MICROS
+from raftq.broker.server.stats.lease_clients import RECENT_US
 from raftq.broker.server.stats.rates import WINDOW_SECONDS
 from raftq.log.host.alarms import full_text
 
@@ -69,7 +69,7 @@ _SLOW: Final = {
     "process": ("starved_process", "raise its CPU limit, or move other work off its machine"),
 }
 """The code and the advice for each kind of slowness."""
-_RECENTLY: Final = f"in the last {RECENT_MICROS // SECOND} s"
+_RECENTLY: Final = f"in the last {RECENT_US // SECOND} s"
 
 
 class QueueReason(NamedTuple):
@@ -231,11 +231,11 @@ def _log(state: SubscriptionSituation, log: LogRetention, remark: str) -> QueueR
     if state.leaderless:
         text += ", not counting its unavailable partitions"
     for name, lag in list(log.cursors.items())[:_NAMED_MAX]:
-        behind = f"{lag.messages} behind ({_duration(lag.age_micros)})" if lag.messages else "at the end"
+        behind = f"{lag.messages} behind ({_duration(lag.age_us)})" if lag.messages else "at the end"
         text += f"; cursor {name!r} is {behind}"
     facts = log._asdict()
     facts["cursors"] = {name: lag.messages for name, lag in log.cursors.items()}
-    facts["cursor_ages_us"] = {name: lag.age_micros for name, lag in log.cursors.items()}
+    facts["cursor_ages_us"] = {name: lag.age_us for name, lag in log.cursors.items()}
     return QueueReason("log", text + remark, facts)
 
 

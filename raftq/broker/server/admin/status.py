@@ -8,7 +8,7 @@ from typing import Final
 from raftq.base.env import ProcessInfo
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros
 from raftq.base.limits import FEATURE_LEVEL, MAX_ANSWER_BYTES
-from raftq.base.observability.histogram import BOUNDS_MICROS
+from raftq.base.observability.histogram import BOUNDS_US
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Group as GroupRecord
@@ -230,9 +230,9 @@ class StatusOperations:
         counts = self._context.host.delays.sync_durations.counts
         return {
             "at_us": self._context.environment.clock.monotonic(),
-            "running_us": times.running_micros,
-            "waiting_us": times.waiting_micros,
-            "syncs": list(zip((0, *BOUNDS_MICROS), counts, strict=True)),
+            "running_us": times.running_us,
+            "waiting_us": times.waiting_us,
+            "syncs": list(zip((0, *BOUNDS_US), counts, strict=True)),
         }
 
     @serves(ops.NODE_USAGE)

@@ -16,7 +16,7 @@ from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 
-NOTICE_MICROS: Final = 60 * SECOND
+NOTICE_US: Final = 60 * SECOND
 """Longer than a node takes to exit. A node that still runs by then is not being stopped."""
 
 
@@ -44,6 +44,6 @@ class StopNotices:
     async def _notice(self, call: ServerCall, fields: ops.StopNotice) -> ops.StopNotice:
         now = call.context.now()
         if (is_leaving := fields["is_leaving"]) is not None:
-            self._is_leaving, self._expires_at = is_leaving, now + NOTICE_MICROS
+            self._is_leaving, self._expires_at = is_leaving, now + NOTICE_US
         is_current = self._expires_at is not None and now < self._expires_at
         return {"is_leaving": self._is_leaving if is_current else None}

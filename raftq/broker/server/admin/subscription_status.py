@@ -38,7 +38,7 @@ def subscription_statuses(
     found: dict[str, list[ops.SubscriptionStatus]] = {}
     assert isinstance(group.machine, QueueMachine)
     # Convert to wall time: each group's replicated clock may be ahead by a different amount.
-    lead = group.raft.lead_micros()
+    lead = group.raft.lead_us()
     now = group.raft.log_time() - lead
 
     def wall(log_time: int | None) -> int | None:

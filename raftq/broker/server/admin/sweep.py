@@ -33,9 +33,9 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, QueueFull, RaftqError
 
 _POLLING: Final = Backoff(first=0.002, limit=0.02)
-_RETRY_MICROS: Final = 3 * SECOND
+_RETRY_US: Final = 3 * SECOND
 """How long a group may fail, as in an election, before the client gets the error."""
-_ATTEMPT_MICROS: Final = 4 * SECOND
+_ATTEMPT_US: Final = 4 * SECOND
 """The longest wait of one request. A client would stop waiting at 5 s, and then miss the total."""
 
 Selection = Mapping[int, tuple[tuple[int, int], ...]]
@@ -61,7 +61,7 @@ class SweepCall:
         number = given or call.context.environment.entropy.bits(64) or 1
         phase = START if given else START_ANONYMOUS
         self._start = Sweep(queue.queue, Partition(0), subscription, number, action, phase, reason)
-        wait_us = min(wait_us, _ATTEMPT_MICROS) if given and wait_us is not None else _ATTEMPT_MICROS
+        wait_us = min(wait_us, _ATTEMPT_US) if given and wait_us is not None else _ATTEMPT_US
         self._until = call.context.now() + wait_us
         self._is_whole = selection is None
         self._selection = dict(selection or dict.fromkeys(range(len(queue.groups)), ()))
@@ -134,7 +134,7 @@ class SweepCall:
             raise RaftqError("the request was cancelled", outcome="unknown")
 
     def _has_failed_too_long(self) -> bool:
-        since, limit = self._failing_since, self._context.host.delays.stretch(_RETRY_MICROS)
+        since, limit = self._failing_since, self._context.host.delays.stretch(_RETRY_US)
         return since is not None and self._context.now() >= since + limit
 
     def _add_new_partitions(self) -> None:

@@ -5,7 +5,7 @@ trial nothing shows that it has lost the ability. `raftq.base.placement.trial` d
 
 Rules
 
-1. A node runs one trial at a time, and reuses its result for `FRESH_MICROS`. So asking often costs little.
+1. A node runs one trial at a time, and reuses its result for `FRESH_US`. So asking often costs little.
 2. No write starts while an earlier one hangs. Otherwise threads and files would pile up.
 3. A request waits for `RESPONSE_SECONDS` at most, and the caller asks again. The trial goes on without it.
 4. Only peers with a direct link are tried. The others are already known to be down or cut off.
@@ -25,14 +25,14 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.eager import EagerSignal
 from raftq.broker.server.routing.server_call import ServerCall
 
-DEADLINE_MICROS: Final = 10 * SECOND
+DEADLINE_US: Final = 10 * SECOND
 """How long a step may take. On a node that has measured delays, it is up to twice as long."""
 
-FRESH_MICROS: Final = 5 * SECOND
+FRESH_US: Final = 5 * SECOND
 RESPONSE_SECONDS: Final = 1.0
 
 _OWN_ADDRESS_SECONDS: Final = 2.0
-_FAILURE_MICROS: Final = 60 * SECOND
+_FAILURE_US: Final = 60 * SECOND
 """For this long, a failure stands until its step has ended again. A caller need not wait out each deadline."""
 
 
@@ -90,10 +90,10 @@ class TrialOperations:
         latest, links = self._latest, self._links()
         result = ops.NodeTrial(peers={}, is_pending=True)
         if latest is not None:
-            age_micros = self._context.now() - latest.ended_at
-            if not latest.ended.done() or (age_micros < FRESH_MICROS and latest.links == links):
+            age_us = self._context.now() - latest.ended_at
+            if not latest.ended.done() or (age_us < FRESH_US and latest.links == links):
                 return latest
-            if age_micros < _FAILURE_MICROS:
+            if age_us < _FAILURE_US:
                 result = _failures(latest.result)
         trial = self._latest = _Trial(links, result, self._context.loop.create_future())
         self._calls.spawn(self._run(trial))
@@ -101,8 +101,8 @@ class TrialOperations:
 
     async def _run(self, trial: _Trial) -> None:
         delays, result = self._context.host.delays, trial.result
-        longest_micros = 2 * DEADLINE_MICROS * delays.slowdown
-        seconds = min(delays.stretch(DEADLINE_MICROS), longest_micros) / SECOND
+        longest_us = 2 * DEADLINE_US * delays.slowdown
+        seconds = min(delays.stretch(DEADLINE_US), longest_us) / SECOND
 
         async def try_disk() -> None:
             result["disk"] = await self._write(seconds)

@@ -7,7 +7,7 @@ import asyncio
 from typing import Final
 
 from raftq.base.ids import Offset
-from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.key_waits import behind_their_keys
 from raftq.broker.queue.administration.queries import DELAYED, Standing, standings_at
@@ -24,7 +24,7 @@ from raftq.broker.server.stats.hosted import open_partition
 from raftq.errors import InvalidArgument
 from raftq.log.host import Group
 
-_PARKED_MICROS: Final = DELAY_MICROS_MAX // 10 * 9
+_PARKED_US: Final = DELAY_US_MAX // 10 * 9
 """A message that was sent with a longer delay is reported as "parked", and never woken.
 
 A mirror to another cluster gives its copy of a cancelled message the longest delay, until it has cancelled that
@@ -93,6 +93,6 @@ def _state(group: Group, partition: Partition, standing: Standing) -> str:
     """Return a message's state, or "parked" if it must not be woken. Raises: ReplicaDamaged."""
     if standing.state == DELAYED and not standing.delivery_count:
         stored = batch_at(group, partition.queue, partition.number, Offset(standing.start))
-        if standing.until - stored.log_time > _PARKED_MICROS:
+        if standing.until - stored.log_time > _PARKED_US:
             return "parked"
     return standing.state

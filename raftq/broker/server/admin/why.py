@@ -38,7 +38,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.failures import RecentFailures
 from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.broker.server.stats.lag import MeasuredLag, add_lags, furthest_behind
-from raftq.broker.server.stats.node_stats import FRESH_MICROS, NodeStats
+from raftq.broker.server.stats.node_stats import FRESH_US, NodeStats
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 
 Reply = ops.GroupPart | errors.WireError
@@ -241,7 +241,7 @@ class _SituationCollector:
         unreachable: list[str] = []
         in_group: dict[GroupId, list[Consumers]] = {group: [] for group in groups}
         for name, row in self._rows.items():
-            if row.age_micros is None or row.age_micros > FRESH_MICROS:
+            if row.age_us is None or row.age_us > FRESH_US:
                 (unreported if name in self._reachable else unreachable).append(name)
                 continue
             for group, found in in_group.items():

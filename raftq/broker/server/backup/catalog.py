@@ -62,7 +62,7 @@ class BackupCatalog:
     @serves(ops.BACKUP_LEASE)
     async def _set_backup_lease(self, call: ServerCall, fields: ops.LeaseBackup) -> ops.Empty:
         now = max(self._context.environment.clock.wall(), 1)
-        until = now + ops.BACKUP_LEASE_MICROS if fields["is_running"] else 0
+        until = now + ops.BACKUP_LEASE_US if fields["is_running"] else 0
         await call.change(commands.LeaseBackup(fields["run"], now, until, fields["cut_at"]))
         if (damaged_files := fields.get("damaged_files")) and fields["run"] != self._reported_run:
             self._reported_run = fields["run"]

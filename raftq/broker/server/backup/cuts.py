@@ -76,7 +76,7 @@ class _GroupCut:
     It ends by itself when the freeze times out or, once the group has resumed, when it is no longer renewed.
     """
 
-    def __init__(self, group: Group, number: int, freeze_micros: int, cuts: "dict[int, _GroupCut]") -> None:
+    def __init__(self, group: Group, number: int, freeze_us: int, cuts: "dict[int, _GroupCut]") -> None:
         self._cuts, cuts[number] = cuts, self
         self.group, self.number, self._term = group, number, group.raft.term
         self.captured: dict[tuple[int, int], _CapturedPartition] = {}
@@ -84,7 +84,7 @@ class _GroupCut:
         self._is_resumed = False
         group.proposals.deferred.begin(self, _PASSING)
         group.maintenance.retention.paused_by[self] = None
-        self._timer = asyncio.get_running_loop().call_later(freeze_micros / SECOND, self.end)
+        self._timer = asyncio.get_running_loop().call_later(freeze_us / SECOND, self.end)
 
     def check(self) -> None:
         """Refuse with SessionExpired if the cut is no longer valid: the leader has changed, or it timed out."""
@@ -98,7 +98,7 @@ class _GroupCut:
     def resume(self) -> None:
         self._is_resumed = True
         self._timer.cancel()
-        seconds = ops.BACKUP_LEASE_MICROS / SECOND
+        seconds = ops.BACKUP_LEASE_US / SECOND
         self._timer = asyncio.get_running_loop().call_later(seconds, self.end)
         self.group.proposals.deferred.end(self)
 

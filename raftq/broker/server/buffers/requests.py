@@ -25,7 +25,7 @@ from raftq.base.wire.frames import FrameKind
 from raftq.errors import Busy
 
 SMALL_REQUEST_BYTES: Final = 16 * KIB
-STALL_MICROS: Final = 3 * SECOND
+STALL_US: Final = 3 * SECOND
 """An upload has stalled once nothing has arrived for this long."""
 
 _EXEMPT_BYTES_MAX: Final[dict[int, int]] = {FrameKind.SETTLE: 512 * KIB, FrameKind.CONTROL: 64 * KIB}
@@ -115,7 +115,7 @@ class RequestMemory:
         if not self._uploads:
             return False
         upload, advanced_at = next(iter(self._uploads.items()))
-        if self._now() - advanced_at < STALL_MICROS:
+        if self._now() - advanced_at < STALL_US:
             return False
         self.upload_ended(upload)
         upload.refuse(self.refusal())

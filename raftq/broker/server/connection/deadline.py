@@ -1,6 +1,6 @@
 """Enforces a time limit on a client's input, without which a silent client would hold memory for ever.
 
-Each step of the handshake has `HANDSHAKE_MICROS`. Later only an unfinished frame has a deadline, which
+Each step of the handshake has `HANDSHAKE_US`. Later only an unfinished frame has a deadline, which
 moves on while the frame arrives at a minimum rate, so that a large message can cross a slow link.
 """
 
@@ -8,11 +8,11 @@ from asyncio import TimerHandle
 from collections.abc import Callable
 from typing import Final
 
-from raftq.base.limits import CLIENT_BYTES_PER_SECOND_MIN, FRAME_MICROS, HANDSHAKE_MICROS, SECOND
+from raftq.base.limits import CLIENT_BYTES_PER_SECOND_MIN, FRAME_US, HANDSHAKE_US, SECOND
 from raftq.base.wire.connection import OPEN, ServerConnection
 from raftq.broker.server.context import NodeContext
 
-_FRAME_BYTES_MIN: Final = CLIENT_BYTES_PER_SECOND_MIN * FRAME_MICROS // SECOND
+_FRAME_BYTES_MIN: Final = CLIENT_BYTES_PER_SECOND_MIN * FRAME_US // SECOND
 _CHALLENGES_MAX: Final = 3
 """The steps of a login that each restart the handshake's deadline."""
 
@@ -39,7 +39,7 @@ class InputDeadline:
         self.started_at = self._context.now()
         self._received_at_start = self.received_bytes
         if self._timer is None:
-            self._arm(self._allowed_micros())
+            self._arm(self._allowed_us())
 
     def challenged(self) -> None:
         """The login needs another step."""
@@ -53,8 +53,8 @@ class InputDeadline:
         if self._timer is not None:
             self._timer.cancel()  # It stays set, so that `start` arms no other.
 
-    def _allowed_micros(self) -> int:
-        return FRAME_MICROS if self._wire.state == OPEN else HANDSHAKE_MICROS
+    def _allowed_us(self) -> int:
+        return FRAME_US if self._wire.state == OPEN else HANDSHAKE_US
 
     def _arm(self, micros: int) -> None:
         self._timer = self._context.loop.call_later(micros / SECOND, self._check)
@@ -63,7 +63,7 @@ class InputDeadline:
         self._timer = None
         if self.started_at is None:
             return
-        left = self.started_at + self._allowed_micros() - self._context.now()
+        left = self.started_at + self._allowed_us() - self._context.now()
         arrived_bytes = self.received_bytes - self._received_at_start
         if left > 0:
             self._arm(left)

@@ -51,7 +51,7 @@ class AttachedSessions:
             self._requeue()
         elif self._attachments:
             reconnect = _RECONNECT_ROUND_TRIPS * min(self.round_trip_millis * 1_000, 2 * SECOND)
-            reattach = self._handler.reattach_micros(self._attachments)
+            reattach = self._handler.reattach_us(self._attachments)
             self._handler.later((reattach + reconnect) / SECOND, self._requeue)
 
     def _requeue(self) -> None:

@@ -28,16 +28,16 @@ from raftq.log.host.moves import committed_membership
 
 _log = logger("raftq.server")
 
-DISCOVERY_MICROS: Final = 6 * SECOND
+DISCOVERY_US: Final = 6 * SECOND
 """No running node is removed this soon after a join: idle clients take about 5 s to learn its address."""
 
-RACK_ROLLOUT_MICROS: Final = 600 * SECOND
+RACK_ROLLOUT_US: Final = 600 * SECOND
 """While only some nodes have a rack, automatic rebalancing waits this long after a rack has changed."""
 
-START_MICROS: Final = SECOND
+START_US: Final = SECOND
 """How long a new group waits for a node that is down or full. A full one may still create its replica."""
 
-TRANSFER_PAUSE_MICROS: Final = SECOND
+TRANSFER_PAUSE_US: Final = SECOND
 TRANSFER_ROUNDS_MAX: Final = 10
 """A rebalance ends after this many attempts to even out leaders, even if some keep moving back."""
 
@@ -90,7 +90,7 @@ class ClusterController:
         groups = {group.group: group for group in machine.groups()}
         leaders = {group: found for group in groups if (found := self._router.leaders.of(group))}
         nodes = self.node_states(machine)
-        late = (number for number, since in self._creating_since.items() if self._ticked_at - since >= START_MICROS)
+        late = (number for number, since in self._creating_since.items() if self._ticked_at - since >= START_US)
         overdue = frozenset(number for number in late if number in groups and groups[number].state == "creating")
         return ClusterView(nodes, groups, leaders, machine.settings, overdue, self._filled)
 
@@ -106,7 +106,7 @@ class ClusterController:
         if view.filled and machine.rebalance.is_running:
             problems = tuple(f"a replica filled the disk of {name}" for name in sorted(view.filled))
             self._propose(leader, ReportRebalance(machine.rebalance.number, problems, is_finished=False))
-        is_calm = now - self._changed_at >= self._context.config.tuning.calm_micros
+        is_calm = now - self._changed_at >= self._context.config.tuning.calm_us
         may_start = settings.auto_rebalance and is_calm and not self._is_gaining_racks(now)
         balance = settings.rebalancing or may_start
         if self._planned is None or self._planned[:2] != (view, balance):
@@ -178,7 +178,7 @@ class ClusterController:
         copy every group to the first node that has a rack, and afterwards copy most of them away again.
         """
         is_partial = any(self._racks.values()) and not all(self._racks.values())
-        return is_partial and now - self._rack_changed_at < RACK_ROLLOUT_MICROS
+        return is_partial and now - self._rack_changed_at < RACK_ROLLOUT_US
 
     def removal_obstacle(self, view: ClusterView, leader: Group, name: str) -> str | None:
         """Why the node cannot be removed yet."""
@@ -190,7 +190,7 @@ class ClusterController:
             return None
         if away := [n.name for n in view.nodes if not (n.is_up or n.is_draining or n.has_failed)]:
             return f"{', '.join(away)} is down and may need it to find the cluster again"
-        if self._context.now() - self._joined_at < DISCOVERY_MICROS:
+        if self._context.now() - self._joined_at < DISCOVERY_US:
             return "clients are still learning the new nodes"
         if self._would_split(view):
             return "the other nodes may need it to bypass a cut link; see `raftq cluster status`"
@@ -205,7 +205,7 @@ class ClusterController:
         return bool(staying) and len(reached_from(neighbours, staying[0], ())) < len(staying)
 
     def _finish_rebalance(self, leader: Group, view: ClusterView, transfers: list[PlanStep], now: Micros) -> None:
-        if now - self._transferred_at < TRANSFER_PAUSE_MICROS:
+        if now - self._transferred_at < TRANSFER_PAUSE_US:
             return
         is_balanced = not transfers and len(view.leaders) == len(view.groups)
         if is_balanced or self._transfer_rounds >= TRANSFER_ROUNDS_MAX:

@@ -25,7 +25,7 @@ from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.log.host import Group
-from raftq.log.host.snapshots.reclaim import LOW_INTERVAL_MICROS
+from raftq.log.host.snapshots.reclaim import LOW_INTERVAL_US
 from raftq.log.storage.ballast import Ballast
 
 _log = logger("raftq.server")
@@ -70,7 +70,7 @@ class DiskPressure:
         if shortage is not None or self._context.host.levels.has_unstored_level:
             self.free_ballast()
         if now >= self._next_slow_check:
-            self._next_slow_check = Micros(now + LOW_INTERVAL_MICROS)
+            self._next_slow_check = Micros(now + LOW_INTERVAL_US)
             self._ballast.restore()
             self._help_full_followers()
 

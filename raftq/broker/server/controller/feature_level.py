@@ -19,9 +19,9 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.log.host import Group
 
-_CHECK_MICROS: Final = SECOND
+_CHECK_US: Final = SECOND
 
-_STANDBY_MICROS: Final = 180 * SECOND
+_STANDBY_US: Final = 180 * SECOND
 """How long a mirror's report of an old standby holds. The mirror repeats it every minute."""
 
 
@@ -53,7 +53,7 @@ class LastReleaseWatch:
 
     @serves(ops.NOTE_OLD_STANDBY)
     async def _note_old_standby(self, _call: ServerCall, _fields: ops.Empty) -> ops.Empty:
-        self._standby_until = Micros(self._context.now() + _STANDBY_MICROS)
+        self._standby_until = Micros(self._context.now() + _STANDBY_US)
         self._meet()
         return {}
 
@@ -69,7 +69,7 @@ class LastReleaseWatch:
 
     def _check(self, now: Micros) -> None:
         if now >= self._next_check and not self._levels.is_at_newest and not self._context.stopping:
-            self._next_check = Micros(now + _CHECK_MICROS)
+            self._next_check = Micros(now + _CHECK_US)
             self._meet()
             self._levels.check(has_room=self._has_room())
 

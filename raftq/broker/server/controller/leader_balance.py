@@ -6,7 +6,7 @@ not urgent, and must not cost more than it gains.
 1. A node's share is the number of queue groups divided by the nodes that are up, rounded up. The
    transferee's node must lead at least two fewer, so no transfer causes the opposite one. The metadata
    group has little work, and is neither counted nor moved.
-2. Both nodes must have seen no leader change and no lost link for `calm_micros`. A transfer
+2. Both nodes must have seen no leader change and no lost link for `calm_us`. A transfer
    restarts that period.
 3. The transferee has caught up and has an intact log. Its node reaches every node that the current
    leader reaches. A connection through a third node does not count.
@@ -44,7 +44,7 @@ class LeaderBalancer:
         self._calls = calls
         self._stats = stats
         self._disk_pressure = disk_pressure
-        self._calm_micros = context.config.tuning.calm_micros
+        self._calm_us = context.config.tuning.calm_us
         self._calm_at = Micros(0)
         self._accepts_at = Micros(0)
         self._offer_at = Micros(0)
@@ -57,14 +57,14 @@ class LeaderBalancer:
 
     def _reset_calm(self, _cause: Group | str | None = None) -> None:
         """Restart the calm period: a leader changed, or a link was lost."""
-        self._calm_at = Micros(self._context.now() + self._calm_micros)
+        self._calm_at = Micros(self._context.now() + self._calm_us)
 
     def _deposed(self, _group: Group) -> None:
         self._reset_calm()
         self._decline_offers()
 
     def _decline_offers(self) -> None:
-        self._accepts_at = Micros(self._context.now() + RECOVERY_CALMS * self._calm_micros)
+        self._accepts_at = Micros(self._context.now() + RECOVERY_CALMS * self._calm_us)
 
     def _is_calm(self) -> bool:
         context = self._context
@@ -85,7 +85,7 @@ class LeaderBalancer:
         if any(group.leader_node is None for group in groups):
             self._reset_calm()
         if self._is_calm() and now >= self._offer_at:
-            self._offer_at = Micros(now + self._calm_micros)
+            self._offer_at = Micros(now + self._calm_us)
             if self._leads_too_many():
                 self._calls.spawn(self._offer(self._candidates()))
 

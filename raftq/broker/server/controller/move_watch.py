@@ -23,9 +23,9 @@ from raftq.errors import RaftqError
 
 _log = logger("raftq.server")
 
-TARGET_DEAD_MICROS: Final = 5 * SECOND
+TARGET_DEAD_US: Final = 5 * SECOND
 """A target that is dead for this long loses its move. A restart of its nodes should take less."""
-SOURCE_DEAD_MICROS: Final = 30 * SECOND
+SOURCE_DEAD_US: Final = 30 * SECOND
 """Cancelling for a dead source makes nothing available, so it can wait longer."""
 
 
@@ -48,7 +48,7 @@ class MoveMonitor:
 
     def stays_dead(self, group: GroupId) -> bool:
         """Whether it has been dead for longer than a restart takes."""
-        return self._is_dead_for(group, TARGET_DEAD_MICROS)
+        return self._is_dead_for(group, TARGET_DEAD_US)
 
     def running(self) -> list[PartitionMove]:
         """The unfinished moves within this cluster that no dead group blocks."""
@@ -62,7 +62,7 @@ class MoveMonitor:
         target = row.parts[0].target
         return f"group {target if target in dead else dead[0]} has no quorum" if dead else None
 
-    def fenced_micros(self) -> list[int]:
+    def fenced_us(self) -> list[int]:
         """How long each fenced partition has been so, in the groups that this node leads."""
         return [
             max(group.raft.log_time() - transit.since, 0)
@@ -113,7 +113,7 @@ class MoveMonitor:
 
     def _check(self, row: PartitionMove) -> None:
         _, _, source, target = row.parts[0]
-        for group, micros in ((target, TARGET_DEAD_MICROS), (source, SOURCE_DEAD_MICROS)):
+        for group, micros in ((target, TARGET_DEAD_US), (source, SOURCE_DEAD_US)):
             if self._is_dead_for(group, micros) and row.move not in self._cancelling:
                 self._cancelling.add(row.move)
                 self._calls.spawn(self._cancel(row.move, f"group {group} has no quorum"))

@@ -29,8 +29,8 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, InvalidArgument
 
-SEARCH_PAUSE_MICROS: Final = SECOND // 2
-CONNECT_MICROS: Final = 3 * SECOND
+SEARCH_PAUSE_US: Final = SECOND // 2
+CONNECT_US: Final = 3 * SECOND
 """How long a node that has just started waits for the other replicas of the group to respond."""
 
 
@@ -89,7 +89,7 @@ class RecoveryOffers:
 
     async def _run_search(self, groups: list[GroupId]) -> None:
         self._findings = groups, await self._search.run(groups)
-        self._search_at = self._context.now() + SEARCH_PAUSE_MICROS
+        self._search_at = self._context.now() + SEARCH_PAUSE_US
 
     def _offer_metadata(self, machine: MetadataMachine, offers: dict[GroupId, ManifestEntry], report: Report) -> bool:
         """Report a recovery of group 0; whether that was still due."""
@@ -138,7 +138,7 @@ class RecoveryOffers:
         responded = {context.config.name, *(copy.node for copy in findings.of(record.group))}
         is_missing = any(record.nodes[replica] not in responded for replica in record.created)
         waited = now - self._waiting_since.setdefault(record.group, now)
-        is_early = waited < context.host.delays.stretch(CONNECT_MICROS)
+        is_early = waited < context.host.delays.stretch(CONNECT_US)
         return bool(findings.nodes) and is_missing and is_early
 
     def _better(self, group: GroupId, findings: ReplicaFindings) -> FoundReplica | None:

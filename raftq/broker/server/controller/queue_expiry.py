@@ -36,7 +36,7 @@ from raftq.log.host import Group
 
 _log = logger("raftq.server")
 
-_RETRY_MICROS_MIN: Final = SECOND
+_RETRY_US_MIN: Final = SECOND
 _RUNNING_MAX: Final = 64
 """At most this many queues are looked into at once."""
 
@@ -94,7 +94,7 @@ class QueueExpiry:
         now, log_time = self._context.now(), leader.raft.log_time()
         for queue in self._context.metadata.expiring.values():
             age = max(log_time - queue.used_at, 0)
-            time_left = max(use.time_left_at_election(queue.expires_micros, age), use.GRACE_MICROS_MIN)
+            time_left = max(use.time_left_at_election(queue.expires_us, age), use.GRACE_US_MIN)
             self._start(queue, recorded_at=now - age, time_left=time_left)
 
     def _follow_changes(self) -> None:
@@ -107,7 +107,7 @@ class QueueExpiry:
             if queue is None:
                 self._timers.pop(number, None)
             elif timer is None or timer.record != queue.used_at:
-                self._start(queue, recorded_at=self._context.now(), time_left=queue.expires_micros)
+                self._start(queue, recorded_at=self._context.now(), time_left=queue.expires_us)
 
     def _start(self, queue: Queue, *, recorded_at: int, time_left: int) -> None:
         timer = self._timers[queue.queue] = _Timer(queue.used_at, recorded_at, due_at=0)
@@ -145,8 +145,8 @@ class QueueExpiry:
         finally:
             self._running -= 1
         if self._timers.get(queue.queue) is timer:
-            retry_micros = max(use.renewal_interval(queue.expires_micros), _RETRY_MICROS_MIN)
-            self._set(queue.queue, timer, time_left or retry_micros)
+            retry_us = max(use.renewal_interval(queue.expires_us), _RETRY_US_MIN)
+            self._set(queue.queue, timer, time_left or retry_us)
         self._run_due(self._context.now())
 
     # --- Expiry ---------------------------------------------------------------------------------
@@ -165,7 +165,7 @@ class QueueExpiry:
             return time_left
         await self._calls.propose(ExpireQueue(queue.queue, queue.version, queue.used_at))  # Rule 2.
         if _is_deleted(self._router.metadata().queue_by_id(queue.queue)):
-            _log.info("queue expired", queue=queue.name, expires_after_seconds=queue.expires_micros / SECOND)
+            _log.info("queue expired", queue=queue.name, expires_after_seconds=queue.expires_us / SECOND)
         return 0
 
     def _is_held(self, queue: Queue) -> bool:
@@ -192,12 +192,12 @@ def _is_deleted(queue: Queue | None) -> bool:
 
 def _time_left(queue: Queue, record_age: int, report: ops.QueueUse) -> int:
     """How long the queue must stay, by one group's report."""
-    expires_micros, led_for = queue.expires_micros, report["led_for_us"]
-    times_left = [use.GRACE_MICROS_MIN - led_for]
+    expires_us, led_for = queue.expires_us, report["led_for_us"]
+    times_left = [use.GRACE_US_MIN - led_for]
     if "unused_for_us" in report:
-        times_left.append(expires_micros - report["unused_for_us"])
+        times_left.append(expires_us - report["unused_for_us"])
     if led_for < record_age:
-        times_left.append(use.time_left_at_election(expires_micros, record_age - led_for) - led_for)
+        times_left.append(use.time_left_at_election(expires_us, record_age - led_for) - led_for)
     if queue.placement:  # A group that is not asked may have served the last use.
-        times_left.append(use.record_lifetime(expires_micros) - record_age)
+        times_left.append(use.record_lifetime(expires_us) - record_age)
     return max(times_left)

@@ -57,7 +57,7 @@ class QueueHistoryController:
         if machine is None or leader is None:
             self._checked = None
         elif now >= self._next_round and (self._task is None or self._task.done()):
-            pause = self._context.config.tuning.expire_micros
+            pause = self._context.config.tuning.expire_us
             self._next_round = Micros(now + (pause if machine.is_self_contained else SECOND))
             self._task = self._calls.spawn(self._round(machine, leader))
 

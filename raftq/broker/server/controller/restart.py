@@ -29,7 +29,7 @@ from raftq.errors import Busy
 
 _log = logger("raftq.server")
 
-ELECTION_MICROS: Final = 3 * SECOND
+ELECTION_US: Final = 3 * SECOND
 """How long to wait for a leader of the other groups that know the subscriptions.
 
 After that, the restart waits only for a group that alone knows them and can be saved.
@@ -74,7 +74,7 @@ class GroupRestarts:
         """Store what the other groups know. If that is too little, let the next call of `first_commands` ask again."""
         now = self._context.now()
         waited = now - self._since.setdefault(work.replica, now)
-        is_early = waited < self._context.host.delays.stretch(ELECTION_MICROS)
+        is_early = waited < self._context.host.delays.stretch(ELECTION_US)
         sources = list(subscription_sources(machine, queues))
         others = sorted({group.group for _, groups in sources for group in groups})
         found = await self._search.run(others, queues=[queue.queue for queue in queues], closed=not is_early)
@@ -123,9 +123,9 @@ def restart_command(
     return at_floor(floor, encode_restart_partition(generation, add))
 
 
-def restart_floor(machine: MetadataMachine, wall_micros: int) -> int:
+def restart_floor(machine: MetadataMachine, wall_us: int) -> int:
     """The offset at which a lost partition restarts now; 0 below feature level 10."""
     if not levels.JUMPS.at(machine.level):
         return 0
     earlier = max(machine.floor_of(WHOLE_CLUSTER), *(group.floor for group in machine.groups()))
-    return min(stop_after(earlier, floor_at(wall_micros)), LAST_FLOOR)
+    return min(stop_after(earlier, floor_at(wall_us)), LAST_FLOOR)

@@ -30,7 +30,7 @@ from raftq.errors import Busy, QueueNotFound, RaftqError
 _log = logger("raftq.server")
 
 _POLL_SECONDS: Final = 0.05
-_BUSY_MICROS: Final = 10 * SECOND
+_BUSY_US: Final = 10 * SECOND
 """How long a move may be refused as busy, while its queue is being created for example."""
 
 
@@ -149,7 +149,7 @@ class PartitionSpreader:
         bundle, target = move
         groups = (METADATA_GROUP, bundle.group, target)
         needed = [node for group in groups for node in self._router.needed_by(group)]
-        deadline = self._context.now() + self._context.host.delays.stretch(_BUSY_MICROS, needed)
+        deadline = self._context.now() + self._context.host.delays.stretch(_BUSY_US, needed)
         if any(self._router.metadata().group_of(*part) != bundle.group for part in bundle.parts):
             return  # It was deleted, or an operator has moved it.
         if dead := [group for group in (bundle.group, target) if self._watch.is_dead(group)]:

@@ -2,11 +2,11 @@
 
 Such a leader responds between its pauses, so no election replaces it, and its queues run at its pace.
 
-1. The transferee's worst lag must be below this node's average one, for `LASTING_MICROS` on end. Nodes
+1. The transferee's worst lag must be below this node's average one, for `LASTING_US` on end. Nodes
    that share a busy machine are late alike, and would otherwise pass their groups round.
 2. It must have nothing slow but its link to this node, no cut link and free space, and must not be leaving.
    It would otherwise hand the group back.
-3. A node that was starved for long gets no group for `_SHUNNED_MICROS`. The work of leading may be the cause,
+3. A node that was starved for long gets no group for `_SHUNNED_US`. The work of leading may be the cause,
    and then each node recovers as soon as it has handed over.
 """
 
@@ -22,8 +22,8 @@ from raftq.broker.server.stats.node_stats import NodeStats
 
 _log = logger("raftq.server")
 
-LASTING_MICROS: Final = 5 * SECOND
-_SHUNNED_MICROS: Final = 600 * SECOND
+LASTING_US: Final = 5 * SECOND
+_SHUNNED_US: Final = 600 * SECOND
 
 
 class StarvedLeaderRelief:
@@ -48,15 +48,15 @@ class StarvedLeaderRelief:
         self._note_starved(peers, now)
         quicker = [name for name, facts in peers.items() if self._is_quicker(name, facts, now)]
         self._quicker_since = {name: self._quicker_since.get(name, now) for name in quicker}
-        if transferees := [name for name, since in self._quicker_since.items() if now - since >= LASTING_MICROS]:
+        if transferees := [name for name, since in self._quicker_since.items() if now - since >= LASTING_US]:
             self._hand_over(transferees)
 
     def _note_starved(self, peers: dict[str, Facts], now: Micros) -> None:
         starved = [name for name, facts in peers.items() if any(kind == "process" for kind, _, _ in slow_in(facts))]
         self._starved_since = {name: self._starved_since.get(name, now) for name in starved}
         for name, since in self._starved_since.items():
-            if now - since >= LASTING_MICROS:
-                self._shunned_until[name] = Micros(now + _SHUNNED_MICROS)
+            if now - since >= LASTING_US:
+                self._shunned_until[name] = Micros(now + _SHUNNED_US)
 
     def _is_quicker(self, name: str, facts: Facts, now: Micros) -> bool:
         """Whether this node is starved, and the peer meets rules 1 to 3 at present."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftq.base.batch import KEEPS_AGE
-from raftq.base.limits import DELAY_MICROS_MAX
+from raftq.base.limits import DELAY_US_MAX
 from raftq.base.queue_options import LABEL_PREFIX
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, SQS_CREATED_LABEL
 from raftq.broker.metadata import Queue
@@ -54,5 +54,5 @@ def times(source: Queue, target: Queue, letters: Sequence[dict[str, Any]], now: 
         return {"times": now}
     if source.config.get("message_ttl_us") and source.config.get("on_expiry") != DISCARD:
         return sent  # Messages that are dead-lettered for their age would expire again at once.
-    arrivals = [max(min(letter["arrived_at"], now), DELAY_MICROS_MAX + 1) for letter in letters]
+    arrivals = [max(min(letter["arrived_at"], now), DELAY_US_MAX + 1) for letter in letters]
     return {**sent, "ttl_us": KEEPS_AGE, "due": arrivals}

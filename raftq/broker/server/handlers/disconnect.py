@@ -13,7 +13,7 @@ from asyncio import TimerHandle
 from collections.abc import Callable, Iterable
 
 from raftq.base.ids import GroupId, SessionId
-from raftq.base.limits import REQUEUE_DELAY_MICROS
+from raftq.base.limits import REQUEUE_DELAY_US
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.broker.queue import commands
@@ -51,10 +51,10 @@ class DisconnectHandler:
             timer.cancel()
         self._timers.clear()
 
-    def reattach_micros(self, groups: Iterable[int]) -> int:
+    def reattach_us(self, groups: Iterable[int]) -> int:
         """How long a client has to attach its sessions again, which takes a handshake and a commit."""
         needed = [node for group in groups for node in self._calls.needed_by(GroupId(group))]
-        return REQUEUE_DELAY_MICROS + 2 * self._context.host.delays.commit_micros(needed)
+        return REQUEUE_DELAY_US + 2 * self._context.host.delays.commit_us(needed)
 
     def has_ended(self, group: int, session: int, newer: int) -> bool:
         """Whether `session` is known to have nothing left to requeue.
@@ -100,7 +100,7 @@ class DisconnectHandler:
     async def _requeue(self, call: ServerCall, fields: ops.Release) -> ops.Empty:
         """Propose the RELEASE without awaiting first, which keeps its order with the session's commands."""
         number, goodbye = call.group.group, bool(fields["goodbye"])
-        is_new = self._context.now() < self._led_since.get(number, 0) + self.reattach_micros([number])
+        is_new = self._context.now() < self._led_since.get(number, 0) + self.reattach_us([number])
         if is_new and not goodbye:
             raise Busy(f"group {number} has a new leader, and its clients may still reattach")
         header = commands.encode_release(fields["session"], fields["attachment"], goodbye=goodbye)

@@ -28,7 +28,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base.ids import GroupId, Index, Micros, QueueId
-from raftq.base.limits import APPLY_BUDGET_MICROS
+from raftq.base.limits import APPLY_BUDGET_US
 from raftq.base.wire import requests
 from raftq.base.wire.errors import Moved
 from raftq.base.wire.frames import FrameKind
@@ -462,8 +462,8 @@ def _fitting(chosen: list[WaitingReceive]) -> int:
     micros = 0
     for count, waiter in enumerate(chosen[:-1], 1):
         waiters = waiter.waiters
-        micros += waiters.machine.delivery_micros(waiters.queue, waiters.name, waiter.share)
-        if micros >= APPLY_BUDGET_MICROS:
+        micros += waiters.machine.delivery_us(waiters.queue, waiters.name, waiter.share)
+        if micros >= APPLY_BUDGET_US:
             return count
     return len(chosen)
 

@@ -8,7 +8,7 @@ waiting for it.
 from typing import Final
 
 from raftq.base.ids import Micros
-from raftq.base.limits import LAZY_ACK_MICROS, SECOND
+from raftq.base.limits import LAZY_ACK_US, SECOND
 from raftq.base.wire import requests
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import machine_of
@@ -17,17 +17,17 @@ from raftq.log.host import Group
 _RANGES_MAX: Final = 16
 """An ack of more ranges is worth an entry of its own."""
 
-_EXPIRY_MARGIN_MICROS: Final = 1 * SECOND
+_EXPIRY_MARGIN_US: Final = 1 * SECOND
 """If the leader fails, the client needs this long to repeat the ack before the delivery expires."""
 
 
-def defer_micros(group: Group, settle: requests.Settle) -> Micros:
+def defer_us(group: Group, settle: requests.Settle) -> Micros:
     """How long the request may wait for another entry; 0 if it needs one now."""
     if settle.action != requests.ACK or not settle.time_us or len(settle.items) > _RANGES_MAX:
         return Micros(0)
     partitions = {each.number: each for each in machine_of(group).partitions_of(settle.queue)}
-    delay = min(settle.time_us, LAZY_ACK_MICROS)
-    safe_until = group.raft.log_time() + delay + _EXPIRY_MARGIN_MICROS
+    delay = min(settle.time_us, LAZY_ACK_US)
+    safe_until = group.raft.log_time() + delay + _EXPIRY_MARGIN_US
     is_applied = group.applied_index == group.raft.last_index
     for item in settle.items:
         partition = partitions.get(item.partition)

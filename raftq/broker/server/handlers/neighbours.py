@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 
 from raftq.base.limits import SECOND
 
-SAMPLE_MICROS: Final = 50_000
-SAMPLE_MICROS_PER_PARTITION: Final = 100
+SAMPLE_US: Final = 50_000
+SAMPLE_US_PER_PARTITION: Final = 100
 """With many partitions in use the interval grows, so that sampling takes about 1% of the time."""
 
-ACTIVE_MICROS: Final = 1 * SECOND
+ACTIVE_US: Final = 1 * SECOND
 """A queue is in use for this long after its counters changed."""
 
 STEADY_SCORE: Final = 5
@@ -55,7 +55,7 @@ class NeighbourWatch:
         self._bytes: Counter[int] = Counter()
         self._operations: Counter[int] = Counter()
         self._sampled_at: int | None = None
-        self._interval = SAMPLE_MICROS
+        self._interval = SAMPLE_US
         self._active: dict[int, tuple[int, float]] = {}
         """By queue: until when it counts as in use, and a decaying sum of its moved bytes."""
         self._quietest: list[tuple[float, int]] = []
@@ -107,9 +107,9 @@ class NeighbourWatch:
             partitions += 1
         elapsed = None if self._sampled_at is None else now - self._sampled_at
         # After a pause it is unknown when a counter changed. Assume just now, until the next sample.
-        self._is_unsure = elapsed is None or elapsed > ACTIVE_MICROS + self._interval
-        until = now if self._is_unsure else now + ACTIVE_MICROS
-        kept = 0.5 ** (4 * (elapsed or 0) / ACTIVE_MICROS)
+        self._is_unsure = elapsed is None or elapsed > ACTIVE_US + self._interval
+        until = now if self._is_unsure else now + ACTIVE_US
+        kept = 0.5 ** (4 * (elapsed or 0) / ACTIVE_US)
         self._active = {queue: (end, size * kept) for queue, (end, size) in self._active.items() if end > now}
         self._recent_led = {queue: self._recent_led[queue] * kept for queue in self._active}
         scores = Counter[int]() if self._is_unsure else self._scores
@@ -126,4 +126,4 @@ class NeighbourWatch:
             self._bytes[queue], self._led_bytes[queue] = sizes[queue], led[queue]
             self._operations[queue] = count
         self._sampled_at = now
-        self._interval = max(SAMPLE_MICROS, partitions * SAMPLE_MICROS_PER_PARTITION)
+        self._interval = max(SAMPLE_US, partitions * SAMPLE_US_PER_PARTITION)

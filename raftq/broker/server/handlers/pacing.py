@@ -27,15 +27,15 @@ from raftq.errors import Busy
 WINDOW_BYTES: Final = 2 * MIB
 QUIET_WINDOW_BYTES: Final = 128 * KIB
 
-WAIT_MICROS: Final = 1 * SECOND
+WAIT_US: Final = 1 * SECOND
 """A publish is overdue after this long, or after a quarter of its timeout."""
 DOUBLINGS_PER_WAIT: Final = 4
 
 SPACED_BYTES_MIN: Final = 32 * KIB
-SPACING_MICROS_MAX: Final = 100_000
+SPACING_US_MAX: Final = 100_000
 """The longest average pause after a publish of at least that size under a quota."""
 
-_RECHECK_MICROS: Final = 20_000
+_RECHECK_US: Final = 20_000
 _STARTS_MAX: Final = 2
 """Without a window, this many start for each that arrives or ends, so a backlog drains gradually."""
 
@@ -56,7 +56,7 @@ class PacedPublish(NamedTuple):
 
 def _overdue_after(publish: PacedPublish) -> int:
     """Microseconds after which a waiting publish is overdue."""
-    return min(WAIT_MICROS, publish.timeout // 4 or WAIT_MICROS)
+    return min(WAIT_US, publish.timeout // 4 or WAIT_US)
 
 
 @dataclass(slots=True)
@@ -150,7 +150,7 @@ class PublishPacer:
             return 0
         neighbours = self._neighbours(queue, now)
         if neighbours is NeighbourTraffic.NONE:
-            return _RECHECK_MICROS if started >= _STARTS_MAX and state.in_flight_bytes else 0
+            return _RECHECK_US if started >= _STARTS_MAX and state.in_flight_bytes else 0
         oldest = state.waiting[0]
         wait = _overdue_after(oldest)
         overdue = now - oldest.arrived - wait
@@ -161,7 +161,7 @@ class PublishPacer:
             return min(state.next_start - now, wait - overdue)
         if overdue >= 0:
             window <<= min(1 + DOUBLINGS_PER_WAIT * overdue // wait, 32)
-        return 0 if state.in_flight_bytes < window else _RECHECK_MICROS
+        return 0 if state.in_flight_bytes < window else _RECHECK_US
 
     def _wake_in(self, micros: int, queue: int, state: _QueuePublishes) -> None:
         if state.timer is not None:

@@ -13,7 +13,7 @@ from typing import Final
 from raftq.base import batch
 from raftq.base.batch.conditions import AppendCondition
 from raftq.base.ids import NEVER, GroupId, Micros, Offset, QueueId
-from raftq.base.limits import DELAY_MICROS_MAX, SECOND
+from raftq.base.limits import DELAY_US_MAX, SECOND
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
@@ -24,7 +24,7 @@ from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.handlers.coalesce import PublishCoalescer
 from raftq.broker.server.handlers.neighbours import NeighbourWatch, PartitionUse
 from raftq.broker.server.handlers.overload.admission import WriteAdmission
-from raftq.broker.server.handlers.pacing import SPACED_BYTES_MIN, SPACING_MICROS_MAX, PacedPublish, PublishPacer
+from raftq.broker.server.handlers.pacing import SPACED_BYTES_MIN, SPACING_US_MAX, PacedPublish, PublishPacer
 from raftq.broker.server.handlers.standbys import check_in_service
 from raftq.broker.server.routing.answering import answer_with
 from raftq.broker.server.routing.request import Request
@@ -125,7 +125,7 @@ class PublishHandler:
         if publish.deadline != NEVER:
             # An entry that is appended just before the deadline would get its response too late.
             left = publish.deadline - self._context.now()
-            timeout = Micros(left - min(group.window.commit_micros, left // 2))
+            timeout = Micros(left - min(group.window.commit_us, left // 2))
         group.propose(publish.stamp, publish.body, done, timeout=timeout, when=_WAITS_FOR[publish.acks])
 
     def _finish(self, publish: _AcceptedPublish, reply: object, position: LogPosition | None) -> None:
@@ -149,12 +149,12 @@ class PublishHandler:
 
     def _spacing(self, header: batch.Header, user_id: int) -> int:
         """The pause after this batch that spends this node's share of a rate quota evenly; 0 without one."""
-        micros = _quota_micros(self._context, header, user_id)
+        micros = _quota_us(self._context, header, user_id)
         if not micros:
             return 0
         nodes = len(self._context.host.identity.members)
         micros = int(micros / max(self.neighbours.led_share(header.queue), 1 / nodes))
-        micros = min(micros, SPACING_MICROS_MAX)
+        micros = min(micros, SPACING_US_MAX)
         # Jitter, because a client's batches reach all leaders at the same time.
         return micros * 3 // 4 + self._context.environment.entropy.below(micros // 2 + 1)
 
@@ -186,7 +186,7 @@ def _usage(context: NodeContext) -> Iterator[PartitionUse]:
                     yield PartitionUse(queue, moved_bytes, operations, is_led)
 
 
-def _quota_micros(context: NodeContext, header: batch.Header, user_id: int) -> int:
+def _quota_us(context: NodeContext, header: batch.Header, user_id: int) -> int:
     """The microseconds in which the tightest rate quota of the queue or the user allows this batch."""
     metadata = context.metadata.machine
     if header.payload_bytes < SPACED_BYTES_MIN or metadata is None or not metadata.directory.quotas:
@@ -221,8 +221,8 @@ def command_of(context: NodeContext, data: Buffer, header: batch.Header, group: 
     Raises: ProtocolError, InvalidArgument, MessageTooLarge.
     """
     batch.verify(data, header)
-    if header.max_due > context.environment.clock.wall() + DELAY_MICROS_MAX:
-        raise InvalidArgument(f"deliver_at must be at most {DELAY_MICROS_MAX // SECOND} seconds from now")
+    if header.max_due > context.environment.clock.wall() + DELAY_US_MAX:
+        raise InvalidArgument(f"deliver_at must be at most {DELAY_US_MAX // SECOND} seconds from now")
     limit = context.metadata.max_message_bytes(header.queue)
     if header.body_bytes > limit and not (group and machine_of(group).has_passed(header)):
         largest = max(batch.column(data, header, "body_length") or (0,))

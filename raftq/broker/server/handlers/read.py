@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
-from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_WAIT_MICROS
+from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_WAIT_US
 from raftq.base.wire import reading
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue.administration.withholding import skip_withheld
@@ -119,7 +119,7 @@ class ReadHandler:
                     del partitions[key]
             self._serve_or_fail(group, request, read)
 
-        seconds = min(read.wait_us, MAX_WAIT_MICROS) / 1_000_000
+        seconds = min(read.wait_us, MAX_WAIT_US) / 1_000_000
         timer = self._context.loop.call_later(seconds, stop_waiting)
         request.on_cancel = stop_waiting
         partitions = self._waiting.setdefault(group.group, {})

@@ -11,7 +11,7 @@ from functools import partial
 
 from raftq.base import last_release
 from raftq.base.ids import GroupId, Partition, QueueId
-from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_MICROS, VISIBILITY_MICROS_MAX
+from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_US, VISIBILITY_US_MAX
 from raftq.base.observability.histogram import Histogram
 from raftq.base.wire import control, requests
 from raftq.base.wire.errors import Moved
@@ -286,8 +286,8 @@ def _is_blocked(machine: QueueMachine, receive: requests.Receive) -> bool:
 
 
 def _check(receive: requests.Receive) -> None:
-    if receive.wait_us > MAX_WAIT_MICROS:
-        raise InvalidArgument(f"wait must be at most {MAX_WAIT_MICROS // 1000000} s")
+    if receive.wait_us > MAX_WAIT_US:
+        raise InvalidArgument(f"wait must be at most {MAX_WAIT_US // 1000000} s")
     if receive.notify_only:
         return
     if receive.wanted > receive.number:
@@ -296,5 +296,5 @@ def _check(receive: requests.Receive) -> None:
         raise InvalidArgument(f"max_messages must be 1 to {MAX_RECEIVE_MESSAGES}")
     if not 1 <= receive.max_bytes <= MAX_RECEIVE_BYTES:
         raise InvalidArgument(f"max_bytes must be 1 to {MAX_RECEIVE_BYTES}")
-    if receive.visibility_us > VISIBILITY_MICROS_MAX:
-        raise InvalidArgument(f"visibility must be at most {VISIBILITY_MICROS_MAX // 1000000} s")
+    if receive.visibility_us > VISIBILITY_US_MAX:
+        raise InvalidArgument(f"visibility must be at most {VISIBILITY_US_MAX // 1000000} s")

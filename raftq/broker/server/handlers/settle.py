@@ -15,7 +15,7 @@ from raftq.broker.queue.commands import CommandSender
 from raftq.broker.queue.replies import PartlySettled, Settled
 from raftq.broker.server.context import machine_of
 from raftq.broker.server.handlers.awaited import AwaitedMessages
-from raftq.broker.server.handlers.lazy_acks import defer_micros
+from raftq.broker.server.handlers.lazy_acks import defer_us
 from raftq.broker.server.handlers.relay.sending import RequestRelay
 from raftq.broker.server.handlers.relay.settles import away_partitions, settle_away
 from raftq.broker.server.routing.answering import EarlyResponse, answer_with
@@ -66,7 +66,7 @@ class SettleHandler:
         # `_prepare` encodes an early response, which can go out before the entry is applied.
         done = PreparingCallback(answer_with(request, settled), partial(_prepare, request), is_urgent=False)
         is_awaited = request.is_cancelled or self._awaited.has_any_of(settle)
-        if not is_awaited and (delay := defer_micros(group, settle)):
+        if not is_awaited and (delay := defer_us(group, settle)):
             request.on_cancel = group.hurry
             group.propose_lazily(command, done, within=delay)
         else:

@@ -18,7 +18,7 @@ from raftq.log.host import Group
 
 _SLACK_BITS: Final = 5
 """A timeout is late by at most a sixteenth of the wait."""
-_SLACK_MICROS_MAX: Final = 1 << 19
+_SLACK_US_MAX: Final = 1 << 19
 
 
 class WaitingReceive:
@@ -34,7 +34,7 @@ class WaitingReceive:
         self.receive = receive
         self.waiters = waiters
         self.epoch = waiters.epoch
-        step = min(1 << max(receive.wait_us.bit_length() - _SLACK_BITS, 0), _SLACK_MICROS_MAX)
+        step = min(1 << max(receive.wait_us.bit_length() - _SLACK_BITS, 0), _SLACK_US_MAX)
         self.deadline = -(-(now + receive.wait_us) // step) * step
         """Rounded up, so that receives share timers."""
         self.is_delivering = False

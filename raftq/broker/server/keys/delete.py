@@ -43,7 +43,7 @@ from raftq.broker.server.time_slices import Search
 from raftq.errors import Corrupted, ReplicaDamaged
 from raftq.log.host import Group
 
-_SEARCH_MICROS: Final = SECOND
+_SEARCH_US: Final = SECOND
 """Each search for a page ends after this time, so that the client does not give up on the response."""
 _PAGE_MESSAGES: Final = 1_000
 """It also ends once it has found this many."""
@@ -127,7 +127,7 @@ class _KeySearch:
     def messages(self, start: int, stop: int) -> Search[KeyScanResult]:
         lookup = self.lookup
         partition = lookup.partition
-        deadline = self.now() + _SEARCH_MICROS
+        deadline = self.now() + _SEARCH_US
         offsets: list[int] = []
         compacted_below = 0
         while start < stop and len(offsets) < _PAGE_MESSAGES:
@@ -162,7 +162,7 @@ class _KeySearch:
         return KeyScanResult(offsets, stop, compacted_below=0)
 
     def leftovers(self, start: int, stop: int) -> Search[LeftoverOffsets]:
-        deadline = self.now() + _SEARCH_MICROS
+        deadline = self.now() + _SEARCH_US
         offsets: list[int] = []
         while start < stop and len(offsets) < _PAGE_MESSAGES:
             candidates, start = next_leftovers(self.lookup.partition, start, stop)

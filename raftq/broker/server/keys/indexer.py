@@ -40,7 +40,7 @@ _log = logger("raftq.server")
 
 _STEP_BYTES: Final = 128 * KIB
 """One step reads about this much of the log."""
-_STEP_MICROS_MIN: Final = 250
+_STEP_US_MIN: Final = 250
 _RUNS_MAX: Final = 64
 """With more runs, indexing waits for merging, so that a stream of publishes cannot starve that."""
 
@@ -255,7 +255,7 @@ class KeyIndexer:
     def _take_turn(self) -> None:
         if self._due:
             allowance = self._context.host.background  # The node's time budget for background work.
-            allowance.take_turn(self._take_turn, self._step, step_micros=_STEP_MICROS_MIN)
+            allowance.take_turn(self._take_turn, self._step, step_us=_STEP_US_MIN)
 
     def _step(self) -> bool:
         """Take one step of the next index, and return whether more work is due."""

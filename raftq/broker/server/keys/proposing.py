@@ -52,10 +52,10 @@ _WRITES_PER_RANGE: Final = 4
 """Removing one range costs about as much as appending this many small messages."""
 _WRITES_PER_COMMAND: Final = 256
 _ENTRY_COMMANDS_MAX: Final = 64
-_ENTRY_MICROS_MIN: Final = 1_500
-_ENTRY_MICROS_MAX: Final = 5_000
+_ENTRY_US_MIN: Final = 1_500
+_ENTRY_US_MAX: Final = 5_000
 """An entry counts as long as the previous one took, within these bounds. Any more was spent waiting."""
-_CREDIT_MICROS_PER_WRITE: Final = 50
+_CREDIT_US_PER_WRITE: Final = 50
 """A message that is appended during a removal earns the time to examine it, however small it is."""
 _POLLING: Final = Backoff(first=0.002, limit=0.1)
 
@@ -92,7 +92,7 @@ class KeyRemoval:
     def _before_turn(self) -> None:
         self._check()
         end = self._partition.next_offset
-        self._allowance.earn(self._partition.messages_from(self._credited_to) * _CREDIT_MICROS_PER_WRITE)
+        self._allowance.earn(self._partition.messages_from(self._credited_to) * _CREDIT_US_PER_WRITE)
         self._credited_to = end
 
     async def run(self, search: Search[Result]) -> Result:
@@ -200,10 +200,10 @@ class KeyRemoval:
             end_before = partition.next_offset
             began_at = self._context.now()
             await self._propose(commands)
-            took_micros = self._context.now() - began_at
-            entry_micros = min(max(took_micros, _ENTRY_MICROS_MIN), _ENTRY_MICROS_MAX)
+            took_us = self._context.now() - began_at
+            entry_us = min(max(took_us, _ENTRY_US_MIN), _ENTRY_US_MAX)
             self._before_turn()
-            await reserve_turn(self._allowance, entry_micros)  # Rule 5.
+            await reserve_turn(self._allowance, entry_us)  # Rule 5.
             written = partition.messages_from(end_before)
         await self._propose([encode(window.stop, ranges)])  # Rule 3.
 

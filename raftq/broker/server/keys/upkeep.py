@@ -37,12 +37,12 @@ from raftq.log.storage.group_log import Condition
 
 _log = logger("raftq.server")
 
-_PAUSE_MICROS_MIN: Final = SECOND // 2
+_PAUSE_US_MIN: Final = SECOND // 2
 _WINDOW_PAUSE_FACTOR: Final = 2
-_WINDOW_PAUSE_MICROS_MAX: Final = 5 * SECOND
+_WINDOW_PAUSE_US_MAX: Final = 5 * SECOND
 _SCAN_PAUSE_FACTOR: Final = 10
-_SCAN_PAUSE_MICROS_MAX: Final = 60 * SECOND
-_UNREADABLE_PAUSE_MICROS: Final = 5 * SECOND
+_SCAN_PAUSE_US_MAX: Final = 60 * SECOND
+_UNREADABLE_PAUSE_US: Final = 5 * SECOND
 
 
 class _KeyJob(NamedTuple):
@@ -89,8 +89,8 @@ def _retention_state(partition: Partition) -> _RetentionState | None:
     )
 
 
-def _pause_micros(duration_micros: int, factor: int, most_micros: int) -> int:
-    return min(max(factor * duration_micros, _PAUSE_MICROS_MIN), most_micros)
+def _pause_us(duration_us: int, factor: int, most_us: int) -> int:
+    return min(max(factor * duration_us, _PAUSE_US_MIN), most_us)
 
 
 class KeyUpkeep:
@@ -135,9 +135,9 @@ class KeyUpkeep:
         try:
             while (job := self._next_job(group, jobs)) is not None:
                 del jobs.due[job]
-                pause_micros = await self._try(group, jobs, job)
-                if pause_micros:
-                    jobs.paused_until[job] = self._context.now() + pause_micros
+                pause_us = await self._try(group, jobs, job)
+                if pause_us:
+                    jobs.paused_until[job] = self._context.now() + pause_us
         finally:
             jobs.is_working = False
 
@@ -146,13 +146,13 @@ class KeyUpkeep:
         partition = machine_of(group).partition_state(job.queue, job.partition)
         try:
             if partition is None:
-                pause_micros = 0
+                pause_us = 0
             elif job.option == "keep_last":
-                pause_micros = await self._examine_window(group, partition)
+                pause_us = await self._examine_window(group, partition)
                 if unexamined(partition):
                     jobs.due[job] = None
             else:
-                pause_micros = await self._scan_keys(group, jobs, partition)
+                pause_us = await self._scan_keys(group, jobs, partition)
         except (Corrupted, NotInstalled, OSError) as error:
             if job not in jobs.unreadable:
                 jobs.unreadable.add(job)
@@ -163,12 +163,12 @@ class KeyUpkeep:
                     error=str(error),
                 )
             jobs.due[job] = None
-            return _UNREADABLE_PAUSE_MICROS
+            return _UNREADABLE_PAUSE_US
         except WIRE_ERRORS:  # The partition has changed, or a proposal has failed.
             jobs.due[job] = None
-            return _PAUSE_MICROS_MIN
+            return _PAUSE_US_MIN
         jobs.unreadable.discard(job)
-        return pause_micros
+        return pause_us
 
     async def _examine_window(self, group: Group, partition: Partition) -> int:
         if not unexamined(partition):
@@ -179,8 +179,8 @@ class KeyUpkeep:
         await removal.supersede(window)
         if window.is_full:
             return 0
-        duration_micros = self._context.now() - began_at
-        return _pause_micros(duration_micros, _WINDOW_PAUSE_FACTOR, _WINDOW_PAUSE_MICROS_MAX)
+        duration_us = self._context.now() - began_at
+        return _pause_us(duration_us, _WINDOW_PAUSE_FACTOR, _WINDOW_PAUSE_US_MAX)
 
     async def _scan_keys(self, group: Group, jobs: _GroupJobs, partition: Partition) -> int:
         if not _needs_scan(jobs, partition):
@@ -195,8 +195,8 @@ class KeyUpkeep:
             last_hash = forgettable.last_hash
         if retention is not None:
             jobs.scanned.setdefault(partition.queue, {})[partition.number] = retention
-        duration_micros = self._context.now() - began_at
-        return _pause_micros(duration_micros, _SCAN_PAUSE_FACTOR, _SCAN_PAUSE_MICROS_MAX)
+        duration_us = self._context.now() - began_at
+        return _pause_us(duration_us, _SCAN_PAUSE_FACTOR, _SCAN_PAUSE_US_MAX)
 
 
 def _needs_scan(jobs: _GroupJobs, partition: Partition) -> bool:

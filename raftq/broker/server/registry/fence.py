@@ -32,7 +32,7 @@ _log = logger("raftq.server")
 
 _PAUSE_SECONDS: Final = 1.0
 _RETRY_SECONDS: Final = 0.02
-_STALL_MICROS: Final = 3 * SECOND
+_STALL_US: Final = 3 * SECOND
 """A process that has stood still for this long starts over, as a new leader does."""
 
 
@@ -75,7 +75,7 @@ class ShardFence:
         return role if has_peers and self._router.leading(METADATA_GROUP) else None
 
     def _review(self, now: Micros) -> None:
-        has_stalled, self._reviewed_at = now - self._reviewed_at > _STALL_MICROS, now
+        has_stalled, self._reviewed_at = now - self._reviewed_at > _STALL_US, now
         role = self._role()
         if self._watching and (role is None or has_stalled):
             self._watching.cancel()

@@ -31,9 +31,9 @@ from raftq.errors import (
 )
 
 _CALL_SECONDS: Final = 2.0
-_IDLE_MICROS: Final = 60 * SECOND
-_AVOID_MICROS: Final = 30 * SECOND
-_REVIEW_MICROS: Final = 5 * SECOND
+_IDLE_US: Final = 60 * SECOND
+_AVOID_US: Final = 30 * SECOND
+_REVIEW_US: Final = 5 * SECOND
 _UNAVAILABLE: Final = (AuthenticationFailed, ClusterMismatch, ConnectionFailed, NoQuorum, Timeout)
 
 
@@ -136,7 +136,7 @@ class ShardLinks:
             reply = await _call(self._open[peer][0], peer, request)
         except Busy as error:
             if isinstance(error.__cause__, _UNAVAILABLE):
-                self._avoided_until[peer.id] = self._context.now() + _AVOID_MICROS
+                self._avoided_until[peer.id] = self._context.now() + _AVOID_US
             raise
         self._avoided_until.pop(peer.id, None)
         return reply
@@ -164,8 +164,8 @@ class ShardLinks:
         machine = self._context.metadata.machine
         if now < self._review_at or machine is None or (role := machine.shard_role) is None:
             return
-        self._review_at = now + _REVIEW_MICROS
-        for peer in [each for each, used in self._used_at.items() if now - used > _IDLE_MICROS]:
+        self._review_at = now + _REVIEW_US
+        for peer in [each for each, used in self._used_at.items() if now - used > _IDLE_US]:
             del self._used_at[peer]
             self._open.pop(peer)[1].cancel()
         if role.map.token not in self._keys:  # A new node copies it while the old ones are there.

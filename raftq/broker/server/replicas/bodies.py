@@ -285,7 +285,7 @@ class SalvagedBodies:
         start, stop = found.base_offset, _stop_of(found)
         if needs is None or stop <= needs.released or stop > self._log_start(key):
             return False
-        if is_history and needs.audit_micros:
+        if is_history and needs.audit_us:
             return True
         return self._machine.settled(key.queue, key.partition, start, stop) != [(start, stop)]
 

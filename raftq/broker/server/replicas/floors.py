@@ -28,7 +28,7 @@ from raftq.log.host import identity as identities
 from raftq.log.host.identity import Identity
 
 
-def next_floor(identity: Identity, wall_micros: int, earlier: Iterable[int] = ()) -> int:
+def next_floor(identity: Identity, wall_us: int, earlier: Iterable[int] = ()) -> int:
     """Return the floor for history that goes back now, or 0 if the directory's feature level has no jumps.
 
     It is above the directory's earlier floors even if the clock is behind, or its groups would not jump.
@@ -36,7 +36,7 @@ def next_floor(identity: Identity, wall_micros: int, earlier: Iterable[int] = ()
     if not levels.JUMPS.at(identity.level):
         return 0
     highest = max([identity.floor, *earlier])
-    return min(max(floor_at(wall_micros), highest + 1), LAST_FLOOR)
+    return min(max(floor_at(wall_us), highest + 1), LAST_FLOOR)
 
 
 def mark_restored(environments: Sequence[Environment]) -> list[Identity]:
@@ -51,11 +51,11 @@ def mark_restored(environments: Sequence[Environment]) -> list[Identity]:
     return marked
 
 
-def _restored(environment: Environment, wall_micros: int) -> Identity:
+def _restored(environment: Environment, wall_us: int) -> Identity:
     identity = identities.stored(environment.disk, boot=environment.boot)
     if identity is None or identity.state != "active":
         raise InvalidArgument("the data directory belongs to no cluster; name a restored one")
-    floor = next_floor(identity, wall_micros)
+    floor = next_floor(identity, wall_us)
     if not floor:
         raise UnsupportedVersion(
             f"node {identity.name!r} is at feature level {identity.level}, where offsets cannot jump; nothing was "

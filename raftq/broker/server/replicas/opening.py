@@ -1,9 +1,9 @@
 """Decides what happens to a replica whose log cannot be read when the node opens it.
 
     at first                         The log stays closed and unchanged, and is read again at each attempt.
-    after `READ_RETRY_MICROS`        Unreadable parts count as damage, unless they may hold the log's end
+    after `READ_RETRY_US`        Unreadable parts count as damage, unless they may hold the log's end
                                      (`log/storage/read_guard.py`), or leave a loss that no peer exists to repair.
-    after `UNREADABLE_EXIT_MICROS`   If the group has a leader elsewhere, the replica is replaced, and its directory
+    after `UNREADABLE_EXIT_US`   If the group has a leader elsewhere, the replica is replaced, and its directory
                                      is kept. If not, and all peers are connected, the node stops.
 
 The node's other groups serve meanwhile.
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from raftq.base.env import Disk
 from raftq.base.ids import GroupId, Micros
-from raftq.base.limits import READ_RETRY_MICROS, UNREADABLE_EXIT_MICROS
+from raftq.base.limits import READ_RETRY_US, UNREADABLE_EXIT_US
 from raftq.base.observability.logs import logger
 from raftq.broker.server.context import NodeContext
 from raftq.log.host.repair.rereader import unreadable_error
@@ -77,13 +77,13 @@ class LogOpener:
             if now < failed.tolerant_at:
                 self._stop_if_hopeless(group, failed, peers)
                 return None
-            failed.tolerant_at = Micros(now + UNREADABLE_EXIT_MICROS // 2)
+            failed.tolerant_at = Micros(now + UNREADABLE_EXIT_US // 2)
         try:
             log = open_guarded(disk, open_log, is_tolerant=is_lasting, has_peers=bool(peers))
         except UnreadableLogError as error:
             if failed is None:
                 _log.warning("read failed, reading again", group=group, reason=str(error))
-                tolerant_at = Micros(now + READ_RETRY_MICROS)
+                tolerant_at = Micros(now + READ_RETRY_US)
                 failed = self._failed[group] = _FailedOpening(error.read, now, tolerant_at, now)
             failed.read = error.read
             self._stop_if_hopeless(group, failed, peers)
@@ -98,7 +98,7 @@ class LogOpener:
     def should_replace(self, group: GroupId) -> bool:
         """Whether the replica has been unreadable for so long that its group should give the node a new one."""
         failed = self._failed.get(group)
-        if failed is None or self._context.now() - failed.since < UNREADABLE_EXIT_MICROS:
+        if failed is None or self._context.now() - failed.since < UNREADABLE_EXIT_US:
             return False
         return self._is_led(group)
 
@@ -107,7 +107,7 @@ class LogOpener:
         connected = self._context.host.links.up()
         if self._is_led(group) or any(peer not in connected for peer in peers):
             failed.connected_since = now
-        elif now - failed.connected_since >= UNREADABLE_EXIT_MICROS:
+        elif now - failed.connected_since >= UNREADABLE_EXIT_US:
             error = unreadable_error(group, str(UnreadableLogError(failed.read)))
             # Not at once, because the caller goes on to use the disk.
             self._context.loop.call_soon(self._stop, error)

@@ -16,8 +16,8 @@ from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.log.host.delays.monitor import AdaptiveTimer
 
-CONFIRMED_MICROS: Final = 1_700_000
-_RENEW_MICROS: Final = 400_000
+CONFIRMED_US: Final = 1_700_000
+_RENEW_US: Final = 400_000
 _TIMEOUT_SECONDS: Final = 0.8
 
 OnConfirmed = Callable[[bool], None]
@@ -59,7 +59,7 @@ class MetadataConfirmation:
         return await outcome.get()
 
     def renew(self, now: int) -> None:
-        if self._round is None and now > self.confirmed_until - CONFIRMED_MICROS + _RENEW_MICROS:
+        if self._round is None and now > self.confirmed_until - CONFIRMED_US + _RENEW_US:
             self.confirm(lambda _: None)
 
     def _begin(self) -> None:
@@ -93,7 +93,7 @@ class MetadataConfirmation:
         """End the round if its version is applied. Access control calls this once it has the new grants."""
         current, machine = self._round, self._context.metadata.machine
         if current and machine and current.version and machine.version >= current.version:
-            self.confirmed_until = current.began + CONFIRMED_MICROS
+            self.confirmed_until = current.began + CONFIRMED_US
             self._finish(True)
 
     def _finish(self, is_confirmed: bool) -> None:

@@ -21,7 +21,7 @@ LISTING_SECONDS: Final = 0.8
 LOOKUP_SECONDS: Final = 0.25
 """The wait of a lookup that has found its queue. It is short because sends and receives wait for it."""
 
-_STARTING_MICROS: Final = 2 * SECOND
+_STARTING_US: Final = 2 * SECOND
 _RETRY_SECONDS: Final = 0.05
 
 
@@ -49,7 +49,7 @@ class MetadataFreshness:
         """Whether the node has just started, and has not confirmed the copy from its disk."""
         if self._confirmation.confirmed_until:
             return False
-        return self._started_at is None or self._context.now() < self._started_at + _STARTING_MICROS
+        return self._started_at is None or self._context.now() < self._started_at + _STARTING_US
 
     @property
     def is_behind(self) -> bool:

@@ -29,7 +29,7 @@ from raftq.errors import Busy, Corrupted, InvalidArgument, QueueNotFound, Replic
 
 _SAVED_AT_ONCE_BYTES: Final = 16 * KIB
 """A smaller state is decoded by SAVE itself, which saves a commit."""
-_CONFIRM_MICROS: Final = 2 * SECOND
+_CONFIRM_US: Final = 2 * SECOND
 """Until then the next SAVE is likely to say which generation is committed."""
 
 
@@ -135,7 +135,7 @@ class StandbyPartitions:
                     continue
                 number = standby.saved[-1].number
                 command = move.Move(move.CONFIRM, each.queue, each.number, each.move, True, number)
-                is_due = each.since + _CONFIRM_MICROS <= group.raft.log_time()
+                is_due = each.since + _CONFIRM_US <= group.raft.log_time()
                 # Before its first command (FOLLOW), a new mirror has committed nothing for this queue.
                 if is_due and number <= row.generation and command not in self._confirming:
                     self._confirming.add(command)

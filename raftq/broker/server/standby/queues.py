@@ -63,8 +63,8 @@ def _status(call: ServerCall, number: QueueId) -> ops.StandbyStatus:
         notices, now = call.context.standby_notices, call.context.now()
         status["is_full"] = notices.is_full(row, now)
         status["expects_sends"] = notices.expects_sends(number, now)
-        if (quiet_micros := notices.quiet_micros(number, now)) is not None:
-            status["quiet_us"] = quiet_micros
+        if (quiet_us := notices.quiet_us(number, now)) is not None:
+            status["quiet_us"] = quiet_us
     return status
 
 

@@ -14,13 +14,13 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from raftq.base.limits import SECOND
-from raftq.broker.presence.replica import LOAD_REFRESH_MICROS
+from raftq.broker.presence.replica import LOAD_REFRESH_US
 from raftq.broker.server.context import NodeContext
 from raftq.errors import StorageFull
 from raftq.log.host import Group
 
 _RESERVE_DIVISOR: Final = 4
-_UNREPORTED_MICROS: Final = LOAD_REFRESH_MICROS + SECOND
+_UNREPORTED_US: Final = LOAD_REFRESH_US + SECOND
 """Another node's report of its free space may lack what was written in this time."""
 
 
@@ -67,7 +67,7 @@ class StandbyRoom:
 
     def _room_by_node(self, group: Group) -> dict[str, int]:
         config = self._context.config
-        reported_until = self._context.now() - _UNREPORTED_MICROS
+        reported_until = self._context.now() - _UNREPORTED_US
         while self._unreported and self._unreported[0].time < reported_until:
             self._unreported_bytes -= self._unreported.popleft().size
         rooms = {}

@@ -22,7 +22,7 @@ from raftq.broker.server.stats.quorums import QuorumReport
 
 _log = logger("raftq.server")
 
-QUERY_MICROS: Final = SECOND
+QUERY_US: Final = SECOND
 """The interval between such queries, unless a link changes."""
 
 STALLED_ELECTIONS: Final = 10
@@ -75,7 +75,7 @@ class GroupHealth:
         situation = (overdue, self._context.host.links.up())
         if not self._is_querying and (now >= self._query_at or situation != self._queried):
             self._is_querying = True
-            self._query_at, self._queried = Micros(now + QUERY_MICROS), situation
+            self._query_at, self._queried = Micros(now + QUERY_US), situation
             self._calls.spawn(self._find_dead(overdue))
 
     def _queue_groups(self) -> list[Group]:
@@ -99,9 +99,7 @@ class GroupHealth:
             if found.has_leader:
                 led.append(group.group)
             waited = now - self._leaderless.get(group.group, now)
-            is_stalled = waited >= STALLED_ELECTIONS * (
-                timing.election_max + delays.commit_micros(group.nodes.values())
-            )
+            is_stalled = waited >= STALLED_ELECTIONS * (timing.election_max + delays.commit_us(group.nodes.values()))
             # Lost: no majority, even with the voters that may only be slow.
             if not found.has_leader and (found.is_lost or is_stalled):
                 dead[group.group] = found

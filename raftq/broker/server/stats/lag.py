@@ -22,12 +22,12 @@ from raftq.log.host import Group
 class MeasuredLag(NamedTuple):
     """A lag over some partitions. Of two, the older is the greater."""
 
-    age_micros: int = 0
+    age_us: int = 0
     messages: int = 0
     """The oldest message, and those that follow."""
 
     def joined(self, other: "MeasuredLag") -> "MeasuredLag":
-        return MeasuredLag(max(self.age_micros, other.age_micros), self.messages + other.messages)
+        return MeasuredLag(max(self.age_us, other.age_us), self.messages + other.messages)
 
 
 def published_at(group: Group, queue: QueueId, partition: Partition, offset: int | None) -> Micros | None:
@@ -37,7 +37,7 @@ def published_at(group: Group, queue: QueueId, partition: Partition, offset: int
     return group.log.extent.published_at(queue, partition, Offset(offset))
 
 
-def age_micros(group: Group, partition: PartitionState, offset: int) -> int:
+def age_us(group: Group, partition: PartitionState, offset: int) -> int:
     """The time since a message was published; 0 if this replica cannot read its entry."""
     since = published_at(group, partition.queue, partition.number, offset)
     return 0 if since is None else max(group.raft.log_time() - since, 0)
@@ -56,7 +56,7 @@ def subscription_lag(
     found = unfinished(partition, subscription, queue_name)
     if found is None:
         return MeasuredLag()
-    return MeasuredLag(age_micros(group, partition, found.oldest), found.messages)
+    return MeasuredLag(age_us(group, partition, found.oldest), found.messages)
 
 
 def reader_cursors(partition: PartitionState, queue_name: str) -> dict[str, int]:
@@ -79,7 +79,7 @@ def cursor_lags(group: Group, partition: PartitionState, queue_name: str) -> dic
     lags = {}
     for name, offset in reader_cursors(partition, queue_name).items():
         oldest, messages = unread(partition, offset)
-        lags[name] = MeasuredLag(age_micros(group, partition, oldest), messages) if messages else MeasuredLag()
+        lags[name] = MeasuredLag(age_us(group, partition, oldest), messages) if messages else MeasuredLag()
     return lags
 
 

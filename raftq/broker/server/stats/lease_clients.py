@@ -21,7 +21,7 @@ from raftq.base.wire.client_names import ClientIdentity
 from raftq.broker.queue.consuming.leases import Lease
 from raftq.broker.queue.state.partition import Partition
 
-RECENT_MICROS: Final = 30 * SECOND
+RECENT_US: Final = 30 * SECOND
 """Longer than SQS's longest poll."""
 
 _SUBSCRIPTIONS_MAX: Final = 100_000
@@ -52,7 +52,7 @@ class LeaseActivity:
         last = self._last
         now = last[queue, subscription] = self._now()
         last.move_to_end((queue, subscription))
-        while len(last) > _SUBSCRIPTIONS_MAX or next(iter(last.values())) < now - RECENT_MICROS:
+        while len(last) > _SUBSCRIPTIONS_MAX or next(iter(last.values())) < now - RECENT_US:
             last.popitem(last=False)
 
     def note_shares(self, queue: QueueId, first_leases: Iterable[Lease]) -> None:
@@ -80,10 +80,10 @@ class LeaseActivity:
 
     def is_recent(self, queue: QueueId, subscription: str) -> bool:
         last = self._last.get((queue, subscription))
-        return last is not None and self._now() - last < RECENT_MICROS
+        return last is not None and self._now() - last < RECENT_US
 
     def recent_queues(self) -> list[QueueId]:
-        since, last = self._now() - RECENT_MICROS, self._last
+        since, last = self._now() - RECENT_US, self._last
         return [queue for queue, _ in takewhile(lambda key: last[key] > since, reversed(last))]
 
 

@@ -17,8 +17,8 @@ from raftq.broker.queue.state.subscription import Subscription
 
 _log = logger("raftq.server")
 
-_LOG_EVERY_MICROS: Final = 60 * SECOND
-_KEPT_MICROS: Final = 900 * SECOND
+_LOG_EVERY_US: Final = 60 * SECOND
+_KEPT_US: Final = 900 * SECOND
 """As long as the alert RaftqMessagesUnmatched lasts."""
 
 
@@ -46,7 +46,7 @@ class RecentNearMisses:
         self._seen: dict[_FilterKey, _LoggedMiss] = {}
 
     def forget_old(self) -> None:
-        oldest = self._now() - _KEPT_MICROS
+        oldest = self._now() - _KEPT_US
         self._seen = {key: seen for key, seen in self._seen.items() if seen.at > oldest}
 
     def examine_group(self, machine: QueueMachine, *, is_leading: bool) -> None:
@@ -79,7 +79,7 @@ class RecentNearMisses:
     def _note(self, queue: QueueId, subscription: Subscription, headers: Headers) -> None:
         key = _FilterKey(queue, subscription.name, subscription.filter)
         now = self._now()
-        if key in self._seen and now - self._seen[key].at < _LOG_EVERY_MICROS:
+        if key in self._seen and now - self._seen[key].at < _LOG_EVERY_US:
             return
         miss = explain_miss(subscription.filter, headers)
         self._seen[key] = _LoggedMiss(miss, now)

@@ -19,7 +19,7 @@ from raftq.base.observability.repeats import LogRateLimiter
 from raftq.base.wire import operations as ops
 from raftq.base.wire.client_names import ClientIdentity
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.presence import TICK_MICROS, StatusReplica, StatusTableRow, prepare
+from raftq.broker.presence import TICK_US, StatusReplica, StatusTableRow, prepare
 from raftq.broker.presence.facts import (
     CUT,
     LOAD,
@@ -50,10 +50,10 @@ from raftq.broker.server.stats.space import space_wait
 
 _log = logger("raftq.server")
 
-FRESH_MICROS: Final = 15 * SECOND
+FRESH_US: Final = 15 * SECOND
 """A node reports every 5 s. One that is silent for this long is down or partitioned."""
 
-LATE_MICROS_MIN: Final = 5_000
+LATE_US_MIN: Final = 5_000
 """Event loop lag below this is reported as 0."""
 
 _CONSUMER_FACTS_MAX: Final = 800
@@ -139,8 +139,8 @@ class NodeStats:
     def _tick(self) -> None:
         now = self._context.now()
         self._late = max(self._late, now - self._due)
-        self._due, self._slow_texts = Micros(now + TICK_MICROS), None
-        self._timer = self._context.loop.call_later(TICK_MICROS / SECOND, self._tick)
+        self._due, self._slow_texts = Micros(now + TICK_US), None
+        self._timer = self._context.loop.call_later(TICK_US / SECOND, self._tick)
         members = tuple(member.name for member in self._context.host.identity.members)
         if self._replica is None or self._replica.members != members:
             if self._context.host.identity.state != "active":
@@ -204,7 +204,7 @@ class NodeStats:
             leads=len(led),
             free_bytes=int(rounded(context.environment.disk.free_bytes())),
             is_full=int(any(group.log.is_full for group in context.host.groups.values())),
-            late_us=int(rounded(self._late)) if self._late >= LATE_MICROS_MIN else 0,
+            late_us=int(rounded(self._late)) if self._late >= LATE_US_MIN else 0,
             published=rounded(sum(each.published for each in rates.values())),
             delivered=rounded(sum(each.delivered for each in rates.values())),
             settled=rounded(sum(each.settled for each in rates.values())),
@@ -247,7 +247,7 @@ class NodeStats:
         for name in self._context.host.links.up() if self._replica is not None else ():
             assert self._replica is not None
             row = self._replica.row(name)
-            if row.age_micros is not None and row.age_micros <= FRESH_MICROS:
+            if row.age_us is not None and row.age_us <= FRESH_US:
                 facts[name] = row.facts
         return facts
 
@@ -306,10 +306,10 @@ class NodeStats:
         loads: dict[str, ops.NodeLoad | None] = {}
         for name, row in rows.items():
             load = load_of(row.facts)
-            loads[name] = None if load is None else cast("ops.NodeLoad", {"age_us": row.age_micros, **load._asdict()})
+            loads[name] = None if load is None else cast("ops.NodeLoad", {"age_us": row.age_us, **load._asdict()})
         # After a change of leader two nodes report a partition. The newer report replaces the older.
         reports = [row for name, row in rows.items() if name in up]
-        reports.sort(key=lambda row: row.age_micros or 0, reverse=True)
+        reports.sort(key=lambda row: row.age_us or 0, reverse=True)
         rates = {(number, partition): each for row in reports for number, partition, each in rates_in(row.facts)}
         ranked = sorted(rates, key=lambda key: max(rates[key]), reverse=True)
         machine = self._context.metadata.machine

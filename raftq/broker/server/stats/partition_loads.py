@@ -19,7 +19,7 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.rates import WINDOW_SECONDS, RateCounters
 
-_WINDOW_MICROS: Final = WINDOW_SECONDS * SECOND
+_WINDOW_US: Final = WINDOW_SECONDS * SECOND
 _WINDOWS: Final = 12
 """Traffic is a moving average over about this many windows."""
 _TRAFFIC_MIN: Final = 0.05
@@ -59,11 +59,11 @@ class PartitionLoads:
 
     def tick(self, now: Micros) -> None:
         """Called a few times a second."""
-        if now - self._averaged_at >= _WINDOW_MICROS:
+        if now - self._averaged_at >= _WINDOW_US:
             self._averages, self._averaged_at = self._traffic(), now
 
     def _traffic(self) -> dict[Part, float]:
-        share = min((self._context.now() - self._averaged_at) / _WINDOW_MICROS, 1) / _WINDOWS
+        share = min((self._context.now() - self._averaged_at) / _WINDOW_US, 1) / _WINDOWS
         found = {key: rate * (1 - share) for key, rate in self._averages.items() if rate >= _TRAFFIC_MIN}
         for key, rates in self._rates.by_partition().items():
             found[key] = found.get(key, 0) + (rates.published + rates.delivered) * share

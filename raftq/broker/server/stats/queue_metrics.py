@@ -302,10 +302,10 @@ class _MetricsPage:
                 self._put("raftq_queue_settled_total", labels, counts[SETTLED])
             else:
                 self._put("raftq_queue_published_total", of_queue, counts[PUBLISHED])
-        for name, (age_micros, messages) in sample.cursors.items():
+        for name, (age_us, messages) in sample.cursors.items():
             labels = f'queue="{queue}",cursor="{name}"'
             self._put("raftq_queue_cursor_lag", labels, messages)
-            self._put("raftq_queue_cursor_lag_seconds", labels, age_micros / SECOND)
+            self._put("raftq_queue_cursor_lag_seconds", labels, age_us / SECOND)
 
     def add_discards(self, queue: str, discards: _Discards) -> None:
         for (name, group, reason), count in discards.items():

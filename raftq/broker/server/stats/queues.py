@@ -25,7 +25,7 @@ from raftq.broker.server.stats.logs import log_status, unexamined
 from raftq.broker.server.stats.rates import RateCounters
 from raftq.log.host import Group
 
-UNMATCHED_QUIET_MICROS: Final = 900 * SECOND
+UNMATCHED_QUIET_US: Final = 900 * SECOND
 """Messages that matched no filter are old after this long without another, as in RaftqMessagesUnmatched."""
 
 _FAILURES_COST_MAX: Final = 100
@@ -174,7 +174,7 @@ def sample_queue(
         total.published += partition.published
         if unmatched := partition.filters.unmatched:
             total.unmatched += unmatched
-            if group.raft.log_time() - partition.filters.unmatched_at >= UNMATCHED_QUIET_MICROS:
+            if group.raft.log_time() - partition.filters.unmatched_at >= UNMATCHED_QUIET_US:
                 total.old_unmatched += unmatched
         publish_rate = 0.0
         log = log_status(partition, queue_name, machine.level) if partition.config.is_log else None

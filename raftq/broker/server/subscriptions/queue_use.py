@@ -69,15 +69,15 @@ class QueueUse:
 
     def note(self, group: Group, queue: QueueId) -> bool:
         """Note a use, and return whether it must wait for `record` (rule 1)."""
-        expires_micros = _expires_micros(group, queue)
-        if not expires_micros:
+        expires_us = _expires_us(group, queue)
+        if not expires_us:
             return False
         now = self._context.now()
         leadership = self._leadership(group)
         leadership.looks.setdefault(queue, now)
         use = leadership.uses.setdefault(queue, _QueueUse(now))
         use.used_at = now
-        return use.recorded_at is None or now >= use.recorded_at + renewal_interval(expires_micros)
+        return use.recorded_at is None or now >= use.recorded_at + renewal_interval(expires_us)
 
     def record(self, group: Group, queue: QueueId, done: Done) -> None:
         """Record the use that was just noted, and then call `done` with the error or None."""
@@ -161,7 +161,7 @@ class QueueUse:
             changed = [*self._context.metadata.expiring, *leadership.uses]
             leadership.has_scanned = True
         for queue in changed:
-            if not _expires_micros(group, queue):
+            if not _expires_us(group, queue):
                 leadership.uses.pop(queue, None)
                 leadership.looks.pop(queue, None)
             elif queue not in leadership.looks and self._is_in_use(group, queue):
@@ -170,7 +170,7 @@ class QueueUse:
     def _look(self, group: Group, leadership: _LeaderState, queue: QueueId, now: int) -> None:
         """Keep the record of a lasting use up to date. It is made early, so that steady receives never wait."""
         self.note(group, queue)  # A use that has ended since the last look may have lasted until just now.
-        interval = renewal_interval(_expires_micros(group, queue))
+        interval = renewal_interval(_expires_us(group, queue))
         step = interval // LOOKS_PER_INTERVAL
         recorded_at = leadership.uses[queue].recorded_at
         is_due = recorded_at is None or now >= recorded_at + interval - 2 * step
@@ -182,6 +182,6 @@ class QueueUse:
             del leadership.looks[queue]
 
 
-def _expires_micros(group: Group, queue: QueueId) -> int:
+def _expires_us(group: Group, queue: QueueId) -> int:
     partitions = machine_of(group).partitions_of(queue)
     return partitions[0].config.expires_after_us if partitions else 0

@@ -24,7 +24,7 @@ from raftq.broker.server.subscriptions.policy_changes import finish_policy_chang
 from raftq.broker.server.subscriptions.seeks import finish_seek
 from raftq.log.host import Group
 
-_DELAY_MICROS: Final = 2 * SECOND
+_DELAY_US: Final = 2 * SECOND
 """A change is left to its coordinator for this long. It is also the pause after a failure."""
 _SCANNED_PER_TICK: Final = 500
 """A new leader looks at this many queues in each tick, so that thousands do not stall the node."""
@@ -89,7 +89,7 @@ class RevisionUpkeep:
             if compared := copies & comparisons.compared.pop(queue, set()):
                 comparisons.compared[queue] = compared
             if copies != compared:
-                comparisons.due.setdefault(queue, now + _DELAY_MICROS)
+                comparisons.due.setdefault(queue, now + _DELAY_US)
         while comparisons.due and comparisons.running < _RUNNING_MAX:
             queue, due_at = next(iter(comparisons.due.items()))
             if due_at > now:

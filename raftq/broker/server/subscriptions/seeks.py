@@ -30,7 +30,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, NoQuorum
 
 _POLL_SECONDS: Final = Backoff(first=0.005, limit=0.1)
-_WAIT_MICROS: Final = 3 * SECOND
+_WAIT_US: Final = 3 * SECOND
 """After this long, the client is told to retry. It would otherwise take the node for dead."""
 
 _Moves = dict[int, int | None]
@@ -151,7 +151,7 @@ def _still_seeking(name: str) -> Busy:
 
 async def _await_rest(call: ServerCall, queue: Queue, name: str, survey: _Survey) -> None:
     """Finish the recorded seek, and wait until every partition delivers again. Raises: WireError."""
-    give_up_at = call.context.now() + _WAIT_MICROS
+    give_up_at = call.context.now() + _WAIT_US
     pauses = _POLL_SECONDS.pauses()
     while not survey.is_at_rest:
         if call.context.now() > give_up_at:

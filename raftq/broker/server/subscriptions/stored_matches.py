@@ -45,9 +45,9 @@ _SCANNED_PER_TICK: Final = 500
 """A new leader looks at this many queues in each tick, so that thousands do not stall the node."""
 _RETRYING: Final = Backoff(first=0.05, limit=2.0)
 _POLLING: Final = Backoff(first=0.001, limit=0.02)
-_WAIT_MICROS: Final = 2 * SECOND
+_WAIT_US: Final = 2 * SECOND
 """After this long, a request is told to retry. Its sender would otherwise take the node for dead."""
-_KEPT_MICROS: Final = 30 * SECOND
+_KEPT_US: Final = 30 * SECOND
 
 
 @dataclass(slots=True)
@@ -219,7 +219,7 @@ class StoredMatches:
             search = self._search(group, partition, subscription, text)
             scan = self._scans[key] = _Scan(search, start, FoundMatches(start))
         scan.asked_at = self._context.now()
-        give_up_at = scan.asked_at + _WAIT_MICROS
+        give_up_at = scan.asked_at + _WAIT_US
         pauses = _POLLING.pauses()
         while scan.found.stop < stop:
             if scan.error is not None:
@@ -259,7 +259,7 @@ class StoredMatches:
 
     def _tick(self, now: Micros) -> None:
         for key, scan in list(self._scans.items()):
-            if not scan.is_running and now > scan.asked_at + _KEPT_MICROS:
+            if not scan.is_running and now > scan.asked_at + _KEPT_US:
                 del self._scans[key]
         for group in self._context.host.groups.values():
             machine = group.machine

@@ -30,8 +30,8 @@ from raftq.broker.server.routing.fan_out import by_group
 from raftq.log.host import Group
 from raftq.log.machine import RetentionBound
 
-_PAUSE_MICROS_MIN: Final = SECOND
-_PAUSE_MICROS_MAX: Final = 60 * SECOND
+_PAUSE_US_MIN: Final = SECOND
+_PAUSE_US_MAX: Final = 60 * SECOND
 _PAUSES_PER_RETENTION: Final = 16
 """The floor of a busy log rises in every round, and asking each time would load all its groups."""
 _VISITS_PER_TICK: Final = 100
@@ -82,8 +82,8 @@ class UnaskedDefaults:
         if not (visit.is_needed and partitions):
             del self._visits[group][queue_id]
             return
-        pause = partitions[0].config.retain_seconds_us // _PAUSES_PER_RETENTION or _PAUSE_MICROS_MAX
-        visit.due_at = now + min(max(pause, _PAUSE_MICROS_MIN), _PAUSE_MICROS_MAX)
+        pause = partitions[0].config.retain_seconds_us // _PAUSES_PER_RETENTION or _PAUSE_US_MAX
+        visit.due_at = now + min(max(pause, _PAUSE_US_MIN), _PAUSE_US_MAX)
         metadata = self._context.metadata.machine
         queue = metadata.queue_by_id(queue_id) if metadata else None
         if queue is not None:

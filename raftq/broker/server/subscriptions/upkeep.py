@@ -44,7 +44,7 @@ from raftq.broker.server.subscriptions.coordinator import change_subscription
 from raftq.broker.server.subscriptions.pending import orphaned_markers, token_of
 from raftq.broker.server.subscriptions.queue_use import Done, QueueUse
 from raftq.broker.server.subscriptions.use import (
-    GRACE_MICROS_MIN,
+    GRACE_US_MIN,
     LOOKS_PER_INTERVAL,
     is_occupied,
     record_lifetime,
@@ -54,7 +54,7 @@ from raftq.broker.server.subscriptions.use import (
 from raftq.errors import RETRY_SOON_SECONDS, Busy, ConnectionFailed, NoQuorum, RaftqError
 from raftq.log.host import Group
 
-_RECOVERY_MICROS: Final = 2 * SECOND
+_RECOVERY_US: Final = 2 * SECOND
 """A change counts as interrupted once a queue has had pending copies for this long."""
 _SCANNED_PER_TICK: Final = 500
 """A new leader looks at this many queues in each tick, so that thousands do not stall the node."""
@@ -75,7 +75,7 @@ class _SubscriptionUse:
     """The time in the latest record, on the group's replicated clock."""
     partitions: tuple[tuple[int, int], ...] = ()
     """Each partition that has a copy here: its number, and its `arrival`, which rises when it moves here."""
-    expires_micros: int = 0
+    expires_us: int = 0
     renew_at: int = 0
     """From then on, a use needs a new record."""
     idle_at: int = 0
@@ -89,7 +89,7 @@ class _SubscriptionUse:
 
     @property
     def interval(self) -> int:
-        return renewal_interval(self.expires_micros)
+        return renewal_interval(self.expires_us)
 
     def needs_record(self, now: int, *, is_renewing: bool) -> bool:
         """Whether a use must be recorded, or had better be because others of its queue are (`is_renewing`)."""
@@ -254,7 +254,7 @@ class SubscriptionUpkeep:
         is_due = self._context.now() >= use.idle_at and not use.may_be_in_use
         if not is_due or self._is_used(group, queue, name):
             return False
-        ran_out_at = use.recorded + record_lifetime(use.expires_micros)
+        ran_out_at = use.recorded + record_lifetime(use.expires_us)
         return not any(_must_forward(partition, name, ran_out_at) for partition in _with_copy(group, queue, name))
 
     def _is_used(self, group: Group, queue: QueueId, name: str) -> bool:
@@ -273,22 +273,22 @@ class SubscriptionUpkeep:
         use = watched.uses.setdefault(name, _SubscriptionUse())
         copies = _with_copy(group, queue, name)
         recorded = max(partition.subscriptions[name].used for partition in copies)
-        expires_micros = max(partition.subscriptions[name].expires_us for partition in copies)
+        expires_us = max(partition.subscriptions[name].expires_us for partition in copies)
         partitions = tuple((partition.number, partition.arrival) for partition in copies)
-        if expires_micros != use.expires_micros:
+        if expires_us != use.expires_us:
             # It is new to this leader, or was created anew, so the former times do not apply.
-            use.expires_micros = expires_micros
+            use.expires_us = expires_us
             use.idle_at = 0
             use.partitions = ()  # This makes the next branch estimate them afresh.
         if partitions != use.partitions:
             # Another leader may have served the last use, up to an interval after the record (rule 2).
             record_age = group.raft.log_time() - recorded
-            use.keep_until(now + time_left_at_election(expires_micros, record_age))
-            use.keep_until(leadership.since + GRACE_MICROS_MIN)
+            use.keep_until(now + time_left_at_election(expires_us, record_age))
+            use.keep_until(leadership.since + GRACE_US_MIN)
             use.renew_at = now - record_age + use.interval
         elif recorded != use.recorded:
             # Times count from when this leader sees a new record, so that a slow commit uses none of them.
-            use.keep_until(now + expires_micros)
+            use.keep_until(now + expires_us)
             use.renew_at = now + use.interval
             if use.has_skipped_looks:
                 use.renew_at -= max(group.raft.log_time() - recorded, 0)
@@ -358,7 +358,7 @@ class SubscriptionUpkeep:
         if not is_first_sight:
             for name, work in unfinished.items():
                 self.start(work, group, queue, name)
-        watched.recover_at = now + _RECOVERY_MICROS
+        watched.recover_at = now + _RECOVERY_US
 
     def _note_waiting(self, group: Group, queue: QueueId, name: str, now: int, *, is_renewing: bool) -> int | None:
         """If a receive waits and no record is due, return when to look again. This visits no partition."""
@@ -368,7 +368,7 @@ class SubscriptionUpkeep:
         if not self._waiters(group.group, queue, name):
             return None
         use.has_skipped_looks = True
-        use.keep_until(now + use.expires_micros)
+        use.keep_until(now + use.expires_us)
         return min(now + use.interval // LOOKS_PER_INTERVAL, use.renew_at)
 
     def _renew_or_expire(self, group: Group, queue: QueueId, name: str, now: int, *, is_renewing: bool) -> int:
@@ -379,7 +379,7 @@ class SubscriptionUpkeep:
         is_in_use = self._is_used(group, queue, name)
         if is_in_use or use.may_be_in_use:
             # A use that has ended since the last look may have lasted until just now.
-            use.keep_until(now + use.expires_micros)
+            use.keep_until(now + use.expires_us)
         use.may_be_in_use = is_in_use
         if has_old_timer or (is_in_use and use.needs_record(now, is_renewing=is_renewing)):
             self.start("renew", group, queue, name)

@@ -9,7 +9,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from raftq.base.limits import DELAY_MICROS_MAX, MIB, SECOND
+from raftq.base.limits import DELAY_US_MAX, MIB, SECOND
 from raftq.jobs.calls.format import FLOW_TASK, Call, MalformedTask, decode, encode
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.calls.reading import call_in
@@ -20,7 +20,7 @@ CALLS_MAX: Final = 10_000
 PLAN_BYTES_MAX: Final = 4 * MIB
 """The `max_message_bytes` of a new queue of flows. A small call takes about 250 bytes."""
 
-_Seconds = Annotated[float, msgspec.Meta(ge=0, le=DELAY_MICROS_MAX // SECOND)]
+_Seconds = Annotated[float, msgspec.Meta(ge=0, le=DELAY_US_MAX // SECOND)]
 
 
 class NewerPlan(LookupError):

@@ -45,7 +45,7 @@ STRAGGLER_SECONDS: Final = 3.0
 
 RETRY_SECONDS: Final = 0.1
 
-ESTABLISHED_MICROS: Final = 10 * SECOND
+ESTABLISHED_US: Final = 10 * SECOND
 """A node that has run this long and is linked to a majority is not stopped by one peer."""
 
 
@@ -158,7 +158,7 @@ class CopyGuard:
 
     def _is_established(self) -> bool:
         linked, members = len(self._links.up()), len(self._links.identity.members)
-        is_old = self._clock.monotonic() - self._started_at > ESTABLISHED_MICROS
+        is_old = self._clock.monotonic() - self._started_at > ESTABLISHED_US
         return is_old and linked > 0 and 2 * (linked + 1) > members
 
     def check_self(self, peer: Handshake) -> None:

@@ -3,7 +3,7 @@
 The host has one monitor. Its Raft groups, its links and the server's timers read their timeouts from it.
 
 While everything is fast, all delays are 0 and the configured timeouts apply unchanged. A slow
-measurement takes effect at once, and is forgotten after `SLOW_MEMORY_MICROS`.
+measurement takes effect at once, and is forgotten after `SLOW_MEMORY_US`.
 """
 
 from asyncio import AbstractEventLoop, TimerHandle
@@ -12,12 +12,12 @@ from typing import Final, NamedTuple
 
 from raftq.base.env import Clock
 from raftq.base.env.pauses import OwnPauses, Pauses
-from raftq.base.limits import DELAY_MEASURED_MICROS_MAX, SECOND, SLOW_MICROS
+from raftq.base.limits import DELAY_MEASURED_US_MAX, SECOND, SLOW_US
 from raftq.base.observability.histogram import Histogram
 from raftq.log.host.delays.samples import DelaySamples
 from raftq.log.host.tuning import DEFAULT_TUNING, Tuning
 
-REVIEW_MICROS: Final = 250_000
+REVIEW_US: Final = 250_000
 """How often old measurements are dropped. The lateness of this timer shows a starved process."""
 
 _PAUSE_MARGIN: Final = 3
@@ -29,7 +29,7 @@ _SYNCS_BLOCKING: Final = 2
 _COMMITS_PER_REQUEST: Final = 4
 """A timer allows for this many commits in a row, as when a queue is created."""
 
-_BACKLOG_MICROS_MAX: Final = 600 * SECOND
+_BACKLOG_US_MAX: Final = 600 * SECOND
 """A timer waits for a backlog no longer than this, in case a link is never idle."""
 
 Needed = Callable[[], Iterable[str]]
@@ -93,7 +93,7 @@ class DelayMonitor:
 
     def start(self) -> None:
         now = self.clock.monotonic()
-        self._timer = self.loop.call_later(REVIEW_MICROS / SECOND, self._review, now)
+        self._timer = self.loop.call_later(REVIEW_US / SECOND, self._review, now)
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -104,9 +104,9 @@ class DelayMonitor:
 
     def record(self, samples: DelaySamples, micros: int) -> None:
         """Add a duration that has just ended to one of this monitor's `DelaySamples`."""
-        if micros < SLOW_MICROS:
+        if micros < SLOW_US:
             samples.add(micros, 0)
-        elif (micros := self.pauses.deduct(micros, now := self.clock.monotonic())) >= SLOW_MICROS:
+        elif (micros := self.pauses.deduct(micros, now := self.clock.monotonic())) >= SLOW_US:
             samples.add(micros, now)
             self.update()
 
@@ -128,10 +128,10 @@ class DelayMonitor:
     def _review(self, armed_at: int) -> None:
         now = self.clock.monotonic()
         # Capped, so that one long freeze does not look like starvation.
-        late = min(max(now - armed_at - REVIEW_MICROS, 0), REVIEW_MICROS)
+        late = min(max(now - armed_at - REVIEW_US, 0), REVIEW_US)
         self.lateness += (late - self.lateness) // 16
         for node, link in self.links.items():
-            if link.unanswered > DELAY_MEASURED_MICROS_MAX // 5:
+            if link.unanswered > DELAY_MEASURED_US_MAX // 5:
                 self.backlogged[node] = self.backlogged.get(node, 0) + now - armed_at
         self.update()
         self.start()
@@ -141,7 +141,7 @@ class DelayMonitor:
         current = self.current
         return max(self.timing.election_min, current.silences.get(node, 0), current.own_silence)
 
-    def commit_micros(self, nodes: Iterable[str] | None = None) -> int:
+    def commit_us(self, nodes: Iterable[str] | None = None) -> int:
         """How long a commit takes that needs these nodes, or all; 0 if fast."""
         current, nodes = self.current, self.links if nodes is None else nodes
         hop = max([0, *(current.round_trips.get(node, 0) for node in nodes)]) + current.own_pause
@@ -149,7 +149,7 @@ class DelayMonitor:
 
     def stretch(self, micros: int, nodes: Iterable[str] | None = None) -> int:
         """Lengthen a timeout that suits a fast cluster with default settings, to suit this cluster."""
-        return int(micros * self.slowdown) + _COMMITS_PER_REQUEST * self.commit_micros(nodes)
+        return int(micros * self.slowdown) + _COMMITS_PER_REQUEST * self.commit_us(nodes)
 
     def call_after(
         self, seconds: float, callback: Callable[[], object], needed: Needed | None = None
@@ -162,7 +162,7 @@ class AdaptiveTimer:
     """A timer that adapts to the measured delays, and pauses while a link that it needs has a backlog."""
 
     def __init__(self, monitor: DelayMonitor, micros: int, callback: Callable[[], object], needed: Needed) -> None:
-        self._monitor, self._micros = monitor, micros
+        self._monitor, self._us = monitor, micros
         self._callback, self._needed = callback, needed
         self._began, self._backlogged = monitor.clock.monotonic(), monitor.backlogged.copy()
         self._handle = monitor.loop.call_later(micros / SECOND, self._check)
@@ -173,8 +173,8 @@ class AdaptiveTimer:
     def _check(self) -> None:
         monitor, nodes = self._monitor, list(self._needed())
         stood = (monitor.backlogged.get(node, 0) - self._backlogged.get(node, 0) for node in nodes)
-        limit = monitor.stretch(self._micros, nodes) + min(max([0, *stood]), _BACKLOG_MICROS_MAX)
-        if (left := self._began + limit - monitor.clock.monotonic()) < SLOW_MICROS // 10:
+        limit = monitor.stretch(self._us, nodes) + min(max([0, *stood]), _BACKLOG_US_MAX)
+        if (left := self._began + limit - monitor.clock.monotonic()) < SLOW_US // 10:
             self._callback()
         else:
             self._handle = monitor.loop.call_later(min(left / SECOND, 1.0), self._check)

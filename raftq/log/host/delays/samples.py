@@ -7,11 +7,11 @@ from collections import deque
 from itertools import pairwise
 
 from raftq.base.env.pauses import frequent
-from raftq.base.limits import DELAY_MEASURED_MICROS_MAX, SLOW_MEMORY_MICROS, SLOW_MICROS
+from raftq.base.limits import DELAY_MEASURED_US_MAX, SLOW_MEMORY_US, SLOW_US
 
 
 class DelaySamples:
-    """The recent slow durations of one kind, in microseconds. Durations below `SLOW_MICROS` count as 0."""
+    """The recent slow durations of one kind, in microseconds. Durations below `SLOW_US` count as 0."""
 
     __slots__ = ("_latest", "_recurring", "_slow")
 
@@ -23,10 +23,10 @@ class DelaySamples:
 
     def add(self, micros: int, now: int) -> None:
         """Record something that took `micros` and has just ended."""
-        if micros < SLOW_MICROS:
+        if micros < SLOW_US:
             self._latest = 0
             return
-        self._latest = capped = min(micros, DELAY_MEASURED_MICROS_MAX)
+        self._latest = capped = min(micros, DELAY_MEASURED_US_MAX)
         slow = self._slow
         if slow and now - micros < slow[-1][0] - slow[-1][1] // 2:
             # One stall delays everything that is in progress, and counts once.
@@ -38,7 +38,7 @@ class DelaySamples:
     def recurring(self, now: int) -> int:
         """Return the longest duration that is likely to recur."""
         slow = self._slow
-        while slow and now - slow[0][0] > SLOW_MEMORY_MICROS:
+        while slow and now - slow[0][0] > SLOW_MEMORY_US:
             slow.popleft()
             self._recurring = self._estimate()
             if not slow:

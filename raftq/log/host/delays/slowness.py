@@ -10,12 +10,12 @@ from typing import Final, Literal, NamedTuple
 from raftq.base.limits import SECOND
 from raftq.log.host.delays.monitor import DelayMonitor, LinkDelays
 
-SYNC_MICROS: Final = 200_000
-ROUND_TRIP_MICROS: Final = 250_000
-LATENESS_MICROS: Final = 25_000
+SYNC_US: Final = 200_000
+ROUND_TRIP_US: Final = 250_000
+LATENESS_US: Final = 25_000
 """A process with a tenth of a core runs for 10 ms in every 100, and its timers are 45 ms late on average."""
 
-_RECENT_MICROS: Final = 5 * SECOND
+_RECENT_US: Final = 5 * SECOND
 
 
 class Slowness(NamedTuple):
@@ -43,10 +43,10 @@ class Slowness(NamedTuple):
 def find(monitor: DelayMonitor, node: str, *, sync_age: int) -> Iterator[Slowness]:
     """Yield what is slow on this node. `sync_age` is the age of its oldest sync in progress."""
     now = monitor.clock.monotonic()
-    sync = max(monitor.syncs.ongoing(now, _RECENT_MICROS), monitor.pauses.deduct(sync_age, now))
-    if sync >= SYNC_MICROS:
+    sync = max(monitor.syncs.ongoing(now, _RECENT_US), monitor.pauses.deduct(sync_age, now))
+    if sync >= SYNC_US:
         yield Slowness("disk", node, sync)
-    if monitor.lateness >= LATENESS_MICROS:
+    if monitor.lateness >= LATENESS_US:
         yield Slowness("process", node, monitor.lateness)
     for peer, link in monitor.links.items():
         if round_trip := _slow_round_trip(link, now):
@@ -55,7 +55,7 @@ def find(monitor: DelayMonitor, node: str, *, sync_age: int) -> Iterator[Slownes
 
 def _slow_round_trip(link: LinkDelays, now: int) -> int:
     """Return the round-trip time if the link is slow, else 0. A peer's own pauses do not count."""
-    measured = min(link.round_trips.ongoing(now, _RECENT_MICROS), link.round_trips.recurring(now))
+    measured = min(link.round_trips.ongoing(now, _RECENT_US), link.round_trips.recurring(now))
     round_trip = max(measured, link.unanswered if link.rate else 0)
-    is_slow = round_trip >= ROUND_TRIP_MICROS + 3 * link.pauses.recurring(now)
+    is_slow = round_trip >= ROUND_TRIP_US + 3 * link.pauses.recurring(now)
     return round_trip if link.is_up and is_slow else 0

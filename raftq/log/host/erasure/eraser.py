@@ -65,8 +65,8 @@ class Eraser:
         return self.rounds.current is not None
 
     def wants_round(self, now: Micros) -> bool:
-        within_micros = self._machine.erase_within_us
-        return within_micros > 0 and self.rounds.is_due(now, within_micros)
+        within_us = self._machine.erase_within_us
+        return within_us > 0 and self.rounds.is_due(now, within_us)
 
     def begin(self, start: RoundStart, *, asked_at: Micros, obsolete: Collection[tuple[QueueId, Partition]]) -> None:
         """Begin a round. `obsolete` has the partitions of rule 5, as of the cutoff or later."""
@@ -97,16 +97,16 @@ class Eraser:
     def hurry_if_late(self, now: Micros) -> None:
         """Claim more background time once half of `--erase-within` is gone, unless that would not help."""
         is_working = self.is_busy and not (self._waiting.blocker or self._replica_problem())
-        if is_working and 2 * self.rounds.lag_micros(now) > self._machine.erase_within_us:
+        if is_working and 2 * self.rounds.lag_us(now) > self._machine.erase_within_us:
             self._group.background.hurry()
 
-    def report(self, own_within_micros: int) -> ErasureReport:
+    def report(self, own_within_us: int) -> ErasureReport:
         self._restart_if_old_data_arrived()
         blocker = self._replica_problem() or self._waiting.blocker
         if not blocker and self._is_blocked_by_move:
             blocker = _MOVING
         return ErasureReport(
-            within_micros=own_within_micros,
+            within_us=own_within_us,
             erased_before=self.rounds.erased_before,
             blocker=blocker,
             truncate_through=self._waiting.truncate_through,
@@ -167,9 +167,9 @@ class Eraser:
                 # not applied yet, and so come after the cutoff.
                 is_deleted = bool(self._machine.settled(queue, partition, Offset(0), Offset(1)))
                 return 0 if is_deleted else NEVER
-            return NEVER if kept.is_moving else kept.audit_micros
+            return NEVER if kept.is_moving else kept.audit_us
 
-        known = (kept.audit_micros for kept in self._machine.kept() if not kept.is_moving)
+        known = (kept.audit_us for kept in self._machine.kept() if not kept.is_moving)
         return AuditRetentions(of_partition=of_partition, shortest=min(known, default=0))
 
     def _work_on_log(self, due: DueFiles) -> _RoundWait:

@@ -22,7 +22,7 @@ from raftq.base.ids import Index, Micros, ReplicaId
 class ErasureReport(NamedTuple):
     """One replica's progress and requests."""
 
-    within_micros: int = 0
+    within_us: int = 0
     """The `--erase-within` of its node, or 0."""
     erased_before: Micros | None = None
     blocker: str = ""
@@ -35,7 +35,7 @@ class ErasureReport(NamedTuple):
 class GroupErasure(NamedTuple):
     """How far erasure has come in all replicas of a group."""
 
-    within_micros: int
+    within_us: int
     erased_before: Micros | None
     blocker: str
 
@@ -53,11 +53,11 @@ class ErasureReports:
         """Forget the reports of all other replicas."""
         self._reports = {replica: report for replica, report in self._reports.items() if replica in replicas}
 
-    def period(self, recorded_micros: int, replicas: Mapping[ReplicaId, str]) -> int:
+    def period(self, recorded_us: int, replicas: Mapping[ReplicaId, str]) -> int:
         """Return the period that the group should record, or 0 for none (rule 1)."""
-        periods = [report.within_micros for report in self._reports.values()]
+        periods = [report.within_us for report in self._reports.values()]
         if not all(replica in self._reports for replica in replicas):
-            periods.append(recorded_micros)
+            periods.append(recorded_us)
         return min(filter(None, periods), default=0)
 
     @property
@@ -67,7 +67,7 @@ class ErasureReports:
     def needs_entry_after(self, last_index: Index) -> bool:
         return any(report.needs_entry_after == last_index for report in self._reports.values())
 
-    def summary(self, within_micros: int, replicas: Mapping[ReplicaId, str]) -> GroupErasure:
+    def summary(self, within_us: int, replicas: Mapping[ReplicaId, str]) -> GroupErasure:
         """Combine the reports of `replicas`, which maps each replica to its node."""
         times: list[Micros] = []
         problems: list[str] = []
@@ -84,7 +84,7 @@ class ErasureReports:
             else:
                 times.append(report.erased_before)
         return GroupErasure(
-            within_micros=within_micros,
+            within_us=within_us,
             erased_before=min(times) if len(times) == len(replicas) else None,
             blocker=next(iter(problems + unfinished), ""),
         )

@@ -32,7 +32,7 @@ class RoundStart(NamedTuple):
     last_index: Index
     """No later entry is older than the cutoff."""
     term: Term
-    lead_micros: int = 0
+    lead_us: int = 0
     """How far the cutoff was ahead of the wall clock."""
 
 
@@ -47,10 +47,10 @@ class ErasureRounds:
         self._last_counted_began_at = now
         self._intake: Hashable = None
 
-    def is_due(self, now: Micros, within_micros: int) -> bool:
+    def is_due(self, now: Micros, within_us: int) -> bool:
         if self.current is not None:
             return False
-        return self._began_at is None or now - self._began_at >= within_micros // ROUNDS_PER_PERIOD
+        return self._began_at is None or now - self._began_at >= within_us // ROUNDS_PER_PERIOD
 
     def begin(self, start: RoundStart, *, asked_at: Micros) -> None:
         self.current = start
@@ -72,7 +72,7 @@ class ErasureRounds:
         assert self._began_at is not None
         if counts:
             # Users compare it with the time of a deletion, so remove the log's lead over the wall clock.
-            self.erased_before = Micros(self.current.cutoff - self.current.lead_micros)
+            self.erased_before = Micros(self.current.cutoff - self.current.lead_us)
             self._last_counted_began_at = self._began_at
         self.current = None
 
@@ -83,7 +83,7 @@ class ErasureRounds:
             self.erased_before = None
             self.abandon()
 
-    def lag_micros(self, now: Micros) -> int:
+    def lag_us(self, now: Micros) -> int:
         """The time since the last round that counted began, or else since the rounds were started."""
         return now - self._last_counted_began_at
 

@@ -8,7 +8,7 @@ lead shrinks, so a new one is needed only after a clock jump or downtime.
 from typing import Final
 
 from raftq.base.ids import Micros
-from raftq.base.limits import LOG_TIME_ALARM_MICROS, SECOND
+from raftq.base.limits import LOG_TIME_ALARM_US, SECOND
 from raftq.base.observability.logs import logger
 from raftq.log.host.proposals.acks import LogPosition, Propose
 from raftq.log.host.view import ReplicaView
@@ -16,7 +16,7 @@ from raftq.log.machine import NO_LEAD, ClockLead, ConvertsTime
 
 _log = logger("raftq.host")
 
-TOLERANCE_MICROS: Final = 250_000
+TOLERANCE_US: Final = 250_000
 """The record is renewed when it is wrong by more than this."""
 
 
@@ -40,16 +40,16 @@ class LeadRecorder:
         if machine is None or machine.lead is None or self._is_in_flight:
             return
         log_time = raft.log_time()
-        ahead = raft.lead_micros()
+        ahead = raft.lead_us()
         wall = log_time - ahead
-        if abs(machine.lead.log_time_of(wall) - log_time) <= TOLERANCE_MICROS:
+        if abs(machine.lead.log_time_of(wall) - log_time) <= TOLERANCE_US:
             return
-        if ahead > LOG_TIME_ALARM_MICROS:
+        if ahead > LOG_TIME_ALARM_US:
             _log.warning(
                 "log time is ahead of the clocks; timers keep working", group=self._group.group, seconds=ahead // SECOND
             )
         self._is_in_flight = True
-        lead = ClockLead(log_time, wall) if ahead > TOLERANCE_MICROS else NO_LEAD
+        lead = ClockLead(log_time, wall) if ahead > TOLERANCE_US else NO_LEAD
         self._propose(machine.lead_command(lead), self._done)
 
     def _done(self, _reply: object, _position: LogPosition | None) -> None:

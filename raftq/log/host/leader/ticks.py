@@ -15,16 +15,16 @@ from raftq.base.limits import SECOND
 from raftq.log.host.proposals.acks import LogPosition, Propose
 from raftq.log.host.view import ReplicaView
 from raftq.log.machine import HasBackgroundWork
-from raftq.log.raft.clock import SMALL_LEAD_MICROS
+from raftq.log.raft.clock import SMALL_LEAD_US
 
-TICK_SPACING_MICROS: Final = 10_000
+TICK_SPACING_US: Final = 10_000
 """Deadlines that follow a tick this closely share the next one, instead of costing an entry each."""
 
-AHEAD_TICK_MICROS: Final = 10 * SECOND
+AHEAD_TICK_US: Final = 10 * SECOND
 """A log that is ahead of the clocks resumes from its last entry after a restart. While a timer runs,
 it gets an entry this often, so that a restart sets the timer back by no more than this."""
 
-_TIDYING_MICROS: Final = 2_500
+_TIDYING_US: Final = 2_500
 """Applying a cleanup tick takes about this long."""
 
 
@@ -62,17 +62,17 @@ class TickProposer:
         if self._is_in_flight or self._due is None:
             return
         # Work that the last tick left unfinished is due at once.
-        earliest = self._ticked_at + TICK_SPACING_MICROS if self._due > self._ticked_at else 0
+        earliest = self._ticked_at + TICK_SPACING_US if self._due > self._ticked_at else 0
         raft = self._group.raft
         due, log_time = max(self._due, earliest), raft.log_time()
-        is_idle = log_time - raft.log.last_log_time >= AHEAD_TICK_MICROS
-        left = 0 if is_idle and raft.lead_micros() > SMALL_LEAD_MICROS else due - log_time
+        is_idle = log_time - raft.log.last_log_time >= AHEAD_TICK_US
+        left = 0 if is_idle and raft.lead_us() > SMALL_LEAD_US else due - log_time
         if left > 0:
             self.deadline = Micros(now + left + 1_000)
             return
         may_wait = self._tidying is not None and self._tidying.is_only_tidying_due(log_time)
-        if may_wait and not self._group.background.reserve(self._wake, _TIDYING_MICROS):
-            self.deadline = Micros(now + TICK_SPACING_MICROS)  # A timer may become due meanwhile.
+        if may_wait and not self._group.background.reserve(self._wake, _TIDYING_US):
+            self.deadline = Micros(now + TICK_SPACING_US)  # A timer may become due meanwhile.
             return
         self._is_in_flight = True
         self._propose(self._group.machine.tick_command(), self._done)

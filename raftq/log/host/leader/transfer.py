@@ -18,7 +18,7 @@ from raftq.log.raft.status import FollowerStatus
 
 _log = logger("raftq.host")
 
-FULL_RETRY_MICROS: Final = 2 * SECOND
+FULL_RETRY_US: Final = 2 * SECOND
 """How often a full disk is reported again while no other node has space."""
 
 _FASTER: Final = 3
@@ -111,7 +111,7 @@ class LeadershipTransfer:
         """Report a full disk, or transfer leadership if a sync stalls. Call it at least once per heartbeat."""
         group = self._group
         if group.log.is_full and now >= self._full_again_at:
-            self._full_again_at = Micros(now + FULL_RETRY_MICROS)
+            self._full_again_at = Micros(now + FULL_RETRY_US)
             self._on_disk_full()
         sync_age = group.delays.pauses.deduct(group.log.sync_age(now), now)
         shortest = group.raft.timing.election_min

@@ -9,7 +9,7 @@ several commands is validated, appended and completed as a unit.
 Each entry has a fixed cost on every replica, so few large entries are better than many small ones, but
 a lone proposal should not wait. So an entry is built once no sync is outstanding and as many proposals
 are pending as are in flight (appended, and waiting to be applied). A lone proposal goes at once, and
-with many synchronous publishers each entry carries about half of them. `HOLD_BYTES` and `HOLD_MICROS`
+with many synchronous publishers each entry carries about half of them. `HOLD_BYTES` and `HOLD_US`
 bound the wait.
 
 Small publishes come as `CoalescedProposals`, one set at a time, which goes at the head of the next
@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from raftq.base.ids import NEVER, Index, Micros, Term
-from raftq.base.limits import HOLD_BYTES, HOLD_MICROS, IN_LOG_BYTES_MAX, MAX_COMMANDS, TARGET_ENTRY_BYTES
+from raftq.base.limits import HOLD_BYTES, HOLD_US, IN_LOG_BYTES_MAX, MAX_COMMANDS, TARGET_ENTRY_BYTES
 from raftq.errors import RaftqError
 from raftq.log.host.proposals.acks import APPLIED, Done, EarlyAcks, LogPosition, respond
 from raftq.log.host.proposals.coalesced import CoalescedProposals, too_late
@@ -191,7 +191,7 @@ class Proposals:
         return (
             (unsynced_bytes == 0 and waiting >= self._in_flight)
             or self.pending_bytes >= HOLD_BYTES
-            or now - self.pending_since >= HOLD_MICROS
+            or now - self.pending_since >= HOLD_US
         )
 
     def deadline(self, now: Micros) -> Micros:
@@ -200,7 +200,7 @@ class Proposals:
             return self.lazy_until
         # Overdue proposals wait for a sync or a commit, which wakes the loop, so polling can slow down.
         retry = max(1_000, (now - self.pending_since) // 8)
-        return Micros(max(self.pending_since + HOLD_MICROS, now + retry))
+        return Micros(max(self.pending_since + HOLD_US, now + retry))
 
     def refuse_late(self, now: Micros) -> None:
         """Fail the pending proposals that have timed out."""

@@ -24,7 +24,7 @@ WINDOW_BYTES_MIN: Final = 256 * KIB
 WINDOW_BYTES_FIRST: Final = 4 * MIB
 """What one producer has in flight by default."""
 
-_TARGET_MICROS_MIN: Final = 400_000
+_TARGET_US_MIN: Final = 400_000
 _TARGET_COMMITS: Final = 3
 """An entry may wait for the sync in progress and then for its own. The third lets the window grow."""
 
@@ -35,32 +35,32 @@ class AppendedEntry(NamedTuple):
     at: Micros
     bytes_before: int
     bytes_after: int
-    target_micros: int
+    target_us: int
 
 
 class CommitWindow:
     """The bytes of writes that one group may have in progress, adapted to its measured commit rate."""
 
-    __slots__ = ("_target_micros", "commit_micros", "size")
+    __slots__ = ("_target_us", "commit_us", "size")
 
     def __init__(self) -> None:
         self.size = WINDOW_BYTES_FIRST
-        self.commit_micros = 0
+        self.commit_us = 0
         """How long the commit of a write that fits in the window is expected to take."""
-        self._target_micros = _TARGET_MICROS_MIN
+        self._target_us = _TARGET_US_MIN
 
     def appended(self, now: Micros, *, bytes_before: int, bytes_after: int) -> AppendedEntry:
         """The record of a new entry, which `committed` needs."""
-        return AppendedEntry(now, bytes_before, bytes_after, self._target_micros)
+        return AppendedEntry(now, bytes_before, bytes_after, self._target_us)
 
     def committed(self, entry: AppendedEntry, micros: int) -> None:
         """Resize the window, given that the entry was applied `micros` after it was appended."""
         if entry.bytes_before < WINDOW_BYTES_MIN:
-            self._target_micros = max(_TARGET_COMMITS * micros, _TARGET_MICROS_MIN)
-        size = entry.bytes_after * self._target_micros // (micros + 1)
-        is_timely = micros <= self._target_micros
+            self._target_us = max(_TARGET_COMMITS * micros, _TARGET_US_MIN)
+        size = entry.bytes_after * self._target_us // (micros + 1)
+        is_timely = micros <= self._target_us
         least = min(self.size, WINDOW_BYTES_FIRST) if is_timely else WINDOW_BYTES_MIN
         self.size = min(max(size, least), IN_LOG_BYTES_MAX)
-        micros = min(micros, entry.target_micros * 3 // 2)
+        micros = min(micros, entry.target_us * 3 // 2)
         # Commit times vary, so the estimate rises at once and falls slowly.
-        self.commit_micros = max(micros, (7 * self.commit_micros + micros) // 8)
+        self.commit_us = max(micros, (7 * self.commit_us + micros) // 8)

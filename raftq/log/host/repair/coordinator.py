@@ -19,7 +19,7 @@ from typing import Final
 from raftq.base.backoff import Backoff
 from raftq.base.env import Environment
 from raftq.base.ids import NOBODY, GroupId, Index, Micros
-from raftq.base.limits import SECOND, UNREADABLE_EXIT_MICROS
+from raftq.base.limits import SECOND, UNREADABLE_EXIT_US
 from raftq.log.host.catch_up import CatchUpBudget, CatchUpShare
 from raftq.log.host.proposals.acks import Propose
 from raftq.log.host.repair.fetch import RepairFetcher
@@ -34,7 +34,7 @@ from raftq.log.raft import Message, Role
 from raftq.log.raft.messages import Append
 from raftq.log.storage.snapshots import SnapshotWriter
 
-_REFETCH_BACKOFF_MICROS: Final = Backoff(first=SECOND // 4, limit=2 * UNREADABLE_EXIT_MICROS)
+_REFETCH_BACKOFF_US: Final = Backoff(first=SECOND // 4, limit=2 * UNREADABLE_EXIT_US)
 """A disk that reads nothing back loses each repair again. These pauses slow that cycle until the node stops."""
 
 
@@ -233,7 +233,7 @@ class RepairCoordinator:
             self._snapshot_soon()
         self._replace_core()
         if group.log.unreadable.count:
-            self.fetcher.begins_at = Micros(now + _REFETCH_BACKOFF_MICROS.pause(self._refetches))
+            self.fetcher.begins_at = Micros(now + _REFETCH_BACKOFF_US.pause(self._refetches))
             self._refetches += 1
         else:
             self.fetcher.begins_at = now

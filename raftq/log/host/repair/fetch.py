@@ -44,10 +44,10 @@ from raftq.base.limits import (
     PATCH_BYTES_MAX,
     PATCH_BYTES_MIN,
     PATCH_SHARE,
-    REPAIR_PAUSE_MICROS_MAX,
-    REPAIR_PAUSE_MICROS_MIN,
-    REPAIR_TIMEOUT_MICROS,
-    SLOW_MICROS,
+    REPAIR_PAUSE_US_MAX,
+    REPAIR_PAUSE_US_MIN,
+    REPAIR_TIMEOUT_US,
+    SLOW_US,
 )
 from raftq.base.observability.logs import logger
 from raftq.errors import Corrupted
@@ -68,7 +68,7 @@ from raftq.log.storage.snapshots import SnapshotWriter
 
 _log = logger("raftq.host")
 
-_BACKOFF_MICROS = Backoff(first=REPAIR_PAUSE_MICROS_MIN, limit=REPAIR_PAUSE_MICROS_MAX)
+_BACKOFF_US = Backoff(first=REPAIR_PAUSE_US_MIN, limit=REPAIR_PAUSE_US_MAX)
 
 
 class RepairProgress(Protocol):
@@ -126,7 +126,7 @@ class RepairFetcher:
         """The peers that have failed to supply the next chunk."""
         self._last_supplier: ReplicaId | None = None
         """The peer that supplied the last chunk, and is asked first."""
-        self._pauses = _BACKOFF_MICROS.pauses()
+        self._pauses = _BACKOFF_US.pauses()
         self._dissenters: dict[bytes, set[ReplicaId]] = {}
         """The peers whose entries did not join, by the last chain value of those entries (rule 3)."""
         self._stuck: set[Index] = set()
@@ -160,7 +160,7 @@ class RepairFetcher:
 
     def end_backoff(self) -> None:
         """Begin the next round at once, and pause only briefly after it."""
-        self._pauses = _BACKOFF_MICROS.pauses()
+        self._pauses = _BACKOFF_US.pauses()
         if self._has_begun and self._awaited_peer is None:
             self.deadline = max(self._clock.monotonic(), self.begins_at)
 
@@ -182,7 +182,7 @@ class RepairFetcher:
             return
         if self._awaited_peer is not None:
             if may_be_in_flight(self._group, self._awaited_peer, now - self._sent_at):
-                self.deadline = Micros(now + REPAIR_PAUSE_MICROS_MIN)
+                self.deadline = Micros(now + REPAIR_PAUSE_US_MIN)
                 return
             self._lacking.add(self._awaited_peer)
             self._awaited_peer = None
@@ -229,7 +229,7 @@ class RepairFetcher:
         self._awaited_peer = None
         self._dissenters.clear()
         self._repaired_bytes = 0
-        self._pauses = _BACKOFF_MICROS.pauses()
+        self._pauses = _BACKOFF_US.pauses()
         group = self._group
         _log.info(
             "damage repaired" if self._is_damaged else "history fetched",
@@ -257,7 +257,7 @@ class RepairFetcher:
             return
         is_urgent = self._is_damaged or self._group.raft.leader == NOBODY
         if self._group.log.is_critical and not is_urgent:  # Rule 9.
-            self.deadline = Micros(now + REPAIR_PAUSE_MICROS_MIN)
+            self.deadline = Micros(now + REPAIR_PAUSE_US_MIN)
             return
         if (own := self._confirmed(hole)) is not None:
             self._collect(own, hole, now)
@@ -347,7 +347,7 @@ class RepairFetcher:
         self._request_number += 1
         self._awaited_peer = peer
         self._sent_at = now
-        self.deadline = Micros(now + REPAIR_TIMEOUT_MICROS)
+        self.deadline = Micros(now + REPAIR_TIMEOUT_US)
 
     def _wait(self, now: Micros) -> None:
         """Back off. A peer may come back, or finish its own repair."""
@@ -385,7 +385,7 @@ class RepairFetcher:
     def _collect(self, chunk: Patch, hole: Hole, now: Micros) -> None:
         """Add a chunk that joins to the next patch."""
         self._lacking.clear()
-        self._pauses = _BACKOFF_MICROS.pauses()
+        self._pauses = _BACKOFF_US.pauses()
         self._chunks.append(chunk)
         self._chunks_bytes += sum(entry.size for entry in chunk.entries)
         # Patches grow with the repair: a short one is saved early, and a long one leaves few files.
@@ -574,9 +574,9 @@ def may_be_in_flight(group: ReplicaView, peer: ReplicaId, waited: int) -> bool:
     link = group.delays.link(node)
     # A link's rate is 0 unless the peer's heartbeats are stuck behind other data. `unanswered` is the
     # time for which the peer has been sending without responding to a probe.
-    is_backlogged = link.rate > 0 or link.unanswered > SLOW_MICROS
+    is_backlogged = link.rate > 0 or link.unanswered > SLOW_US
     # `stretch` lengthens the timeout to suit a slow cluster.
-    is_early = waited < group.delays.stretch(REPAIR_TIMEOUT_MICROS, [node])
+    is_early = waited < group.delays.stretch(REPAIR_TIMEOUT_US, [node])
     return link.is_up and (is_backlogged or is_early)
 
 

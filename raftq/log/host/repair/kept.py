@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.backoff import Backoff
 from raftq.base.ids import NEVER, Micros, Offset, ReplicaId
-from raftq.base.limits import REPAIR_PAUSE_MICROS_MIN, SECOND, UNREADABLE_EXIT_MICROS
+from raftq.base.limits import REPAIR_PAUSE_US_MIN, SECOND, UNREADABLE_EXIT_US
 from raftq.base.observability.logs import logger
 from raftq.errors import RaftqError
 from raftq.log.host.history import AuditHistory
@@ -43,14 +43,14 @@ from raftq.log.storage.reading import StoredBatch, check_batch
 
 _log = logger("raftq.host")
 
-_BACKOFF_MICROS: Final = Backoff(first=REPAIR_PAUSE_MICROS_MIN, limit=5 * SECOND)
+_BACKOFF_US: Final = Backoff(first=REPAIR_PAUSE_US_MIN, limit=5 * SECOND)
 """The pauses between passes."""
-_MIRROR_WAIT_MICROS: Final = 30 * SECOND
+_MIRROR_WAIT_US: Final = 30 * SECOND
 """The timeout of rule 3, counted from the start of the repair."""
-_SOLE_REREAD_MICROS: Final = 2 * UNREADABLE_EXIT_MICROS // 3
+_SOLE_REREAD_US: Final = 2 * UNREADABLE_EXIT_US // 3
 """The timeout of rule 5."""
-_STEP_MICROS: Final = 1_000
-_POLL_MICROS: Final = 50_000
+_STEP_US: Final = 1_000
+_POLL_US: Final = 50_000
 _STEP_PARTITIONS: Final = 100
 
 
@@ -84,7 +84,7 @@ class KeptFetcher:
         self._steps: Iterator[int] | None = None
         self._now = Micros(0)
         self.deadline = NEVER
-        self._pauses = _BACKOFF_MICROS.pauses()
+        self._pauses = _BACKOFF_US.pauses()
         self._request: BatchesRequest | None = None
         """The latest request."""
         self._response: BatchesResponse | None = None
@@ -103,7 +103,7 @@ class KeptFetcher:
         if self._steps is None or now < self.deadline:
             return
         self._now = now
-        self.deadline = Micros(now + _STEP_MICROS)
+        self.deadline = Micros(now + _STEP_US)
         if next(self._steps, None) is None:
             self._steps = None
             self.deadline = NEVER
@@ -118,7 +118,7 @@ class KeptFetcher:
 
     def end_backoff(self) -> None:
         """Go back to the shortest pause. With none, a starting node would fetch before it knows which peer leads."""
-        self._pauses = _BACKOFF_MICROS.pauses()
+        self._pauses = _BACKOFF_US.pauses()
         if self._steps is not None:
             self.deadline = min(self.deadline, Micros(self._now + next(self._pauses)))
 
@@ -132,10 +132,10 @@ class KeptFetcher:
         if log.damage:
             _log.error("fetching kept messages", group=group.group, found=log.damage[-1])
         began_at = self._now
-        self._pauses = _BACKOFF_MICROS.pauses()
+        self._pauses = _BACKOFF_US.pauses()
         while not log.kept.is_complete:
             if not self._is_log_ready(machine):
-                yield from self._sleep(_POLL_MICROS)
+                yield from self._sleep(_POLL_US)
                 continue
             yield from self._pass(machine, began_at)
             if not log.kept.is_complete:
@@ -192,14 +192,14 @@ class KeptFetcher:
         own_node = group.nodes.get(group.replica)
         other_voters = {voter for voter in voters if group.nodes[voter] != own_node}
         awaited = self._may_have_more & other_voters
-        may_still_read = bool(other_voters) or self._now - began_at < _SOLE_REREAD_MICROS
+        may_still_read = bool(other_voters) or self._now - began_at < _SOLE_REREAD_US
         if awaited == other_voters and may_still_read and group.log.below.lacks_unreadable_batches():
             self.lacks = group.log.kept.files.read_error
             return True
         if held_for_mirror and awaited:
             self.lacks = f"waiting for the other replicas, which may have {held_for_mirror}"
             majority_responded = 2 * len(awaited) < len(voters)
-            has_timed_out = self._now - began_at >= _MIRROR_WAIT_MICROS
+            has_timed_out = self._now - began_at >= _MIRROR_WAIT_US
             if not (majority_responded and has_timed_out):
                 return True
         if other_voters and other_voters.issubset(self._unreachable):
@@ -281,7 +281,7 @@ class KeptFetcher:
     def _wanted_ranges(self, gaps: _OffsetGaps, machine: Retaining, history: AuditHistory) -> list[tuple[int, int]]:
         """The parts of the gaps that are worth requesting."""
         kept = machine.kept_of(gaps.key.queue, gaps.key.partition)
-        has_audit_retention = kept is not None and kept.audit_micros != 0
+        has_audit_retention = kept is not None and kept.audit_us != 0
         is_disk_low = self._group.log.is_pressed
         # A replica that is short of space gives up its audit history anyway.
         if has_audit_retention and not is_disk_low:
@@ -310,7 +310,7 @@ class KeptFetcher:
         while self._response is None or self._response.number != request.number:
             if not may_be_in_flight(group, peer, self._now - sent_at):
                 return None
-            self.deadline = Micros(self._now + _POLL_MICROS)
+            self.deadline = Micros(self._now + _POLL_US)
             yield
         response = self._response
         self._response = None

@@ -5,7 +5,7 @@ Whichever succeeds first ends the damage. The repair of kept files (`kept.py`) d
 
 Rules:
 
-1. The node stops only if the unreadable data has not shrunk for `UNREADABLE_EXIT_MICROS`. Otherwise its group
+1. The node stops only if the unreadable data has not shrunk for `UNREADABLE_EXIT_US`. Otherwise its group
    would stay down in a process that looks alive, and no supervisor would act.
 2. That time counts only while all peers are connected. One that is down may come back with the data.
 3. Corruption alone never stops the node. A restart would not help, and its other groups still serve.
@@ -19,14 +19,14 @@ from typing import Final, NamedTuple
 
 from raftq.base.backoff import Backoff
 from raftq.base.ids import NEVER, Micros
-from raftq.base.limits import SECOND, UNREADABLE_EXIT_MICROS
+from raftq.base.limits import SECOND, UNREADABLE_EXIT_US
 from raftq.base.observability.logs import logger
 from raftq.log.host.view import ReplicaView
 
 _log = logger("raftq.host")
 
-_BACKOFF_MICROS: Final = Backoff(first=SECOND // 10, limit=SECOND)
-_STEP_MICROS: Final = 1_000
+_BACKOFF_US: Final = Backoff(first=SECOND // 10, limit=SECOND)
+_STEP_US: Final = 1_000
 _ROUNDS_BEFORE_GROWING: Final = 4
 """Holes stay small for the first second and a half, so that there is little to verify after a short error."""
 
@@ -43,7 +43,7 @@ def unreadable_error(group: int, reason: str) -> OSError:
     """The error with which a node stops, because it can neither read nor fetch a group's data."""
     return OSError(
         errno.EIO,
-        f"group {group} has had read errors for {UNREADABLE_EXIT_MICROS // SECOND} s, and no other "
+        f"group {group} has had read errors for {UNREADABLE_EXIT_US // SECOND} s, and no other "
         f"replica supplies the data ({reason}); check the disk and the limit on open files, and "
         "start the node again",
     )
@@ -96,7 +96,7 @@ class Rereader:
         self._rounds = 0
 
     def _pause(self, now: Micros) -> None:
-        self.deadline = Micros(now + _BACKOFF_MICROS.pause(self._rounds))
+        self.deadline = Micros(now + _BACKOFF_US.pause(self._rounds))
         self._rounds += 1
 
     def _step(self, now: Micros) -> None:
@@ -104,7 +104,7 @@ class Rereader:
         if self._round is None:
             self._round = unreadable.read_again()
         if next(self._round, None) is not None:
-            self.deadline = Micros(now + _STEP_MICROS)
+            self.deadline = Micros(now + _STEP_US)
             return
         self._round = None
         if self._rounds >= _ROUNDS_BEFORE_GROWING and len(self._group.nodes) > 1:
@@ -123,12 +123,12 @@ class Rereader:
         if before is None or not self._are_peers_connected():
             self._sample = sample
             self._stalled_since = now
-        elif now - before.taken_at >= UNREADABLE_EXIT_MICROS // 3:
+        elif now - before.taken_at >= UNREADABLE_EXIT_US // 3:
             self._sample = sample
             is_fetching_kept = not group.log.holes and sample.kept_bytes > before.kept_bytes
             if sample.unreadable < before.unreadable or is_fetching_kept:
                 self._stalled_since = now
-            elif now - self._stalled_since >= UNREADABLE_EXIT_MICROS:
+            elif now - self._stalled_since >= UNREADABLE_EXIT_US:
                 self._fail(unreadable_error(group.group, group.log.read_error))
 
     def _are_peers_connected(self) -> bool:

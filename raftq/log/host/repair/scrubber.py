@@ -11,17 +11,17 @@ from collections.abc import Iterator
 from functools import partial
 
 from raftq.base.ids import NEVER, Micros
-from raftq.base.limits import SCRUB_BYTES_PER_SECOND, SCRUB_EVERY_MICROS, SECOND
+from raftq.base.limits import SCRUB_BYTES_PER_SECOND, SCRUB_EVERY_US, SECOND
 from raftq.base.observability.logs import logger
 from raftq.log.host.view import ReplicaView
 
 _log = logger("raftq.host")
 
-FIRST_PASS_MICROS = 60 * SECOND
+FIRST_PASS_US = 60 * SECOND
 FIRST_PASS_SPREAD = 3_600 * SECOND
-_GROUP_STAGGER_MICROS = 617 * SECOND
+_GROUP_STAGGER_US = 617 * SECOND
 """Separates consecutive groups' first passes. In seconds it is coprime to the spread, so they fill it evenly."""
-_STEP_PAUSE_MICROS_MIN = 1_000
+_STEP_PAUSE_US_MIN = 1_000
 
 
 class Scrubber:
@@ -32,8 +32,8 @@ class Scrubber:
         self._pass: Iterator[int] | None = None
         """The pass in progress. Each step yields the bytes that it has read."""
         self._damage_before_pass: tuple[str, ...] = ()
-        stagger = group.group * _GROUP_STAGGER_MICROS % FIRST_PASS_SPREAD
-        self.deadline = Micros(now + FIRST_PASS_MICROS + stagger)
+        stagger = group.group * _GROUP_STAGGER_US % FIRST_PASS_SPREAD
+        self.deadline = Micros(now + FIRST_PASS_US + stagger)
         self.passes = 0
         self.scrubbed_bytes = 0
 
@@ -66,13 +66,13 @@ class Scrubber:
             pause = size * SECOND // SCRUB_BYTES_PER_SECOND
             if self._group.log.unreadable.count:
                 pause = SECOND  # A passing read error must not turn the whole log into a hole.
-            self.deadline = Micros(now + max(pause, _STEP_PAUSE_MICROS_MIN))
+            self.deadline = Micros(now + max(pause, _STEP_PAUSE_US_MIN))
         return False  # The next step waits for the deadline.
 
     def _finished(self, now: Micros) -> None:
         self._pass = None
         self.passes += 1
-        self.deadline = Micros(now + SCRUB_EVERY_MICROS)
+        self.deadline = Micros(now + SCRUB_EVERY_US)
         group = self._group
         new_damage = [reason for reason in group.log.damage if reason not in self._damage_before_pass]
         if new_damage:

@@ -116,8 +116,8 @@ class RepairServer:
         group = self._group
         if not group.leading or not isinstance(group.machine, Retaining):
             return
-        idle_micros = group.raft.log_time() - group.raft.log.last_log_time
-        if idle_micros >= SECOND:
+        idle_us = group.raft.log_time() - group.raft.log.last_log_time
+        if idle_us >= SECOND:
             # A tick is a command that only lets time pass.
             self._propose(group.machine.tick_command(), lambda _reply, _position: None)
 

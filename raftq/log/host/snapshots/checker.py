@@ -18,16 +18,16 @@ from typing import Final
 
 from raftq.base.backoff import Backoff
 from raftq.base.ids import NEVER, Index, Micros
-from raftq.base.limits import READ_RETRY_MICROS, SECOND
+from raftq.base.limits import READ_RETRY_US, SECOND
 from raftq.base.observability.logs import logger
 from raftq.errors import Corrupted
 from raftq.log.host.view import ReplicaView
 
 _log = logger("raftq.host")
 
-_STEP_MICROS: Final = 1_000
-_READ_BACKOFF_MICROS: Final = Backoff(first=SECOND // 10, limit=SECOND)
-_REPLACE_BACKOFF_MICROS: Final = Backoff(first=SECOND, limit=60 * SECOND)
+_STEP_US: Final = 1_000
+_READ_BACKOFF_US: Final = Backoff(first=SECOND // 10, limit=SECOND)
+_REPLACE_BACKOFF_US: Final = Backoff(first=SECOND, limit=60 * SECOND)
 """Between attempts to write a replacement, which fail on a full disk."""
 
 
@@ -47,7 +47,7 @@ class SnapshotChecker:
         """The check in progress. It yields the pause after each step, in microseconds."""
         self._next_step = NEVER
         self._next_replacement = NEVER
-        self._replacement_pauses = _REPLACE_BACKOFF_MICROS.pauses()
+        self._replacement_pauses = _REPLACE_BACKOFF_US.pauses()
 
     @property
     def deadline(self) -> Micros:
@@ -68,17 +68,17 @@ class SnapshotChecker:
 
     def _check_steps(self, index: Index) -> Iterator[int]:
         snapshots = self._group.log.snapshots
-        pauses = _READ_BACKOFF_MICROS.pauses()
+        pauses = _READ_BACKOFF_US.pauses()
         waited = 0
         while any(meta.index == index for meta in snapshots.good):
             try:
                 for _ in snapshots.slices(index):
-                    yield _STEP_MICROS
+                    yield _STEP_US
                 break
             except (Corrupted, FileNotFoundError) as error:
                 self._reject(index, error)
             except OSError as error:
-                if waited >= READ_RETRY_MICROS:
+                if waited >= READ_RETRY_US:
                     self._reject(index, error)
                     self._transfer_leadership()  # Rule 3.
                 else:
@@ -104,7 +104,7 @@ class SnapshotChecker:
     def _replace_lost(self, now: Micros, *, has_state: bool) -> None:
         if not (has_state and self._can_replace):
             self._next_replacement = NEVER
-            self._replacement_pauses = _REPLACE_BACKOFF_MICROS.pauses()
+            self._replacement_pauses = _REPLACE_BACKOFF_US.pauses()
         elif self._next_replacement == NEVER or now >= self._next_replacement:
             self._next_replacement = Micros(now + next(self._replacement_pauses))
             self._snapshot_now()

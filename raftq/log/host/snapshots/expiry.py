@@ -169,9 +169,9 @@ def _may_be_cut(group: ReplicaView, retained: RetainedView, offset: int) -> bool
 
 
 def _floor_by_age(group: ReplicaView, needs: PartitionRetention) -> Offset:
-    if needs.expire_micros is None:
+    if needs.expire_us is None:
         return Offset(0)
-    oldest_time = Micros(log_time(group) - needs.expire_micros)
+    oldest_time = Micros(log_time(group) - needs.expire_us)
     since = group.log.extent.first_offset_since(needs.queue, needs.partition, oldest_time)
     if since is None:  # This replica cannot tell.
         return Offset(0)

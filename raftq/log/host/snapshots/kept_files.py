@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftq.base.ids import NEVER, NOBODY, Index, Micros, Offset, Partition, QueueId
-from raftq.base.limits import SECOND, UNREADABLE_EXIT_MICROS
+from raftq.base.limits import SECOND, UNREADABLE_EXIT_US
 from raftq.base.observability.logs import logger
 from raftq.log.host.history import AuditHistory, complement
 from raftq.log.host.snapshots.truncation import truncation_point
@@ -32,20 +32,20 @@ from raftq.log.storage.kept.format import PlacementKey
 
 _log = logger("raftq.host")
 
-_STEP_MICROS: Final = 1_000
+_STEP_US: Final = 1_000
 """A step counts as at least this long, because it also keeps the disk busy."""
-_DISK_WAIT_MICROS: Final = 4_000
-_RENEWAL_MICROS: Final = SECOND // 4
+_DISK_WAIT_US: Final = 4_000
+_RENEWAL_US: Final = SECOND // 4
 """A job that waits for a time slice renews its `CopyLock` this often, or other groups would begin copies too."""
-_REST_MICROS: Final = SECOND // 10
+_REST_US: Final = SECOND // 10
 """A group pauses this long after a job. Waiting groups try the lock twice as often, so one gets it."""
-_RETRY_MICROS: Final = 2 * SECOND
-_REPAIR_WAIT_MICROS: Final = 2 * SECOND
-_REREAD_WAIT_MICROS: Final = 2 * UNREADABLE_EXIT_MICROS // 3
+_RETRY_US: Final = 2 * SECOND
+_REPAIR_WAIT_US: Final = 2 * SECOND
+_REREAD_WAIT_US: Final = 2 * UNREADABLE_EXIT_US // 3
 """A read error that lasts this long counts as damage. The job then goes on, before the node would exit."""
 _PLAN_SHARE: Final = 20
 """After a search for dead batches, the next waits this many times as long as that one took."""
-_PLAN_PAUSE_MICROS_MAX: Final = 60 * SECOND
+_PLAN_PAUSE_US_MAX: Final = 60 * SECOND
 
 
 class CopyLock:
@@ -127,7 +127,7 @@ class KeptFileMaintainer:
                 self._job = self._job_steps()
                 self._next_step = now
             else:
-                self._next_step = Micros(now + _REST_MICROS // 2)
+                self._next_step = Micros(now + _REST_US // 2)
         if self._job is not None and now >= self._next_step:
             self._ask_for_time()
         self.deadline = self._next_job_time() if self._job is None else self._next_step
@@ -136,8 +136,8 @@ class KeptFileMaintainer:
         background = self._group.background
         if self._group.log.is_pressed:  # The disk is short of space.
             background.hurry()
-        self._next_step = Micros(self._now + _RENEWAL_MICROS)  # `_wake` usually comes sooner.
-        if not background.take_turn(self._wake, self._step, step_micros=_STEP_MICROS):
+        self._next_step = Micros(self._now + _RENEWAL_US)  # `_wake` usually comes sooner.
+        if not background.take_turn(self._wake, self._step, step_us=_STEP_US):
             self._lock.take(self._group.group, self._now)
 
     def _wake(self) -> None:
@@ -151,11 +151,11 @@ class KeptFileMaintainer:
         if size is None:
             self._job = None
             self._lock.end(self._group.group)
-            self._next_step = max(self._retry_at, Micros(self._now + _REST_MICROS))
+            self._next_step = max(self._retry_at, Micros(self._now + _REST_US))
         elif size:
             self._lock.take(self._group.group, self._now)
         else:
-            self._next_step = Micros(self._now + _DISK_WAIT_MICROS)
+            self._next_step = Micros(self._now + _DISK_WAIT_US)
         return bool(size)
 
     @property
@@ -196,7 +196,7 @@ class KeptFileMaintainer:
         if self._erasure is not None and self._now >= self._next_erasure:
             yield from self._erase(self._erasure)
         if not (has_merged and has_copied and is_saved):
-            self._retry_at = Micros(self._now + _RETRY_MICROS)
+            self._retry_at = Micros(self._now + _RETRY_US)
 
     def _attempt(self, steps: Iterator[int]) -> Generator[int, None, bool]:
         """Run the steps, and return whether they succeeded (rule 3)."""
@@ -216,7 +216,7 @@ class KeptFileMaintainer:
         self.should_merge = False
         live = AuditHistory(self._group, self._machine).live
         merges = yield from merging.plan(store, live)
-        pause = min(_PLAN_SHARE * (self._now - began), _PLAN_PAUSE_MICROS_MAX)
+        pause = min(_PLAN_SHARE * (self._now - began), _PLAN_PAUSE_US_MAX)
         self._next_merge_plan = Micros(self._now + pause)
         for file_numbers in merges:
             yield from merging.merge(store, file_numbers, live)
@@ -242,8 +242,8 @@ class KeptFileMaintainer:
         if erasure.is_done:
             self._erasure = None
         else:
-            pause = min(_PLAN_SHARE * (self._now - began), _PLAN_PAUSE_MICROS_MAX)
-            self._next_erasure = Micros(self._now + max(pause, _RETRY_MICROS))
+            pause = min(_PLAN_SHARE * (self._now - began), _PLAN_PAUSE_US_MAX)
+            self._next_erasure = Micros(self._now + max(pause, _RETRY_US))
 
     def _copy_and_delete_oldest_file(self) -> Iterator[int]:
         machine = self._machine
@@ -296,8 +296,8 @@ class KeptFileMaintainer:
         may_be_intact = bool(log.unreadable.count or log.opening_error)
         if may_be_intact and self._group.raft.leader in {NOBODY, self._group.replica}:
             self._awaits_repair_since = self._now
-        wait_micros = _REREAD_WAIT_MICROS if may_be_intact else _REPAIR_WAIT_MICROS
-        return has_no_peers or self._now - self._awaits_repair_since < wait_micros
+        wait_us = _REREAD_WAIT_US if may_be_intact else _REPAIR_WAIT_US
+        return has_no_peers or self._now - self._awaits_repair_since < wait_us
 
     def _next_base(self) -> _NewBase | None:
         """Return the end of the log's oldest file, or the target if that comes first.

@@ -18,9 +18,9 @@ from raftq.log.host.view import ReplicaView
 from raftq.log.machine import Retaining
 from raftq.log.storage.compaction import BlockedBytes, DeadRangeFinder
 
-FULL_INTERVAL_MICROS: Final = 1 * SECOND
+FULL_INTERVAL_US: Final = 1 * SECOND
 """The interval between compaction passes while the disk is full, and publishes are refused."""
-LOW_INTERVAL_MICROS: Final = 5 * SECOND
+LOW_INTERVAL_US: Final = 5 * SECOND
 """The interval while it is only short of space (`log.is_pressed`)."""
 
 IDLE_TICKS_MAX: Final = 8
@@ -49,7 +49,7 @@ class SpaceReclaimer:
     @property
     def interval(self) -> int:
         """Microseconds between compaction passes while the disk is short of space."""
-        return FULL_INTERVAL_MICROS if self._group.log.is_full else LOW_INTERVAL_MICROS
+        return FULL_INTERVAL_US if self._group.log.is_full else LOW_INTERVAL_US
 
     def unblock(self, find_dead: DeadRangeFinder, now: Micros) -> Iterator[int]:
         """Look for unneeded bodies beyond compaction's reach, as steps of the pass that began at `now`."""
@@ -79,7 +79,7 @@ class SpaceReclaimer:
             return
         if group.applied_index != self._tick_index:
             self._idle_ticks = 0
-        is_overdue = now - self._tick_time >= self._tuning.retention_micros
+        is_overdue = now - self._tick_time >= self._tuning.retention_us
         if self._idle_ticks < IDLE_TICKS_MAX or is_overdue:
             self._idle_ticks += 1
             self._is_proposing = True

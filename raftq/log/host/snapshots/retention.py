@@ -57,10 +57,10 @@ from raftq.log.machine import PartitionRetention, Retaining, SelfContained
 from raftq.log.raft import SnapshotMeta
 from raftq.log.storage.compaction import DeadRangeFinder
 
-_WAIT_MICROS: Final = 5_000
+_WAIT_US: Final = 5_000
 """The minimum pause between two steps, which leaves the loop and the disk to other work."""
 _PARTITIONS_PER_STEP: Final = 200
-_RESET_RETRY_MICROS: Final = SECOND
+_RESET_RETRY_US: Final = SECOND
 """The pause after an attempt to pack the segment with a snapshot's reset record (`log/storage/resets.py`)."""
 
 
@@ -103,8 +103,8 @@ class ReplicaRetention:
             self._truncator = Truncator(group, self._machine, tuning, self._proposer)
         now = clock.monotonic()
         self._deadline = Micros(now) if self._machine is not None else NEVER
-        self._next_pass = Micros(now + tuning.retention_micros)
-        self._next_expiry = Micros(now + tuning.expire_micros)
+        self._next_pass = Micros(now + tuning.retention_us)
+        self._next_expiry = Micros(now + tuning.expire_us)
         self._next_reset_packing = Micros(0)
         self._pass: Iterator[int] | None = None
         self._expiry: LogQueueExpiry | None = None
@@ -143,7 +143,7 @@ class ReplicaRetention:
             self._deadline = min(self._deadline, self._next_pass)
         if self._pass is None and now >= self._next_reset_packing and log.compaction.can_pack_reset:
             self._pass = log.compaction.pack_reset()
-            self._next_reset_packing = Micros(now + _RESET_RETRY_MICROS)
+            self._next_reset_packing = Micros(now + _RESET_RETRY_US)
             self._deadline = now
         if now < self._deadline and log.compaction.bound == self._pass_bound:
             return
@@ -160,7 +160,7 @@ class ReplicaRetention:
             self._hasten_next_pass(now)
         next_pass = self._next_pass if self._pass is None else NEVER
         is_expiring = self._expiry is not None and self._expiry.is_busy
-        next_expiry = Micros(now + _WAIT_MICROS) if is_expiring else self._next_expiry
+        next_expiry = Micros(now + _WAIT_US) if is_expiring else self._next_expiry
         self._deadline = min(next_pass, next_expiry, Micros(now + pause))
 
     def resume(self, owner: object) -> None:
@@ -240,7 +240,7 @@ class ReplicaRetention:
         elif self._expiry is None:
             self._expiry = LogQueueExpiry(self._group, machine, self._proposer)
         if now >= self._next_expiry:
-            self._next_expiry = Micros(now + self._tuning.expire_micros)
+            self._next_expiry = Micros(now + self._tuning.expire_us)
             # The same timer notices partitions that have moved, whose space is not to wait for long.
             if self._leftovers.refresh():
                 self._next_pass = now
@@ -264,7 +264,7 @@ class ReplicaRetention:
     def _begin_pass(self, now: Micros) -> None:
         log = self._group.log
         self._pass_bound = log.compaction.bound
-        interval = self._reclaimer.interval if log.is_pressed else self._tuning.retention_micros
+        interval = self._reclaimer.interval if log.is_pressed else self._tuning.retention_us
         self._next_pass = Micros(now + interval)
         self._leftovers.refresh()
         if self._keeper is not None:
@@ -295,7 +295,7 @@ class ReplicaRetention:
             if size is None:
                 self._pass = None
             else:
-                pause = Micros(max(size * SECOND // COMPACTION_BYTES_PER_SECOND, _WAIT_MICROS))
+                pause = Micros(max(size * SECOND // COMPACTION_BYTES_PER_SECOND, _WAIT_US))
             return False
 
         self._group.background.take_turn(self._run_soon, step)
@@ -364,7 +364,7 @@ class ReplicaRetention:
             return self._pass_bound
         needs = listed.needs
         first_retained = 1
-        if (first_young := history.first_young(needs.audit_micros)) is not None:
+        if (first_young := history.first_young(needs.audit_us)) is not None:
             first_retained = max(first_retained, first_young)
         if listed.audit_bytes_from > needs.passed:
             by_bytes = log.extent.index_of(needs.queue, needs.partition, listed.audit_bytes_from)
@@ -396,7 +396,7 @@ class ReplicaRetention:
                 elif listed.needs.is_moving:
                     return []  # The audit retention that it will have after its move is not known.
                 else:
-                    first_young = history.first_young(listed.needs.audit_micros)
+                    first_young = history.first_young(listed.needs.audit_us)
                     if first_young is None or last_entry >= first_young:
                         # The range is cut before the state machine searches it. Only the returned
                         # ranges count toward a step's limit, so cutting afterwards could make a step long.

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from raftq.base.env import Clock
 
-_ITERATION_MICROS: Final = 2_000
+_ITERATION_US: Final = 2_000
 _ITERATION_STEPS: Final = 64
 """After either limit the work continues in the next iteration of the loop."""
 
@@ -33,7 +33,7 @@ class Stepper:
         `done` gets the generator's result, and `failed` its exception. Without `failed`, the exception
         is raised: to the caller at first, and to the event loop in later iterations.
         """
-        until = self._clock.monotonic() + _ITERATION_MICROS
+        until = self._clock.monotonic() + _ITERATION_US
         try:
             for _ in range(_ITERATION_STEPS):
                 next(steps)

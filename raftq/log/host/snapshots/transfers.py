@@ -20,7 +20,7 @@ from typing import Final
 
 from raftq.base.backoff import Backoff
 from raftq.base.ids import NEVER, Index, Micros, ReplicaId
-from raftq.base.limits import SECOND, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_KEPT_MICROS
+from raftq.base.limits import SECOND, SNAPSHOT_CHUNK_BYTES, SNAPSHOT_KEPT_US
 from raftq.base.observability.logs import logger
 from raftq.errors import Corrupted
 from raftq.log.host.catch_up import CatchUpShare
@@ -33,7 +33,7 @@ from raftq.log.storage.snapshots import SnapshotWriter
 
 _log = logger("raftq.host")
 
-_BACKOFF_MICROS: Final = Backoff(first=SECOND // 4, limit=10 * SECOND)
+_BACKOFF_US: Final = Backoff(first=SECOND // 4, limit=10 * SECOND)
 
 
 @dataclass(slots=True)
@@ -109,7 +109,7 @@ class SnapshotTransfers:
         return True
 
     def _pin(self, index: Index, now: Micros) -> None:
-        self._pinned_until[index] = Micros(now + SNAPSHOT_KEPT_MICROS)
+        self._pinned_until[index] = Micros(now + SNAPSHOT_KEPT_US)
         self._group.log.snapshots.pin(index)
 
     def _note_request(self, request: SnapshotRequest) -> None:
@@ -129,7 +129,7 @@ class SnapshotTransfers:
         transfer.position = request.position
 
     def _pause(self, transfer: _OutgoingTransfer) -> None:
-        transfer.paused_until = self._now + _BACKOFF_MICROS.pause(transfer.failures)
+        transfer.paused_until = self._now + _BACKOFF_US.pause(transfer.failures)
         transfer.failures += 1
         self._group.wake_for_maintenance()
 

@@ -133,7 +133,7 @@ class Truncator:
             return True
         new_bytes = log.bytes_written - last.bytes_written
         has_grown = new_bytes >= passing.worthwhile_bytes(self._tuning) / 2
-        return has_grown or now - last.time >= self._tuning.retention_micros
+        return has_grown or now - last.time >= self._tuning.retention_us
 
     def _propose_through(
         self, through: Index, partitions: Iterable[PartitionRetention], history: AuditHistory, *, is_passing: bool

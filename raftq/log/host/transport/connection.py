@@ -18,7 +18,7 @@ from typing import cast
 from raftq.base.env import Buffer, Transport
 from raftq.base.env.streams import write, write_vectors
 from raftq.base.env.tls.contexts import covers, peer_hosts
-from raftq.base.limits import HANDSHAKE_MICROS, SECOND
+from raftq.base.limits import HANDSHAKE_US, SECOND
 from raftq.base.security.pending_connections import Stage
 from raftq.base.wire import errors, forwarding, handshake
 from raftq.base.wire.connection import PING
@@ -26,10 +26,10 @@ from raftq.base.wire.frames import Frame, FrameKind, FrameReader, encode_frame
 from raftq.errors import AuthenticationFailed, ClusterMismatch, ProtocolError, RaftqError, TlsError
 from raftq.log.host.transport import raft_messages, repair_messages
 from raftq.log.host.transport.link import FULL_BYTES, Link, PeerProcess
-from raftq.log.host.transport.liveness import TICK_MICROS, PeerLiveness
+from raftq.log.host.transport.liveness import TICK_US, PeerLiveness
 from raftq.log.host.transport.padding import (
     PADDED_PING,
-    PADDING_MICROS,
+    PADDING_US,
     GreetingReader,
     GreetingSize,
 )
@@ -42,7 +42,7 @@ LINK_BUFFER_MAX = 2 * FULL_BYTES
 COPY_BELOW_BYTES = 16 * 1024
 """Smaller frames are copied: a slice kept in Raft's in-memory log would pin its receive chunk."""
 
-_PADDING_TICKS = PADDING_MICROS // TICK_MICROS
+_PADDING_TICKS = PADDING_US // TICK_US
 
 _FORWARDED_PING = b"".join(forwarding.encode_forward(FrameKind.PING))
 
@@ -85,7 +85,7 @@ class PeerConnection(BufferedProtocol):
         self._route = transport.get_extra_info("route")
         self._connections[self] = None
         loop = self._peers.loop
-        limit = HANDSHAKE_MICROS + 2 * self._peers.delays.commit_micros()
+        limit = HANDSHAKE_US + 2 * self._peers.delays.commit_us()
         self._deadline = loop.call_later(limit / SECOND, self._time_out)
         if self._dialled is not None:
             is_direct = self._route is None
@@ -297,7 +297,7 @@ class PeerConnection(BufferedProtocol):
         self._link = link
         self._liveness = PeerLiveness(link, self._peers.delays, self._peers.events.peer_delayed)
         link.attach(self, process.run)
-        self._deadline = self._peers.loop.call_later(TICK_MICROS / SECOND, self._tick)
+        self._deadline = self._peers.loop.call_later(TICK_US / SECOND, self._tick)
         self._peers.established(hello)
 
     def _check_certificate(self, node: str) -> None:
@@ -332,7 +332,7 @@ class PeerConnection(BufferedProtocol):
         self._ticks += 1
         if self._route is None and self._peers.sends_padding and self._ticks % _PADDING_TICKS == 0:
             write(self._transport, PADDED_PING)
-        self._deadline = self._peers.loop.call_later(TICK_MICROS / SECOND, self._tick)
+        self._deadline = self._peers.loop.call_later(TICK_US / SECOND, self._tick)
 
     @property
     def is_responsive(self) -> bool:

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 from raftq.base.backoff import Backoff
 from raftq.base.env import Environment, Listener, NameCache, ProtocolFactory
-from raftq.base.limits import FEATURE_LEVEL, HANDSHAKE_MICROS, SECOND
+from raftq.base.limits import FEATURE_LEVEL, HANDSHAKE_US, SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.wire import handshake
 from raftq.errors import RaftqError
@@ -105,7 +105,7 @@ class Links(Peers):
     async def probe(self, member: Member, size: GreetingSize = GreetingSize.SMALL) -> handshake.PeerWelcome | None:
         """The member's handshake, without a link; None if it refuses or does not respond."""
         probe = ProbeConnection(self.hello(member.name, size, is_probe=True), self.loop)
-        seconds = PROBE_SECONDS if size is GreetingSize.SMALL else HANDSHAKE_MICROS / SECOND
+        seconds = PROBE_SECONDS if size is GreetingSize.SMALL else HANDSHAKE_US / SECOND
         self._probes[probe] = None
         self.silent.discard(member.name)
         try:

@@ -10,7 +10,7 @@ Rules
    would succeed, count as health, and keep a tunnel through another node from opening.
 2. The size limit of a greeting is too low to fill a jumbo packet. So if the peer is known to skip
    them, filler frames precede the hello, and the peer sends as many before its welcome.
-3. A link sends padding every `PADDING_MICROS`, so that the fault is found on an idle link too.
+3. A link sends padding every `PADDING_US`, so that the fault is found on an idle link too.
 """
 
 from enum import Enum, auto
@@ -22,7 +22,7 @@ from raftq.base.wire.frames import Frame, FrameKind, FrameReader, encode_frame
 PADDING_BYTES: Final = 2 * KIB
 """More than an Ethernet packet holds. With the filler, a greeting exceeds a jumbo packet of 9,216 bytes."""
 
-PADDING_MICROS: Final = 2 * SECOND
+PADDING_US: Final = 2 * SECOND
 
 PADDED_PING: Final = b"".join(encode_frame(FrameKind.PING, 0, bytes(PADDING_BYTES)))
 

@@ -33,10 +33,10 @@ _log = logger("raftq.host")
 LINES_PER_MINUTE = 5
 """The log limit per event and peer, so that a flapping link cannot flood the log."""
 
-CANDIDATE_MICROS = 5_000_000
+CANDIDATE_US = 5_000_000
 """How long a refused node is remembered. While it runs, it reconnects about once a second."""
 
-NEVER = Micros(-CANDIDATE_MICROS)
+NEVER = Micros(-CANDIDATE_US)
 
 Handshake = handshake.PeerHello | handshake.PeerWelcome
 
@@ -190,7 +190,7 @@ class Peers:
         if found is None or found.replaces != self._member_incarnation(node):
             return None
         age = self._environment.clock.monotonic() - found.seen_at
-        return found.incarnation if found.incarnation and age <= CANDIDATE_MICROS else None
+        return found.incarnation if found.incarnation and age <= CANDIDATE_US else None
 
     def note_candidate(self, node: str, incarnation: NodeIncarnation) -> None:
         self._candidates[node] = _Candidate(
@@ -208,7 +208,7 @@ class Peers:
 
         Either that node was replaced, or it is a new member that this node has not learned of yet.
         """
-        return self._environment.clock.monotonic() - self._unknown_peer_at < CANDIDATE_MICROS
+        return self._environment.clock.monotonic() - self._unknown_peer_at < CANDIDATE_US
 
     def up(self) -> list[str]:
         return [name for name, link in self._links.items() if link.is_up]

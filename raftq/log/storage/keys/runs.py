@@ -30,11 +30,11 @@ from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from raftq.base.env import Clock, Disk, File
 from raftq.base.ids import Micros, Partition, QueueId
-from raftq.base.limits import READ_RETRY_MICROS, SECOND
+from raftq.base.limits import READ_RETRY_US, SECOND
 from raftq.log.storage.kept.format import PlacementKey
 from raftq.log.storage.small_file import TEMPORARY
 
-_ERRORS_FORGOTTEN_MICROS: Final = 600 * SECOND
+_ERRORS_FORGOTTEN_US: Final = 600 * SECOND
 """After this time, a read error counts as a new one."""
 
 ROW: Final = Struct(">QQ")
@@ -240,10 +240,10 @@ class RunFiles:
     def _read_failed(self, run: KeyRun) -> None:
         """Raise DamagedRun if reads of this run have failed for a while. A passing error is not worth a rebuild."""
         now = self._clock.monotonic()
-        failing_micros = now - self._failing_since.setdefault(run, now)
-        if failing_micros > _ERRORS_FORGOTTEN_MICROS:
+        failing_us = now - self._failing_since.setdefault(run, now)
+        if failing_us > _ERRORS_FORGOTTEN_US:
             self._failing_since[run] = now
-        elif failing_micros >= READ_RETRY_MICROS:
+        elif failing_us >= READ_RETRY_US:
             raise DamagedRun(run)
 
     def _read_pages(self, run: KeyRun, first: int, count: int = 1) -> bytes:

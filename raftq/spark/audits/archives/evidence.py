@@ -39,7 +39,7 @@ from raftq.spark.scope import Scope
 from raftq.spark.timeline import Prune, Span, Timeline, merged
 
 _QUEUES_NAMED: Final = 5
-_CLOCK_SKEW_MICROS: Final = 60 * SECOND
+_CLOCK_SKEW_US: Final = 60 * SECOND
 """A smaller difference between clocks is not worth a note."""
 
 
@@ -269,7 +269,7 @@ class ArchiveEvidence:
         starts_after_archive = since is not None and since >= ends_at
         if ends_after_archive or starts_after_archive:
             self._add_missing(f"the archive ends at {utc(ends_at)}, too early for the span")
-        if self._until > ends_at + _CLOCK_SKEW_MICROS:
+        if self._until > ends_at + _CLOCK_SKEW_US:
             self._add_note(
                 f"the log time has reached {utc(self._until)}, so a clock was ahead; "
                 f"nothing after {utc(ends_at)} is proven"

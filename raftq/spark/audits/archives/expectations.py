@@ -9,7 +9,7 @@ from typing import NamedTuple, Self
 
 from raftq.base.text.parsing import Duration
 from raftq.errors import InvalidArgument
-from raftq.spark.time_span import Moment, TimeSpan, positive_micros
+from raftq.spark.time_span import Moment, TimeSpan, positive_us
 
 
 class Expectations(NamedTuple):
@@ -31,7 +31,7 @@ class Expectations(NamedTuple):
         return cls(
             since=span.since,
             until=span.until,
-            max_age=None if max_age is None else positive_micros(max_age, "--max-age"),
+            max_age=None if max_age is None else positive_us(max_age, "--max-age"),
             extends=None if extends is None else _digest(extends),
         )
 

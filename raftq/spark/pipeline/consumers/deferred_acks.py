@@ -1,7 +1,7 @@
 """Estimates how long a Raft group's leader deferred each ack before it entered the log.
 
 `handling_times` subtracts that from the recorded handling times. A consumer lets the leader defer an ack until
-the next log entry, for up to `LAZY_ACK_MICROS`. On a quiet queue, that can be more than the handling time. The
+the next log entry, for up to `LAZY_ACK_US`. On a quiet queue, that can be more than the handling time. The
 log does not say which acks were deferred, but the times of its entries tell:
 
 - An ack that shares its entry arrived at some time since the previous entry. Sharing it with a send is
@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
-from raftq.base.limits import LAZY_ACK_MICROS
+from raftq.base.limits import LAZY_ACK_US
 from raftq.spark.pipeline.consumers.scripts import ACKED, RecordedAttempt
 
 _NEXT_RECEIVE_US: Final = 5_000
@@ -29,7 +29,7 @@ _EVIDENCE_MIN: Final = 3
 """So many entries must be evidence that acks are deferred, and twice as many as suggest the opposite."""
 
 
-def deferred_micros(attempts: Sequence[RecordedAttempt]) -> dict[int, int]:
+def deferred_us(attempts: Sequence[RecordedAttempt]) -> dict[int, int]:
     """By the log time of the acks of one Raft group, for how long they were probably deferred."""
     sends = {attempt.sent for attempt in attempts if attempt.sent is not None}
     other_commands = set(sends)
@@ -59,13 +59,13 @@ def deferred_micros(attempts: Sequence[RecordedAttempt]) -> dict[int, int]:
         next_entry = following.get(entry, entry)
         if next_entry in hurrying_entries and next_entry - entry <= _NEXT_RECEIVE_US:
             continue
-        longest = min(entry - previous, LAZY_ACK_MICROS)
+        longest = min(entry - previous, LAZY_ACK_US)
         deferred[entry] = longest // 2
         if entry in sends or (acks[entry] > 1 and entry in mid_delivery):
             supporting += 1
         elif entry in other_commands or acks[entry] > 1:
             continue
-        elif longest >= LAZY_ACK_MICROS - _TIMER_SLACK_US:
+        elif longest >= LAZY_ACK_US - _TIMER_SLACK_US:
             deferred[entry] = longest
         else:
             contradicting += 1

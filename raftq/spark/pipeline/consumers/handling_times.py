@@ -42,8 +42,8 @@ from itertools import accumulate, islice, pairwise
 from statistics import fmean, median
 from typing import Final, NamedTuple
 
-from raftq.base.limits import LAZY_ACK_MICROS
-from raftq.spark.pipeline.consumers.deferred_acks import deferred_micros
+from raftq.base.limits import LAZY_ACK_US
+from raftq.spark.pipeline.consumers.deferred_acks import deferred_us
 from raftq.spark.pipeline.consumers.scripts import ACKED, DEAD, GIVEN_BACK, NACKED, RecordedAttempt
 
 _SAMPLE_ATTEMPTS: Final = 1_500
@@ -291,7 +291,7 @@ def _fitted_to_unqueued(
     if not times or len(firsts) > _UNQUEUED_MAX:
         return best
     typical = median(times)
-    if fmean(abs(micros - typical) for micros in times) > LAZY_ACK_MICROS:
+    if fmean(abs(micros - typical) for micros in times) > LAZY_ACK_US:
         return best
     for model in [best, *fewer]:
         handling = _SimulatedConsumer(attempts, model).handling
@@ -372,7 +372,7 @@ def _estimate_with(choice: _ModelChoice, attempts: Sequence[RecordedAttempt]) ->
 def _without_deferral(attempts: Sequence[RecordedAttempt], positions: list[int]) -> list[RecordedAttempt]:
     """The attempts of one group, with each ack at the time when it was probably sent."""
     of_group = [attempts[position] for position in positions]
-    deferred = deferred_micros(of_group)
+    deferred = deferred_us(of_group)
     return [
         attempt._replace(ended=max(attempt.ended - deferred[attempt.ended], _delivered(attempt)))
         if attempt.outcome == ACKED and attempt.ended in deferred

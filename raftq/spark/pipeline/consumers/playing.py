@@ -225,7 +225,7 @@ class PlayedConsumers:
         uninterested = self._uninterested(first.flow.queue, rows)
         # `divide` has kept the backlog's rows apart from the others.
         is_backlog = bool(self._is_earlier(rows).any())
-        lead_us = self._micros_until_start() if is_backlog else None
+        lead_us = self._us_until_start() if is_backlog else None
         add = partial(self._add, first.flow, is_stored=is_stored, lead_us=lead_us)
         messages = [
             SentMessage(offset, add(offset, names)) for offset, names in zip(offsets, uninterested, strict=True)
@@ -235,7 +235,7 @@ class PlayedConsumers:
         delays = [message.delay_us for message in messages]
         return delays if any(delays) else None
 
-    def _micros_until_start(self) -> int:
+    def _us_until_start(self) -> int:
         if self._schedule is None:
             return 0
         return round(self._schedule.start * SECOND) - self._client.wall_us()

@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftq.base.limits import MAX_RECEIVE_MESSAGES, SECOND, VISIBILITY_MICROS_MAX
+from raftq.base.limits import MAX_RECEIVE_MESSAGES, SECOND, VISIBILITY_US_MAX
 from raftq.base.retry_defaults import limit_of
 from raftq.base.task_groups import together
 from raftq.base.text.plurals import counted
@@ -96,7 +96,7 @@ class ConsumerSlots:
             prefetch=self._prefetch,
             # Neither large messages nor the queue's time limit may keep a slot from its script.
             prefetch_bytes=1 << 40,
-            max_handling_time=VISIBILITY_MICROS_MAX / SECOND,
+            max_handling_time=VISIBILITY_US_MAX / SECOND,
         )
         self._retries: dict[tuple[int, int], _PendingRetry] = {}
         """By partition and offset."""

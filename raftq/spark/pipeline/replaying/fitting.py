@@ -30,7 +30,7 @@ def for_target(rows: pa.RecordBatch, source: RecordedQueue, target: QueueInfo, *
     priorities = np.minimum(rows["priority"].to_numpy(), highest_priority(source.config))
     rows = rows.set_column(rows.schema.get_field_index("priority"), "priority", pa.array(priorities, pa.int32()))
     if (delay := unrecorded_delay(source, target)) is not None:
-        own = blocks.due_micros(rows)
+        own = blocks.due_us(rows)
         rows = blocks.with_due(rows, np.where(own == 0, blocks.micros(rows["log_time"]) + delay, own))
     return fitted(rows, target, now_us=now_us, advice=_ADVICE)
 

@@ -41,9 +41,9 @@ async def take_token(client: PipelineClient, queue: QueueInfo) -> int:
     name = f"spark:tokens/{user.name or ''}"
     # The cluster forgets an idle counter, so tokens follow the time. The counter keeps them rising
     # when one driver's clock is behind another's.
-    now_micros = time.time_ns() // 1000
+    now_us = time.time_ns() // 1000
     latest = await client.counter(queue, 0, name)
-    return await client.counter(queue, 0, name, max(now_micros, latest + 1))
+    return await client.counter(queue, 0, name, max(now_us, latest + 1))
 
 
 def producer_name(prefix: str, task: int) -> str:

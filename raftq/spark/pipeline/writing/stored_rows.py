@@ -48,7 +48,7 @@ def spans(positions: np.ndarray) -> Iterator[tuple[int, range]]:
 
 
 def _fingerprints(rows: pa.RecordBatch) -> np.ndarray:
-    options = np.stack([rows["priority"].to_numpy(), blocks.due_micros(rows)], axis=1).view("V16").ravel().tolist()
+    options = np.stack([rows["priority"].to_numpy(), blocks.due_us(rows)], axis=1).view("V16").ravel().tolist()
     digests = [
         xxh3_128_digest(b"".join([xxh3_128_digest(value or b"") for value in row]))
         for row in zip(options, *(blocks.to_list(rows[name]) for name in blocks.CONTENT), strict=True)

@@ -23,7 +23,7 @@ from raftq.broker.server.handlers.overload.admission_queue import (
     WaitingWrite,
     WriteDestination,
     has_room,
-    needed_micros,
+    needed_us,
 )
 from raftq.broker.server.handlers.overload.forwarded import ForwardedWrites
 from raftq.broker.server.handlers.overload.precheck import check_limits
@@ -148,7 +148,7 @@ class WriteAdmission:
             "granted": refusal is None,
             "full": None if shortage is None else str(shortage),  # What it has waited for.
             # A write with less time left is not worth sending.
-            "needed": needed_micros(destination),
+            "needed": needed_us(destination),
         }
 
     async def _wait_here_and_at_leader(

@@ -10,7 +10,7 @@ Rules:
 1. A write or call is refused as soon as too little of its timeout is left for a commit. Otherwise an
    overloaded group would spend its capacity on writes whose senders give up before the response.
 2. A promise counts as bytes in progress, or all waiting clients would be told to send at once. It lapses
-   after `PROMISE_MICROS`, because its client may be gone.
+   after `PROMISE_US`, because its client may be gone.
 3. Large writes leave half of `PENDING_BYTES_MAX` free. Small writes overtake them and their promises, and
    may exceed the window.
 4. One sender's writes keep their order, and its batches are refused together. A batch that overtook or
@@ -30,8 +30,8 @@ from raftq.base.limits import HOLD_BYTES, IN_LOG_BYTES_MAX, MIB, PENDING_BYTES_M
 from raftq.errors import Busy
 from raftq.log.host import CommitWindow
 
-PROMISE_MICROS: Final = 1 * SECOND
-TRANSACTION_WAIT_MICROS: Final = 250_000
+PROMISE_US: Final = 1 * SECOND
+TRANSACTION_WAIT_US: Final = 250_000
 
 _LARGE_PENDING_BYTES_MAX: Final = PENDING_BYTES_MAX // 2
 _SMALL_RESERVE_BYTES: Final = 1 * MIB
@@ -54,9 +54,9 @@ class WriteDestination(Protocol):
     def overloaded(self) -> Busy: ...
 
 
-def needed_micros(destination: WriteDestination) -> int:
+def needed_us(destination: WriteDestination) -> int:
     """The time that a write should have left when it is admitted. An idle destination tries any write."""
-    return destination.window.commit_micros * 3 // 2 if destination.backlog_bytes else 0
+    return destination.window.commit_us * 3 // 2 if destination.backlog_bytes else 0
 
 
 def has_room(destination: WriteDestination, size: int, promised_bytes: int = 0) -> bool:
@@ -156,12 +156,12 @@ class AdmissionQueue:
         elif fifo is None:
             fifo = self._transactions if waiter.is_transaction else self._large
         is_overfull = waiter.has_body and fifo.body_bytes >= IN_LOG_BYTES_MAX
-        is_late = waiter.deadline <= self._now() + needed_micros(self._destination)
+        is_late = waiter.deadline <= self._now() + needed_us(self._destination)
         if is_overfull or is_late or len(fifo.waiters) >= _WAITERS_MAX:
             waiter.end(self.shortage(waiter))
             return
         if waiter.is_transaction:
-            waiter.leave_at = self._now() + TRANSACTION_WAIT_MICROS
+            waiter.leave_at = self._now() + TRANSACTION_WAIT_US
         fifo.add(waiter)
         self._admit()
 
@@ -173,7 +173,7 @@ class AdmissionQueue:
         return promise is not None
 
     def _add_promise(self, waiter: WaitingWrite) -> None:
-        lapses_at = self._now() + PROMISE_MICROS
+        lapses_at = self._now() + PROMISE_US
         self._promises.append(_CapacityPromise(waiter.sender, size=waiter.size, lapses_at=lapses_at))
         self.promised_bytes += waiter.size
         if waiter.size <= SMALL_WRITE_BYTES:
@@ -207,7 +207,7 @@ class AdmissionQueue:
                 waiter.end(None)
 
     def _refuse_late(self, fifo: _WaiterFifo, now: int) -> None:
-        commit_at = now + needed_micros(self._destination)
+        commit_at = now + needed_us(self._destination)
         refused_producers: set[int] = set()
         late: list[WaitingWrite] = []
         for waiter in fifo.waiters:

@@ -14,7 +14,7 @@ Rules:
 1. A relayed request keeps its number and its user. The guest's stored reply makes a retry safe, and
    only the node that has the client's connection checks permissions and counts usage.
 2. A relayed request is not relayed again. If its partition has moved on, it fails, and the sender retries.
-3. Each attempt looks the partition up anew. After `HOLD_MICROS` the client retries instead.
+3. Each attempt looks the partition up anew. After `HOLD_US` the client retries instead.
 4. Whether the client is still the one attached to its session is checked when the request arrives. If that
    changes later, the client retries.
 """

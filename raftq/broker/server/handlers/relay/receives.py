@@ -37,7 +37,7 @@ from raftq.broker.server.context import machine_of
 from raftq.broker.server.handlers.dispatch import NOTHING
 from raftq.broker.server.handlers.relay.sending import (
     FAILURES,
-    HOLD_MICROS,
+    HOLD_US,
     RelayCaller,
     RequestRelay,
     attached,
@@ -49,11 +49,11 @@ from raftq.errors import Busy, RaftqError, SessionExpired
 from raftq.log.host import Group
 from raftq.log.machine import Buffer
 
-_PREFERENCE_MICROS: Final = SECOND // 4
+_PREFERENCE_US: Final = SECOND // 4
 """For this long a session prefers one partition, so that the receives of a transaction stay together."""
 
-_LEFT_OUT_MICROS: Final = 5 * SECOND
-_FENCED_WATCH_MICROS: Final = SECOND // 4
+_LEFT_OUT_US: Final = 5 * SECOND
+_FENCED_WATCH_US: Final = SECOND // 4
 _NO_PARTITION: Final = Partition(MAX_PARTITIONS)
 _ORDER: Final = Struct("<qQI")
 
@@ -152,7 +152,7 @@ class RelayedReceives:
         now = self._relay.context.now
         until = now() + receive.wait_us
         while True:
-            attempt = partial(self._take, group, request, receive, now() + HOLD_MICROS // 2)
+            attempt = partial(self._take, group, request, receive, now() + HOLD_US // 2)
             found = await self._relay.retry(attempt)
             if found is None and _is_outdated(receive, self._relay.queue(receive.queue)):
                 raise Moved
@@ -175,7 +175,7 @@ class RelayedReceives:
         if problem is None:
             self._incomplete_until.pop(key, None)
         elif keeps_waiting and now >= waits_until:
-            self._incomplete_until[key], keeps_waiting = now + _LEFT_OUT_MICROS, False
+            self._incomplete_until[key], keeps_waiting = now + _LEFT_OUT_US, False
         elif keeps_waiting and _follows_partitions(receive) and queue.placement:
             raise problem  # An earlier attempt may have taken messages there.
         for target, partitions in self._candidates(group, receive, states):
@@ -225,7 +225,7 @@ class RelayedReceives:
         self, group: Group, receive: Receive, states: GuestStates
     ) -> list[tuple[GroupId, tuple[Partition, ...]]]:
         """Where messages are ready, in the order to try. A guest takes from one partition only."""
-        period = self._relay.context.now() // _PREFERENCE_MICROS
+        period = self._relay.context.now() // _PREFERENCE_US
         ready = [(each, target) for target, state in states.items() for each in state["ready"]]
         ready.sort(key=lambda each: xxh3_64_intdigest(_ORDER.pack(period, receive.session, each[0])))
         here = tuple(states[group.group]["hosted"]) if group.group in states else ()
@@ -272,7 +272,7 @@ class RelayedReceives:
         by_group, fenced = self._relay.places(group, queue.queue, self._wanted(group, receive, queue))
         by_group.setdefault(group.group, [_NO_PARTITION])
         if fenced:
-            receive = receive._replace(wait_us=min(receive.wait_us, _FENCED_WATCH_MICROS))
+            receive = receive._replace(wait_us=min(receive.wait_us, _FENCED_WATCH_US))
         watches = [
             self._send(group, request, _as_watch(receive, target, partitions, queue))
             for target, partitions in by_group.items()

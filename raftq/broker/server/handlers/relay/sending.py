@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.base.backoff import Backoff
 from raftq.base.ids import GroupId, Partition, QueueId, SessionId
-from raftq.base.limits import SECOND, SESSION_EXPIRES_MICROS
+from raftq.base.limits import SECOND, SESSION_EXPIRES_US
 from raftq.base.observability.logs import logger
 from raftq.base.wire import errors
 from raftq.base.wire import operations as ops
@@ -35,11 +35,11 @@ from raftq.log.machine import Buffer
 
 _log = logger("raftq.server")
 
-HOLD_MICROS: Final = 1 * SECOND
+HOLD_US: Final = 1 * SECOND
 """How long a request waits for a fenced partition. A client gives each attempt several times as long."""
 
 _BACKOFF_SECONDS: Final = Backoff(first=0.004, limit=0.05)
-_TOUCH_MICROS: Final = SESSION_EXPIRES_MICROS // 10
+_TOUCH_US: Final = SESSION_EXPIRES_US // 10
 _NO_DELIVERY: Final = 1 << 62
 _UNREACHABLE: Final = "a partition has moved to a group that is not serving it yet; retry"
 
@@ -207,7 +207,7 @@ class RequestRelay:
 
         Raises: Busy with the outcome "unknown" when time is up, so that the client keeps the command's number.
         """
-        until, pauses = self.context.now() + HOLD_MICROS, _BACKOFF_SECONDS.pauses()
+        until, pauses = self.context.now() + HOLD_US, _BACKOFF_SECONDS.pauses()
         while True:
             try:
                 return await attempt()
@@ -229,7 +229,7 @@ class RequestRelay:
         if not group.leading:
             raise Busy(f"group {group.group} has a new leader", outcome="unknown")
         found = attached(group, session, attachment)
-        if found.used + _TOUCH_MICROS < group.raft.log_time():
+        if found.used + _TOUCH_US < group.raft.log_time():
             header = commands.encode_attach(session, attachment, _NO_DELIVERY)
             group.propose(header, b"", lambda *_: None, reserve=True)
         return RelayCaller(self.origin(group), session, attachment, found.owner)
