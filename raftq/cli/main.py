@@ -89,6 +89,7 @@ app = typer.Typer(
     add_completion=False,
     pretty_exceptions_enable=False,
     rich_markup_mode="markdown",
+    epilog="For developers of raftq: `raftq simulate`.",
     help="""Durable, auditable queues on a Raft-replicated log.
 
     Start a cluster on this machine, then use it from another terminal:

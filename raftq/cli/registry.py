@@ -21,33 +21,33 @@ class CommandEntry(NamedTuple):
 
 
 _QUEUE: Final = {
-    "at": "queues.past:at",
-    "history": "queues.past:history",
-    "pause": "queues.deliveries:pause",
-    "resume": "queues.deliveries:resume",
-    "consumers": "queues.consumers:consumers",
-    "keys": "queues.deliveries:keys",
-    "move": "queues.moves:move",
-    "moves": "queues.moves:moves",
-    "promote": "queues.standby:promote",
     "create": "queues.commands:create",
-    "update": "queues.update:update",
     "list": "queues.commands:list_queues",
     "describe": "queues.commands:describe",
     "why": "queues.commands:why",
-    "delete": "queues.commands:delete",
+    "update": "queues.update:update",
+    "pause": "queues.deliveries:pause",
+    "resume": "queues.deliveries:resume",
     "purge": "queues.commands:purge",
-    "trim": "queues.commands:trim",
-    "delete-key": "queues.commands:delete_key",
+    "delete": "queues.commands:delete",
     "subscribe": "queues.subscriptions:subscribe",
     "update-subscription": "queues.update_subscription:update_subscription",
     "seek": "queues.seek:seek",
     "unsubscribe": "queues.subscriptions:unsubscribe",
+    "consumers": "queues.consumers:consumers",
+    "cursors": "queues.subscriptions:cursors",
+    "keys": "queues.deliveries:keys",
     "status": "queues.message_status:status",
+    "history": "queues.past:history",
+    "at": "queues.past:at",
     "cancel": "queues.subscriptions:cancel",
     "skip": "queues.chosen_messages:skip",
     "redeliver": "queues.chosen_messages:redeliver",
-    "cursors": "queues.subscriptions:cursors",
+    "trim": "queues.commands:trim",
+    "delete-key": "queues.commands:delete_key",
+    "move": "queues.moves:move",
+    "moves": "queues.moves:moves",
+    "promote": "queues.standby:promote",
 }
 _JOB: Final = {
     "show": "messages.job_show:show",
@@ -66,23 +66,23 @@ _DEAD: Final = {
     "purge": "messages.dead:purge",
 }
 _CLUSTER: Final = {
+    "status": "cluster.commands:status",
     "check": "cluster.check:check",
-    "recover": "cluster.recover:recover",
-    "abandon": "cluster.abandon:abandon",
-    "relocate": "cluster.relocate:relocate",
-    "restored": "cluster.restored:restored",
-    "rebalance": "cluster.scaling:rebalance",
-    "drain": "cluster.scaling:drain",
-    "remove": "cluster.scaling:remove",
-    "transfer": "cluster.scaling:transfer",
     "what-if": "cluster.scaling:what_if",
     "configure": "cluster.scaling:configure",
+    "rebalance": "cluster.scaling:rebalance",
+    "transfer": "cluster.scaling:transfer",
+    "drain": "cluster.scaling:drain",
+    "remove": "cluster.scaling:remove",
+    "replace": "cluster.commands:replace",
     "wait-to-stop": "cluster.stopping:wait_to_stop",
     "raise-level": "cluster.feature_level:raise_level",
+    "recover": "cluster.recover:recover",
+    "abandon": "cluster.abandon:abandon",
+    "restored": "cluster.restored:restored",
+    "relocate": "cluster.relocate:relocate",
     "log-leases": "cluster.log_leases:log_leases",
     "end-log-lease": "cluster.log_leases:end_log_lease",
-    "status": "cluster.commands:status",
-    "replace": "cluster.commands:replace",
 }
 
 COMMANDS: Final = {
@@ -150,14 +150,14 @@ COMMANDS: Final = {
 
 HELP_SECTIONS: Final = {
     "Get started": ("dev", "demo"),
-    "Tasks and queues": ("worker", "job", "queue", "send", "receive", "tail", "dead"),
+    "Queues and tasks": ("queue", "send", "receive", "tail", "dead", "worker", "job"),
     "Run a cluster": ("node", "gateway", "cluster", "top"),
     "Backups and other clusters": ("backup", "archive", "mirror", "federation"),
     "Security and tenants": ("tls", "user", "quota", "usage"),
     "Examine the logs": ("audit", "analyze", "export", "log"),
-    "Test and measure": ("bench", "replay", "simulate"),
+    "Measure": ("bench", "replay"),
 }
-"""The headings of `raftq --help`, and the commands below each."""
+"""The headings of `raftq --help`, and the commands below each. Its last line names the developers' commands."""
 
 
 def preload(arguments: Sequence[str]) -> None:

@@ -77,9 +77,20 @@ def test_help_shows_nothing_after_a_switch(run, path):
 
 def test_help_lists_each_command_once_under_a_heading_and_names_the_dashboard(run):
     text = run("--help", env={"COLUMNS": "200"}).stdout
-    assert sorted(re.findall(r"^│ (\w+) ", text, re.MULTILINE)) == sorted(registry.COMMANDS)
+    assert sorted(re.findall(r"^│ (\w+) ", text, re.MULTILINE)) == sorted(registry.COMMANDS.keys() - {"simulate"})
     assert re.findall("╭─ (.+?) ─", text) == ["Options", *registry.HELP_SECTIONS]
     assert "raftq dev --gateway" in text
+    assert "For developers of raftq: raftq simulate" in text
+
+
+def test_help_lists_the_users_commands_first_and_only_names_the_developers(run):
+    def listed(group):
+        return re.findall(r"^│ ([a-z-]+) ", run(group, "--help", env={"COLUMNS": "200"}).stdout, re.MULTILINE)[1:]
+
+    assert listed("queue")[:3] == ["create", "list", "describe"]
+    assert listed("cluster")[:2] == ["status", "check"]
+    assert listed("bench") == ["load", "run", "compare"]
+    assert "For developers of raftq: features, move," in run("bench", "--help", env={"COLUMNS": "200"}).stdout
 
 
 def test_the_version(run):

@@ -16,12 +16,11 @@ COMMON = ("--url", "--timeout", "--token-file", "--tls-ca", "--json")
 
 
 def commands(path: str = "raftq", command: Any = None) -> Iterator[tuple[str, Any]]:
-    """All visible commands and groups by their full names, in the order of --help."""
+    """All commands and groups by their full names, with those that the help folds away."""
     command = command or get_command(app)
     yield path, command
     for name, child in getattr(command, "commands", {}).items():
-        if not child.hidden:
-            yield from commands(f"{path} {name}", child)
+        yield from commands(f"{path} {name}", child)
 
 
 def parameters(command: Any) -> list[Any]:

@@ -7,8 +7,18 @@ from typer.core import TyperGroup
 from raftq.cli.bench import applications, commands, compare, load, neighbours, scenarios
 from raftq.cli.framework.declared import App
 
-_USERS: Final = "Measure your load and your hardware"
-_DEVELOPERS: Final = "Scenarios for developers of raftq"
+_FOR_DEVELOPERS: Final = (
+    commands.features,
+    scenarios.move,
+    scenarios.backup,
+    scenarios.standby,
+    scenarios.fair,
+    scenarios.ageing,
+    neighbours.neighbours,
+    applications.applications,
+    compare.queues,
+)
+"""The help only names these."""
 
 
 class _RunUnlessNamed(TyperGroup):
@@ -25,21 +35,15 @@ class _RunUnlessNamed(TyperGroup):
 app = App(
     cls=_RunUnlessNamed,
     rich_markup_mode="markdown",
+    epilog=f"For developers of raftq: {', '.join(each.__name__ for each in _FOR_DEVELOPERS)}. Each has --help.",
     help="""Benchmark raftq, alone or against other brokers.
 
     Only `load` reads RAFTQ_URL. The others start temporary local nodes, unless `run` gets --url.
     `raftq bench` and `raftq bench CASE...` mean `raftq bench run`.
     """,
 )
-app.command(rich_help_panel=_USERS)(load.load)
-app.command(rich_help_panel=_USERS)(commands.run)
-app.command(rich_help_panel=_USERS)(compare.compare)
-app.command(rich_help_panel=_DEVELOPERS)(commands.features)
-app.command(rich_help_panel=_DEVELOPERS)(scenarios.move)
-app.command(rich_help_panel=_DEVELOPERS)(scenarios.backup)
-app.command(rich_help_panel=_DEVELOPERS)(scenarios.standby)
-app.command(rich_help_panel=_DEVELOPERS)(scenarios.fair)
-app.command(rich_help_panel=_DEVELOPERS)(scenarios.ageing)
-app.command(rich_help_panel=_DEVELOPERS)(neighbours.neighbours)
-app.command(rich_help_panel=_DEVELOPERS)(applications.applications)
-app.command(rich_help_panel=_DEVELOPERS)(compare.queues)
+app.command()(load.load)
+app.command()(commands.run)
+app.command()(compare.compare)
+for scenario in _FOR_DEVELOPERS:
+    app.command(hidden=True)(scenario)
