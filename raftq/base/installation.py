@@ -21,6 +21,10 @@ def _find_version() -> ModuleSpec | None:
 _IS_BUNDLED: Final = _find_version() is None
 """A bundled program has no files that could be replaced."""
 
+LATE_MODULES: Final[list[str]] = []
+"""Modules that a loaded package imports on first use. A node imports them before it starts in this process, because
+an import would stall its event loop."""
+
 
 def installed_version() -> str | None:
     """Return the version of the files that an import would read now, or None if they are gone."""

@@ -6,7 +6,6 @@ It turns the arguments of `Node` into a server's configuration. `thread.py` and 
 
 import asyncio
 import errno
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -23,6 +22,7 @@ from raftq.base.env.disk import RealDisk
 from raftq.base.env.entropy import RealEntropy, secure_bytes
 from raftq.base.env.network import RealNetwork, is_wildcard, own_host, parse_ip
 from raftq.base.env.offload import offload
+from raftq.base.installation import LATE_MODULES
 from raftq.base.limits import (
     BALLAST_BYTES,
     FEATURE_LEVEL,
@@ -571,9 +571,8 @@ def _preload(options: NodeOptions) -> None:
         import_module("raftq.client.client")
     if options.admin_listen is not None:
         import_module("raftq.embedded.admin")
-    if "raftq.jobs.app" in sys.modules:  # `Jobs.worker` would import these.
-        import_module("raftq.jobs.handler")
-        import_module("raftq.worker.worker")
+    for module in LATE_MODULES:
+        import_module(module)
 
 
 def _check_addresses(options: NodeOptions) -> None:

@@ -19,7 +19,7 @@ from raftq.base.connection_variables import KEYS_VARIABLE, URL_VARIABLE
 from raftq.base.env.offload import offload
 from raftq.base.env.process import process_lock
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.base.installation import require_own_client
+from raftq.base.installation import LATE_MODULES, require_own_client
 from raftq.base.text.parsing import Duration, parse_duration
 from raftq.client.internal.settings import ClientOptions
 from raftq.client.internal.threads import ClientThread
@@ -56,6 +56,8 @@ Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 Template = str | bytes | Callable[..., str | bytes | int | UUID | None]
 Errors = type[BaseException] | tuple[type[BaseException], ...]
+
+LATE_MODULES.extend(["raftq.jobs.handler", "raftq.worker.worker"])  # For `Jobs.worker`.
 
 _CONNECTION: Final = frozenset({"url", *ClientOptions.__annotations__})
 
