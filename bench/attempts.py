@@ -25,7 +25,7 @@ from raftq.archive.repository import ArchiveRepository
 from raftq.archive.writer import GroupWriter, IntervalSizes
 from raftq.base import batch
 from raftq.base.env.clock import RealClock
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, SessionId
 from raftq.broker.queue import commands
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.sessions import session_id
@@ -37,7 +37,7 @@ from raftq.sim.backups.store import MemoryStore
 
 ROOT = Path(__file__).resolve().parent.parent
 GROUP = GroupId(1)
-PARTITION = Partition(0)
+PARTITION = PartitionNumber(0)
 BODY = bytes(20)
 KEYS = [b"customer-%d" % number for number in range(1_000)]
 MICROS_PER_MESSAGE = 2_000

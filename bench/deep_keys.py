@@ -15,7 +15,7 @@ from typing import Any
 from raftq.base import levels
 from raftq.base.batch import encode, encode_stamp
 from raftq.base.env.loop import SERVER_GC_THRESHOLDS
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, Term
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId, Term
 from raftq.base.limits import SECOND
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands.activate import encode_activate_level
@@ -26,7 +26,7 @@ from raftq.log.machine import Meta
 
 SITUATIONS = ("scheduled", "retrying", "hot-keys", "urgent")
 QUEUE = QueueId(1)
-PARTITION = Partition(0)
+PARTITION = PartitionNumber(0)
 NOW = Micros(1_800_000_000 * SECOND)
 DELAY_US = 3_600 * SECOND
 BATCH = 1_000

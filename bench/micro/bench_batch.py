@@ -9,11 +9,11 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq.base.batch import Batch, Headers, encode, encode_stamp, read_header, read_stamp, verify, verify_checksum
-from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, PartitionNumber, QueueId
 
 MESSAGES = 630
 QUEUE = QueueId(1)
-PARTITION = Partition(2)
+PARTITION = PartitionNumber(2)
 NOON = 1_760_000_000_000_000
 
 MIXED = [bytes(90 + number * 7 % 21) for number in range(MESSAGES)]

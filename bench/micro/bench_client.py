@@ -12,7 +12,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq.base import batch
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId, Term
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, SessionId, Term
 from raftq.base.wire import reading, requests
 from raftq.base.wire.frames import Frame, FrameReader, encode_frame
 from raftq.client.client import AsyncClient
@@ -23,7 +23,7 @@ from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.producer import Producer
 from raftq.client.transport.queue_info import QueueInfo
 
-QUEUE, PARTITION = QueueId(1), Partition(0)
+QUEUE, PARTITION = QueueId(1), PartitionNumber(0)
 BODY = bytes(100)
 PER_BATCH = 630
 MANY = 1_000

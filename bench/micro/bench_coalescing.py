@@ -7,7 +7,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq.base.batch import encode
-from raftq.base.ids import GroupId, Index, Micros, Partition, ProducerId, QueueId, Term
+from raftq.base.ids import GroupId, Index, Micros, PartitionNumber, ProducerId, QueueId, Term
 from raftq.base.wire import requests
 from raftq.broker.queue import commands
 from raftq.broker.queue.config import QueueConfig
@@ -16,7 +16,7 @@ from raftq.broker.server.handlers.coalesce import CoalescedPublishes, PublishCoa
 from raftq.log.host import LogPosition
 from raftq.log.machine import Meta
 
-QUEUE, PARTITION, GROUP = QueueId(1), Partition(0), GroupId(1)
+QUEUE, PARTITION, GROUP = QueueId(1), PartitionNumber(0), GroupId(1)
 NOON = Micros(1_760_000_000_000_000)
 PUBLISHERS = 64
 ROUNDS = 100

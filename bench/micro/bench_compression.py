@@ -13,7 +13,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq.base.batch import CODECS, Batch, encode, key_hash
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 
 DOCUMENTS = Path(__file__).parents[2] / "docs"
 BATCH_BYTES = 64 * 1024
@@ -37,7 +37,7 @@ def messages(size: int) -> list[bytes]:
 
 
 def pack(bodies: list[bytes], codec: str) -> bytes:
-    return encode(bodies, queue=QueueId(1), partition=Partition(0), compression=codec)
+    return encode(bodies, queue=QueueId(1), partition=PartitionNumber(0), compression=codec)
 
 
 @pytest.mark.parametrize(("codec", "budget"), [("lz4", 100_000), ("zstd", 400_000)], ids=["lz4", "zstd"])

@@ -11,14 +11,14 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq.base.batch import encode
-from raftq.base.ids import Index, Micros, Partition, ProducerId, QueueId, SessionId, Term
+from raftq.base.ids import Index, Micros, PartitionNumber, ProducerId, QueueId, SessionId, Term
 from raftq.broker.queue import commands
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Delivered, SessionOpened, Settled
 from raftq.log.machine import Admitted, Applied, Meta
 
-QUEUE, PARTITION, PRODUCER = QueueId(1), Partition(0), ProducerId(7)
+QUEUE, PARTITION, PRODUCER = QueueId(1), PartitionNumber(0), ProducerId(7)
 NOON = Micros(1_760_000_000_000_000)
 MESSAGES = 630
 ROUNDS = 100
@@ -172,12 +172,12 @@ def test_digest_of_a_thousand_partitions_of_which_ten_changed(benchmark: Benchma
     group = QueueGroup()
     config = QueueConfig(partitions=1_000)
     for number in range(1, 1_000):
-        group.apply(commands.encode_configure(QUEUE, Partition(number), 2, config))
+        group.apply(commands.encode_configure(QUEUE, PartitionNumber(number), 2, config))
     group.machine.digest()
 
     def setup() -> None:
         for number in range(1, 11):
-            body = encode([b"x"], queue=QUEUE, partition=Partition(number))
+            body = encode([b"x"], queue=QUEUE, partition=PartitionNumber(number))
             group.publish(body)
 
     benchmark.extra_info.update(budget_ns=500_000, units=1)

@@ -17,7 +17,7 @@ from raftq.base import batch
 from raftq.base.env import Buffer
 from raftq.base.env.clock import RealClock
 from raftq.base.env.disk import RealDisk
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, ReplicaId, Term, WriteSeq
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId, ReplicaId, Term, WriteSeq
 from raftq.bench.results import percentile
 from raftq.log.raft.entry import COMMANDS, GENESIS, Command, Entry, build
 from raftq.log.raft.membership import Membership
@@ -27,7 +27,7 @@ from raftq.log.storage.group_log import GroupLog
 from raftq.log.storage.spare import SpareSegment
 
 MEMBERS = Membership((ReplicaId(1), ReplicaId(2), ReplicaId(3)))
-QUEUE, PARTITION = QueueId(1), Partition(0)
+QUEUE, PARTITION = QueueId(1), PartitionNumber(0)
 
 
 class NullFile:

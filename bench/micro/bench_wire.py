@@ -10,14 +10,14 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq.base import batch
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, ReplicaId, SessionId, Term
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, ReplicaId, SessionId, Term
 from raftq.base.wire import reading, requests
 from raftq.base.wire.frames import FrameKind, FrameReader, encode_frame
 from raftq.log.host.transport import raft_messages
 from raftq.log.raft.entry import COMMANDS, GENESIS, Command, build
 from raftq.log.raft.messages import Append, AppendReply, Heartbeat
 
-GROUP, QUEUE, PARTITION = GroupId(1), QueueId(1), Partition(0)
+GROUP, QUEUE, PARTITION = GroupId(1), QueueId(1), PartitionNumber(0)
 LEADER, FOLLOWER, TERM = ReplicaId(1), ReplicaId(2), Term(1)
 MESSAGES = 630
 GROUPS = 100

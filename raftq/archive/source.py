@@ -21,7 +21,7 @@ from pathlib import Path
 from raftq.archive.format import ArchivedInterval, IntervalOffsets, LogBreak
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.broker.metadata.records import PastMove
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.copies.backup.store import Store
@@ -186,7 +186,7 @@ class _ArchivedLog:
                 return
             yield entry
 
-    async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
+    async def find(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Entry | None:
         """Find the entry that published a message.
 
         Raises: Corrupted if no intact interval has the message, and a damaged one might.

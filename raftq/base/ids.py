@@ -31,7 +31,7 @@ WriteSeq = NewType("WriteSeq", int)
 QueueId = NewType("QueueId", int)
 """Identity of a queue inside the cluster. A queue recreated under its old name has a new id."""
 
-Partition = NewType("Partition", int)
+PartitionNumber = NewType("PartitionNumber", int)
 """Number of a partition inside its queue, from 0."""
 
 Offset = NewType("Offset", int)

@@ -20,7 +20,7 @@ from statistics import fmean
 from typing import Final, NamedTuple, Unpack
 
 from raftq.base.batch import read_header
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.limits import PRODUCER_WINDOW
 from raftq.base.task_groups import together
 from raftq.base.wire.reading import encode_batches
@@ -340,7 +340,7 @@ class _KeyWriter:
         async with PartitionClient(self._node.nodes.url) as client:
             reads = client.reads(await client.queue_info(_QUEUE))
             while offset < self.written:
-                reply = await reads.raw_read(Partition(0), Offset(offset), omits_removed=True)
+                reply = await reads.raw_read(PartitionNumber(0), Offset(offset), omits_removed=True)
                 sent += sum(map(len, encode_batches(reply)))
                 last = reply.batches[-1]
                 offset = last.base_offset + read_header(last.data).count

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypedDict, TypeVar, Unpack
 import msgspec
 
 from raftq.base.batch import Batch, Header, HeaderValue, decode_headers, verify
-from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, Micros, Offset, PartitionNumber, QueueId, SessionId
 from raftq.base.text.parsing import Duration
 from raftq.base.wire.reading import BatchFields, StoredBatch, log_times_of, merge_first_run
 from raftq.base.wire.requests import ISOLATE, Delivered, SettleItem
@@ -46,7 +46,7 @@ class DeliveryReceipt(NamedTuple):
     subscription: str
     group: GroupId
     session: SessionId
-    partition: Partition
+    partition: PartitionNumber
     delivery: int
     offset: Offset
 
@@ -231,7 +231,7 @@ class BatchlessSource(BatchSource):
     def __init__(
         self,
         target: Target,
-        partition: Partition,
+        partition: PartitionNumber,
         offset: Offset,
         *,
         key: bytes | None,
@@ -295,7 +295,7 @@ class _PickledMessage(NamedTuple):
     body: bytes
     offset: Offset
     target: Target
-    partition: Partition
+    partition: PartitionNumber
     key: bytes | None
     headers: dict[str, HeaderValue]
     time_us: int
@@ -347,7 +347,7 @@ class BaseMessage(msgspec.Struct, eq=False, gc=False):
         return self.source.target.queue
 
     @property
-    def partition(self) -> Partition:
+    def partition(self) -> PartitionNumber:
         """The number of its partition."""
         return self.source.partition
 
@@ -537,9 +537,9 @@ def delivered_messages(
     return found
 
 
-def _open(batches: Sequence[StoredBatch], queue: QueueId, times: HybridClock) -> dict[Partition, list[_Opened]]:
+def _open(batches: Sequence[StoredBatch], queue: QueueId, times: HybridClock) -> dict[PartitionNumber, list[_Opened]]:
     """Verify batches, which may come in any order, and sort them by partition and offset."""
-    opened: dict[Partition, list[_Opened]] = {}
+    opened: dict[PartitionNumber, list[_Opened]] = {}
     contents: Batch | str
     unopened = deque(batches)
     while unopened:
@@ -560,7 +560,7 @@ def _open(batches: Sequence[StoredBatch], queue: QueueId, times: HybridClock) ->
     return opened
 
 
-def verify_received(data: bytes, stored: BatchFields, queue: QueueId, partition: Partition, how: str) -> Header:
+def verify_received(data: bytes, stored: BatchFields, queue: QueueId, partition: PartitionNumber, how: str) -> Header:
     """Verify `data`, the copied bytes of a batch that was "delivered" or "read", and return its header.
 
     Raises: Corrupted, ProtocolError, UnsupportedVersion.

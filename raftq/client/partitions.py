@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.addresses import Address
 from raftq.base.batch import EncodedHeaders, encode, read_header
-from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.base.jumps import Jumps
 from raftq.base.limits import OFFSET_MAX, PRODUCER_WINDOW
 from raftq.base.placement.partitioner import partition_for
@@ -112,30 +112,30 @@ class PartitionClient(AsyncClient):
 
     async def held(self, queue: QueueInfo, partition: int) -> range:
         """Return the readable offsets of one partition."""
-        return await self.reads(queue).held(Partition(partition))
+        return await self.reads(queue).held(PartitionNumber(partition))
 
     async def extents(self, queue: QueueInfo) -> list[PartitionExtent]:
         """Return the readable offsets of each partition, with its jumps."""
         return await together(self.extent(queue, at) for at in range(len(queue.groups)))
 
     async def extent(self, queue: QueueInfo, partition: int) -> PartitionExtent:
-        return await self.reads(queue).extent(Partition(partition))
+        return await self.reads(queue).extent(PartitionNumber(partition))
 
     async def absent(self, queue: QueueInfo, partition: int, offsets: range) -> AbsentOffsets:
         """Return the absent offsets among `offsets`. The result may have others too."""
-        return await self.reads(queue).absent(Partition(partition), offsets)
+        return await self.reads(queue).absent(PartitionNumber(partition), offsets)
 
     async def jumps(self, queue: QueueInfo, partition: int) -> Jumps:
         """Return the partition's jumps. Stretches pass over them, so a stored position needs `has_lost` first."""
-        return await self.reads(queue).jumps(Partition(partition))
+        return await self.reads(queue).jumps(PartitionNumber(partition))
 
     async def skipped(self, queue: QueueInfo, partition: int) -> OffsetSet:
         """Return the offsets that promotions have skipped. Reads have no batch for them, which is no gap."""
-        return await self.reads(queue).skipped(Partition(partition))
+        return await self.reads(queue).skipped(PartitionNumber(partition))
 
     async def removed(self, queue: QueueInfo, partition: int, offsets: range) -> OffsetSet:
         """Return the whole ranges that `keep_last` or `delete_key` has removed, if they have any of `offsets`."""
-        return (await self.reads(queue).removed(Partition(partition), offsets)).removed
+        return (await self.reads(queue).removed(PartitionNumber(partition), offsets)).removed
 
     def reads(self, queue: QueueInfo) -> QueueReads:
         """Return the object that sends a reader's requests for this queue."""
@@ -195,7 +195,7 @@ class PartitionClient(AsyncClient):
     ) -> AsyncGenerator[Stretch]:
         """Buffer a partition from `start` to its moving end (`reading/catch_up.py`), and return the stretches."""
         reads = self.reads(queue)
-        retained = await reads.held(Partition(partition))
+        retained = await reads.held(PartitionNumber(partition))
         name = f"{queue.name!r}/{partition}"
         catch_up = CatchUp[None](name, range(start, retained.stop), reads.read_bytes)
 
@@ -241,7 +241,7 @@ class PartitionClient(AsyncClient):
     ) -> Stretch:
         """Fetch the first stretch of `offsets`."""
         reply = await self.reads(queue).raw_read(
-            Partition(partition), Offset(offsets.start), max_bytes=max_bytes, omits_removed=skips_removed
+            PartitionNumber(partition), Offset(offsets.start), max_bytes=max_bytes, omits_removed=skips_removed
         )
         wanted = bisect_left(reply.batches, offsets.stop, key=attrgetter("base_offset"))
         batches = reply.batches[:wanted]
@@ -271,10 +271,10 @@ class PartitionClient(AsyncClient):
         fencing a writer that has taken the name from that one.
         """
         # The producer's id, epoch and next sequence number.
-        identity = ProducerIdentity(self._router, queue, Partition(partition), name, min_sequence)
+        identity = ProducerIdentity(self._router, queue, PartitionNumber(partition), name, min_sequence)
         if name is not None:
             await identity.take_over(self.timeout, first.identity if first else None)
-        return PartitionWriter(self._router, identity, queue, Partition(partition), self.timeout)
+        return PartitionWriter(self._router, identity, queue, PartitionNumber(partition), self.timeout)
 
 
 class _PinnedBatch(OutgoingBatch):
@@ -290,7 +290,7 @@ class _PinnedBatch(OutgoingBatch):
         self._columns = columns
         self._pinned = sequence
 
-    def encode(self, queue: QueueId, partition: Partition, compression: str = "none") -> bytes:
+    def encode(self, queue: QueueId, partition: PartitionNumber, compression: str = "none") -> bytes:
         if self.sequence != self._pinned:
             raise SequenceGap(f"an earlier batch for partition {partition} was not stored")
         self.data = encode(
@@ -313,7 +313,7 @@ class PartitionWriter:
     """
 
     def __init__(
-        self, router: Router, identity: ProducerIdentity, queue: QueueInfo, partition: Partition, seconds: float
+        self, router: Router, identity: ProducerIdentity, queue: QueueInfo, partition: PartitionNumber, seconds: float
     ) -> None:
         self.producer = identity.producer
         self.first_sequence = self._sequence = identity.next_sequence

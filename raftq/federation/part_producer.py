@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftq.base.batch import read_header, with_queue
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.ports import SECOND_US
 from raftq.client.producing.encoding import Envelope
@@ -58,7 +58,7 @@ class _ResentBatch(OutgoingBatch):
         self.bodies, self.time = [b""] * read_header(data).count, failed.time
         self._original = data
 
-    def encode(self, queue: QueueId, partition: Partition, compression: str = "none") -> bytes:  # noqa: ARG002
+    def encode(self, queue: QueueId, partition: PartitionNumber, compression: str = "none") -> bytes:  # noqa: ARG002
         header = read_header(self._original)
         if (self.epoch, self.sequence) != (header.epoch, header.sequence):
             raise SequenceGap(f"partition {partition} has not stored this batch")

@@ -13,7 +13,7 @@ from typing import TypeVar
 from raftq import BlockingMessage
 from raftq.base.env import ambient
 from raftq.base.env.threads import Promise
-from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, Partition, QueueId, SessionId
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration
 from raftq.client.internal.messages import CopiedSource, NackOptions, Target, check_nack
@@ -32,7 +32,7 @@ def recorded_source(
     now = Micros(int(ambient.wall_seconds() * SECOND))
     return CopiedSource(
         Target(queue, QueueId(0), DEFAULT_SUBSCRIPTION, GroupId(0), SessionId(0)),
-        Partition(0),
+        PartitionNumber(0),
         offset,
         key=key,
         headers={},

@@ -19,7 +19,7 @@ proposals in flight. Apply does not reject what admission has validated.
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
 
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, Term
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId, Term
 from raftq.base.limits import FEATURE_LEVEL, LOG_TIME_SLEW
 from raftq.errors import RaftqError, UnsupportedVersion
 
@@ -283,7 +283,7 @@ class PartitionRetention(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     needed_from: Offset
     audit_us: Micros
     expire_us: Micros | None
@@ -312,7 +312,7 @@ class RetentionBound(NamedTuple):
     """A partition and the lowest offset that it keeps."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     offset: Offset
 
 
@@ -323,7 +323,7 @@ class TruncationBound(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     offset: Offset
     passed: Offset
     arrival: int
@@ -344,7 +344,7 @@ class PartitionArrival(NamedTuple):
     """A partition that has left its group, or has moved or is moving into it."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     arrival: int
     """Its placement number. Its batches with a lower one are never read again."""
     has_left: bool
@@ -375,11 +375,11 @@ class Retaining(Protocol):
         """None until a `release_past_command` is applied. From then on, a `release_command` is refused."""
         ...
 
-    def kept_of(self, queue: QueueId, partition: Partition) -> PartitionRetention | None:
+    def kept_of(self, queue: QueueId, partition: PartitionNumber) -> PartitionRetention | None:
         """None if the partition is deleted or unknown."""
         ...
 
-    def first_needed(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> Offset | None:
+    def first_needed(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> Offset | None:
         """The first offset in [start, stop) whose body a replica must have, mirrors and audits aside.
 
         Below `PartitionRetention.end`, an offset that is not needed never becomes needed under the same
@@ -398,7 +398,7 @@ class Retaining(Protocol):
         """Those of `kept` with messages and a limit on their age or size."""
         ...
 
-    def settled(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> list[tuple[int, int]]:
+    def settled(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> list[tuple[int, int]]:
         """The offset ranges within [start, stop) whose bodies will never be read again.
 
         They ascend, and adjacent ones are merged. For a dropped partition, this is the whole range.

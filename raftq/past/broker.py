@@ -9,8 +9,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 from raftq.base.endings import FOREIGN, SETTLED_BEFORE, SKIPPED
-from raftq.base.ids import Partition as PartitionNumber
-from raftq.base.ids import QueueId, SessionId
+from raftq.base.ids import PartitionNumber, QueueId, SessionId
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.journal import AGAIN
 from raftq.broker.queue.machine import QueueMachine

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, Final, Protocol, Self
 
 from raftq.base.addresses import Address
-from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import FEATURE_LEVEL, SNAPSHOT_CHUNK_BYTES
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata.records import PastMove
@@ -195,7 +195,7 @@ class _LeaderLog:
             raise ProtocolError(f"the node sent neither entry {index} nor an error")
         return bytes(next(parse_entries(reply["entries"])).chain)
 
-    async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
+    async def find(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Entry | None:
         reply = await self._request(ops.LOG_FIND(group=self._group, queue=queue, partition=partition, offset=offset))
         return next(parse_entries(reply["entry"]), None)
 

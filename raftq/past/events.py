@@ -27,7 +27,7 @@ from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.journal import DEPARTED, GIVEN_BACK, REMOVED, WAITING, MessageChange
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Published
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.log.storage.batch_index import stamped
 from raftq.past.moves import Guests, message_standings, state_of
@@ -110,14 +110,14 @@ def open_deliveries(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
         yield from _in_flight(template, standings(partition))
 
 
-def partitions_in_service(machine: QueueMachine) -> Iterator[PartitionState]:
+def partitions_in_service(machine: QueueMachine) -> Iterator[Partition]:
     for queue, number, _version in machine.partitions():
         partition = state_of(machine, queue, number)
         assert partition is not None, "the state machine has listed it"
         yield partition
 
 
-def partition_event(kind: str, partition: PartitionState, *, index: int, log_time: int) -> LogEvent:
+def partition_event(kind: str, partition: Partition, *, index: int, log_time: int) -> LogEvent:
     """An event for all the messages that a partition has had."""
     return LogEvent(
         kind,
@@ -184,7 +184,7 @@ def changes(machine: QueueMachine, steps: Iterable[AppliedCommand]) -> Iterator[
                 )
 
 
-def arrival(partition: PartitionState, step: AppliedCommand) -> Iterator[LogEvent]:
+def arrival(partition: Partition, step: AppliedCommand) -> Iterator[LogEvent]:
     """The state with which a move puts a partition into service."""
     event = partition_event(ARRIVED, partition, index=step.meta.index, log_time=step.meta.log_time)
     yield event

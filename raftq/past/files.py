@@ -16,7 +16,7 @@ from typing import NamedTuple, cast
 
 from raftq.base.batch import read_stamp
 from raftq.base.env.clock import RealClock
-from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.text.parsing import parse_path
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata.history import KnownQueue
@@ -108,7 +108,7 @@ def _claim(known: KnownQueue, moment: Micros | None) -> NameClaim:
     return NameClaim.of(known.queue.queue, history.created_at, deleted_at, moment=moment)
 
 
-def find_batch(entries: Iterable[Entry], queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
+def find_batch(entries: Iterable[Entry], queue: QueueId, partition: PartitionNumber, offset: Offset) -> Entry | None:
     """Internal: the entry that published a message, or the last one into which a partition's move copied it.
 
     The original is preferred, because only its entry has the index and term of the publish.
@@ -166,7 +166,7 @@ class _Replica(NamedTuple):
                 return
             yield entry
 
-    async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
+    async def find(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Entry | None:
         base = directories.start_of(self.replica.base)
         entries = directories.entries(self.directory, self.replica, base)
         entry = find_batch(entries, queue, partition, offset)
@@ -174,7 +174,7 @@ class _Replica(NamedTuple):
             return entry
         return self._find_kept(queue, partition, offset)
 
-    def _find_kept(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
+    def _find_kept(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Entry | None:
         """Look in the kept files, which hold the needed batches of truncated entries."""
         files = open_kept(self.directory, list_names(self.directory))
         # `arrival` tells apart the times that a partition has moved into this group.

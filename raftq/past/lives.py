@@ -15,7 +15,7 @@ route lists those (see `moves`). They are replayed in order.
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.text.plurals import counted
 from raftq.broker.queue.machine import QueueMachine
 from raftq.client.transport.queue_info import QueueInfo
@@ -131,7 +131,7 @@ async def _follow(tracker: MessageTracker, replay: Replay[QueueMachine], entries
                 tracker.follow(step)
 
 
-def partition_of(info: QueueInfo, partition: int | None) -> Partition:
+def partition_of(info: QueueInfo, partition: int | None) -> PartitionNumber:
     """The partition that was named, or the only one.
 
     Raises: InvalidArgument.
@@ -142,4 +142,4 @@ def partition_of(info: QueueInfo, partition: int | None) -> Partition:
     number = 0 if partition is None else partition
     if not 0 <= number < count:
         raise InvalidArgument(f"{info.name!r} has {counted(count, 'partition')}; there is no partition {partition}")
-    return Partition(number)
+    return PartitionNumber(number)

@@ -20,7 +20,7 @@ consumer's own. Results name the consumer's session, or one delivery would seem 
 from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, SessionId
 from raftq.broker.metadata.records import PastMove
 from raftq.broker.queue.administration.queries import Standing, standings
 from raftq.broker.queue.administration.skipped import range_of
@@ -30,7 +30,7 @@ from raftq.broker.queue.commands.offsets import SetCursor
 from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving.guests import is_guest_id
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.log.log_replay import AppliedCommand
 from raftq.log.raft.entry import COMMANDS, Entry, commands
 
@@ -69,7 +69,7 @@ class MoveStep(NamedTuple):
 class SkipMarker(NamedTuple):
     """A record of offsets without messages, skipped when a standby queue became the primary."""
 
-    partition: tuple[QueueId, Partition]
+    partition: tuple[QueueId, PartitionNumber]
     offsets: tuple[int, int]
     """The range [start, stop)."""
 
@@ -96,7 +96,7 @@ def skip_markers_in(entry: Entry) -> Iterator[SkipMarker]:
             yield SkipMarker((command.queue, command.partition), offsets)
 
 
-def state_of(machine: QueueMachine, queue: QueueId, number: Partition) -> PartitionState | None:
+def state_of(machine: QueueMachine, queue: QueueId, number: PartitionNumber) -> Partition | None:
     """The state of a partition that is in service or fenced, which the caller must not change.
 
     The state machine's own queries do not see a fenced partition.
@@ -110,7 +110,7 @@ def state_of(machine: QueueMachine, queue: QueueId, number: Partition) -> Partit
     return None
 
 
-def message_standings(partition: PartitionState) -> dict[str, list[Standing]]:
+def message_standings(partition: Partition) -> dict[str, list[Standing]]:
     """The states of the partition's messages by subscription, without the offsets of its jumps."""
     return {
         name: [
@@ -126,7 +126,7 @@ class Transition(NamedTuple):
     """A command that fenced a partition (FENCE), or put it into service (ACTIVATE, UNFENCE)."""
 
     command: Move
-    partition: PartitionState
+    partition: Partition
     shift: int
     """The microseconds that the move added to the log times in the partition's state."""
 
@@ -203,7 +203,9 @@ class Stay(NamedTuple):
     left: PastMove | None = None
     """The move that took it away. None if it is still here."""
 
-    def phase(self, machine: QueueMachine, queue: QueueId, number: Partition) -> Literal["before", "during", "after"]:
+    def phase(
+        self, machine: QueueMachine, queue: QueueId, number: PartitionNumber
+    ) -> Literal["before", "during", "after"]:
         """Whether a state of this stay's group is from before, during or after the stay.
 
         A partition can return to a group, so its mere presence does not tell; the move numbers do.

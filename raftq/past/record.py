@@ -19,7 +19,7 @@ from contextlib import aclosing
 from datetime import UTC, datetime
 from typing import Final, NamedTuple, Protocol
 
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.broker.metadata.records import PastMove
 from raftq.client.transport.queue_info import QueueInfo
@@ -114,7 +114,7 @@ class RecordedLog(Protocol):
         """
         ...
 
-    async def find(self, queue: QueueId, partition: Partition, offset: Offset) -> Entry | None:
+    async def find(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Entry | None:
         """The entry that published a message; None if it does not exist or its body is gone."""
         ...
 

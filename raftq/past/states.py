@@ -14,7 +14,7 @@ fenced, which means out of service and unchanged, until the next group activates
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.base.ids import GroupId, Index, Micros, Partition, QueueId
+from raftq.base.ids import GroupId, Index, Micros, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Moment, parse_timestamp_us
 from raftq.broker.metadata.history import MOVES_KEPT
@@ -50,7 +50,7 @@ class PartitionThen(NamedTuple):
         transit: "fenced" while a move had paused it, "away" if it was not in this group; else empty.
     """
 
-    partition: Partition
+    partition: PartitionNumber
     group: GroupId
     index: Index  # type: ignore[assignment]  # Shadows tuple.index.
     log_time: Micros
@@ -144,7 +144,7 @@ async def queue_at(
     info = await source.queue(queue, moment)
     numbers = range(len(info.groups)) if partition is None else [partition_of(info, partition)]
     moves = await source.moves(info.id)
-    routes = {Partition(number): stays(info.groups[number], moves, number) for number in numbers}
+    routes = {PartitionNumber(number): stays(info.groups[number], moves, number) for number in numbers}
     if moment is not None:
         if group is not None:
             raise InvalidArgument("a time selects the group by itself; give a group only with an index")
@@ -172,7 +172,7 @@ async def queue_at(
     return states
 
 
-def _only_current_group(queue: str, routes: Mapping[Partition, Sequence[Stay]]) -> GroupId:
+def _only_current_group(queue: str, routes: Mapping[PartitionNumber, Sequence[Stay]]) -> GroupId:
     """The group that has all these partitions now. Raises: InvalidArgument if there are several."""
     groups = dict.fromkeys(route[-1].group for route in routes.values())
     if len(groups) > 1:
@@ -185,7 +185,7 @@ def _only_current_group(queue: str, routes: Mapping[Partition, Sequence[Stay]]) 
 
 
 async def _states_at_time(
-    source: Source, queue: QueueId, routes: Mapping[Partition, Sequence[Stay]], moment: Micros, told: Told | None
+    source: Source, queue: QueueId, routes: Mapping[PartitionNumber, Sequence[Stay]], moment: Micros, told: Told | None
 ) -> list[PartitionThen]:
     replays = _ReplayCache(source, told)
     groups = [stay.group for route in routes.values() for stay in route]
@@ -201,7 +201,7 @@ async def _states_at_time(
     return states
 
 
-def _check_absence_is_certain(partition: Partition, route: Sequence[Stay], moment: Micros) -> None:
+def _check_absence_is_certain(partition: PartitionNumber, route: Sequence[Stay], moment: Micros) -> None:
     """Raise MomentOutOfRange if the partition may have existed elsewhere at that time."""
     arrived = route[0].arrived
     # A move without a source group came from another cluster.
@@ -240,7 +240,7 @@ class _ReplayCache:
 
 
 async def _state_at_time(
-    replays: _ReplayCache, queue: QueueId, partition: Partition, route: Sequence[Stay], moment: Micros
+    replays: _ReplayCache, queue: QueueId, partition: PartitionNumber, route: Sequence[Stay], moment: Micros
 ) -> PartitionThen:
     """The state in the latest stay that had begun by then, or else in the first."""
     # A move is decided before its target activates the partition, so only the target's log can tell
@@ -257,7 +257,7 @@ async def _state_at_time(
     return _partition_state(replay, queue, stay.group, partition)
 
 
-def _departure_time(machine: QueueMachine, stay: Stay, queue: QueueId, partition: Partition) -> int | None:
+def _departure_time(machine: QueueMachine, stay: Stay, queue: QueueId, partition: PartitionNumber) -> int | None:
     """When the stay's group dropped the partition for another group of this cluster, if it has."""
     # The group's record of a move. It has an `export`, the frozen state, only while the partition is fenced.
     transit = machine.transit(queue, partition)
@@ -268,7 +268,7 @@ def _departure_time(machine: QueueMachine, stay: Stay, queue: QueueId, partition
 
 
 def _partition_state(
-    replay: Replay[QueueMachine], queue: QueueId, group: GroupId, partition: Partition
+    replay: Replay[QueueMachine], queue: QueueId, group: GroupId, partition: PartitionNumber
 ) -> PartitionThen:
     machine = replay.machine
     is_moving = machine.transit(queue, partition) is not None

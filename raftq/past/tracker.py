@@ -20,7 +20,7 @@ from typing import Final
 
 from raftq.base.batch import PUBLISH, read_header, read_stamp
 from raftq.base.endings import FILTERED
-from raftq.base.ids import Index, Micros, Offset, Partition, Term
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, Term
 from raftq.broker.queue.administration.queries import DISCARDED, READY, RELEASED, Standing, standings
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.core import Ack, Extend, Nack
@@ -29,7 +29,7 @@ from raftq.broker.queue.commands.reader import decode
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving.guests import is_guest_id
 from raftq.broker.queue.replies import Delivered
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import SETTLED
 from raftq.client.transport.queue_info import QueueInfo
 from raftq.errors import OffsetOutOfRange
@@ -67,7 +67,7 @@ _TEMPLATE: Final = ""
 class MessageTracker:
     """Collects the events of one message during a replay of each group that it has been in."""
 
-    def __init__(self, info: QueueInfo, partition: Partition, offset: Offset, batch_entry: Entry | None) -> None:
+    def __init__(self, info: QueueInfo, partition: PartitionNumber, offset: Offset, batch_entry: Entry | None) -> None:
         """Track one offset. `batch_entry` has the message's batch in its last group, as the original or a copy."""
         self._info = info
         self._queue = info.id
@@ -420,7 +420,7 @@ class MessageTracker:
     def _event_at(self, what: str, meta: Meta) -> Event:
         return self._event(what, meta.log_time, meta.index, meta.term)
 
-    def _partition_state(self) -> PartitionState | None:
+    def _partition_state(self) -> Partition | None:
         """None unless the partition is in service or fenced."""
         return state_of(self._machine, self._queue, self._partition)
 

@@ -15,11 +15,11 @@ The events that `with_due_times` takes must be lazy, because it reads the state 
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.broker.queue.administration.queries import DELAYED, READY, standings
 from raftq.broker.queue.journal import DEPARTED, REMOVED, WAITING, MessageChange
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.log.log_replay import Replay
 from raftq.past.events import HELD, LogEvent, partition_event, partitions_in_service
 from raftq.past.moves import state_of
@@ -57,18 +57,18 @@ def opening(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
         yield from backlog(partition, index=replay.index, log_time=replay.log_time)
 
 
-def partition_of(machine: QueueMachine, event: LogEvent | MessageChange) -> PartitionState:
-    partition = state_of(machine, QueueId(event.queue), Partition(event.partition))
+def partition_of(machine: QueueMachine, event: LogEvent | MessageChange) -> Partition:
+    partition = state_of(machine, QueueId(event.queue), PartitionNumber(event.partition))
     assert partition is not None, "no command both makes messages wait and deletes their partition"
     return partition
 
 
-def _by_due_time(event: LogEvent, partition: PartitionState) -> Iterator[LogEvent]:
+def _by_due_time(event: LogEvent, partition: Partition) -> Iterator[LogEvent]:
     for start, stop, due in due_times(partition, event.offset, event.stop, event.log_time):
         yield event._replace(offset=start, count=stop - start, due_at=due)
 
 
-def due_times(partition: PartitionState, start: int, end: int, now: int) -> Iterator[tuple[int, int, int]]:
+def due_times(partition: Partition, start: int, end: int, now: int) -> Iterator[tuple[int, int, int]]:
     """Split a range of offsets by when they are ready: the start, stop and time of each piece."""
     for due, low, high in partition.timers.scheduled.overlapping(start, end):
         if start < low:
@@ -81,7 +81,7 @@ def due_times(partition: PartitionState, start: int, end: int, now: int) -> Iter
         yield start, end, now
 
 
-def backlog(partition: PartitionState, *, index: int, log_time: int) -> Iterator[LogEvent]:
+def backlog(partition: Partition, *, index: int, log_time: int) -> Iterator[LogEvent]:
     template = partition_event(BACKLOG, partition, index=index, log_time=log_time)
     for name, ranges in standings(partition).items():
         for standing in ranges:

@@ -6,7 +6,7 @@ These checks inspect the nodes directly. They compare the logs with what clients
 from collections.abc import Iterable, Iterator
 
 from raftq.base.batch import Batch, read_header
-from raftq.base.ids import GroupId, Offset, Partition, QueueId
+from raftq.base.ids import GroupId, Offset, PartitionNumber, QueueId
 from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Corrupted
 from raftq.log.host import Group
@@ -91,10 +91,10 @@ def compare(cluster: SimCluster, ledger: Ledger, queues: Iterable[str]) -> None:
                 replicas = list(cluster.replicas(group).items())
                 node, replica = replicas[number % len(replicas)]
                 model = cluster.monitor.models[group]
-                where = (queue.queue, Partition(number))
+                where = (queue.queue, PartitionNumber(number))
                 _compare_messages(ledger, name, where, node, replica, model)
 
-            def is_settled(partition: Partition, offset: Offset, queue: QueueId = queue.queue) -> bool:
+            def is_settled(partition: PartitionNumber, offset: Offset, queue: QueueId = queue.queue) -> bool:
                 model = cluster.monitor.model_of(queue, partition)
                 return model is not None and model.is_settled((queue, partition), SUBSCRIPTION, offset)
 
@@ -135,7 +135,7 @@ def _compare_messages(
 
 
 def _records(
-    replica: Group, queue: QueueId, partition: Partition, end: Offset, restamped: set[Offset]
+    replica: Group, queue: QueueId, partition: PartitionNumber, end: Offset, restamped: set[Offset]
 ) -> Iterator[tuple[Offset, str]]:
     """Yield the offset and payload of each message of a partition in a replica's log.
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, Self, cast
 
 from raftq.base.env.threads import RealRLock
-from raftq.base.ids import Micros, Offset, Partition
+from raftq.base.ids import Micros, Offset, PartitionNumber
 from raftq.client.internal.messages import BaseMessage, Target
 from raftq.worker.control import Report
 from raftq.worker.jobs import JobReport
@@ -57,7 +57,7 @@ class MessageCopy(NamedTuple):
     key: bytes | None
     headers: dict[str, Any]
     time_us: int
-    partition: Partition
+    partition: PartitionNumber
     delivery: int
     delivery_count: int
     failures: int

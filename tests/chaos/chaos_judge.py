@@ -26,7 +26,7 @@ from chaos_clients import PROBES, QUEUES
 from chaos_history import read_history
 from chaos_nodes import Nodes, environment
 
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.client.client import AsyncClient
 from raftq.sim.checks.ledger import Delivery, Ledger, Position
 from raftq.sim.checks.replication import ViolationError as LedgerViolationError
@@ -121,10 +121,10 @@ def _told(verdict: Verdict, ledger: Ledger, kind: str, facts: list[Any]) -> None
         elif kind == "refused":
             ledger.refused(facts[0])
         elif kind in {"ack", "read"}:
-            place = Position(facts[0], Partition(facts[1]), Offset(facts[2]))
+            place = Position(facts[0], PartitionNumber(facts[1]), Offset(facts[2]))
             (ledger.acknowledged if kind == "ack" else ledger.read)(place, facts[3])
         elif kind in {"delivered", "settled"}:
-            place = Position(facts[0], Partition(facts[1]), Offset(facts[2]))
+            place = Position(facts[0], PartitionNumber(facts[1]), Offset(facts[2]))
             delivery = Delivery(SUBSCRIPTION, place, facts[3], facts[4])
             (ledger.delivered if kind == "delivered" else ledger.settled)(delivery)
     except LedgerViolationError as error:
@@ -135,7 +135,7 @@ def _judge_log(verdict: Verdict, ledger: Ledger, log: Log) -> None:
     for (queue, partition), found in sorted(log.items()):
         records = [(Offset(offset), payload) for offset, payload in found]
         try:
-            ledger.log("the cluster", queue, Partition(partition), records)
+            ledger.log("the cluster", queue, PartitionNumber(partition), records)
         except LedgerViolationError as error:
             verdict.add(str(error))
     for plan in QUEUES:

@@ -80,7 +80,7 @@ from raftq.base.batch.merging import (
     unpacked_singles,
 )
 from raftq.base.batch.splitting import encode_single, singles_size
-from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_BATCH_MESSAGES
 from raftq.errors import Corrupted, UnsupportedVersion
 
@@ -377,7 +377,7 @@ class Stamp(NamedTuple):
     """The leader's header for a stored batch, which makes raw segments self-describing."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     base_offset: Offset
     count: int  # type: ignore[assignment]  # As in Header.
     flags: int
@@ -397,7 +397,7 @@ class Stamp(NamedTuple):
 
 def encode_stamp(
     queue: QueueId,
-    partition: Partition,
+    partition: PartitionNumber,
     base_offset: Offset,
     count: int,
     flags: int = 0,

@@ -33,7 +33,7 @@ from raftq.base.batch.format import (
     checksum,
 )
 from raftq.base.batch.headers import EncodedHeaders, Headers, encode_headers
-from raftq.base.ids import Partition, ProducerId, QueueId
+from raftq.base.ids import PartitionNumber, ProducerId, QueueId
 from raftq.base.limits import (
     DELAY_US_MAX,
     FORMAT_VERSION,
@@ -60,7 +60,7 @@ def encode(
     bodies: Sequence[Buffer],
     *,
     queue: QueueId,
-    partition: Partition,
+    partition: PartitionNumber,
     producer: ProducerId = NOT_IDEMPOTENT,
     epoch: int = 0,
     sequence: int = 0,
@@ -135,7 +135,7 @@ def encode_one(
     body: bytes,
     *,
     queue: QueueId,
-    partition: Partition,
+    partition: PartitionNumber,
     producer: ProducerId,
     epoch: int,
     sequence: int,

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.errors import ProtocolError
 
 MAX_EXPECTED: Final = 10_000
@@ -27,7 +27,7 @@ class AppendCondition(NamedTuple):
     """What one partition must be like just before the transaction."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     next_offset: int
     versions: Sequence[tuple[int, int]]
     """Key hashes and their versions."""

@@ -69,7 +69,7 @@ from typing import Final, Literal, NamedTuple
 from xxhash import xxh3_64_intdigest, xxh3_128_digest
 
 from raftq.base.batch.codecs import CODECS, NOT_COMPRESSED
-from raftq.base.ids import Partition, ProducerId, QueueId
+from raftq.base.ids import PartitionNumber, ProducerId, QueueId
 from raftq.base.limits import (
     DELAY_US_MAX,
     FORMAT_VERSION,
@@ -182,7 +182,7 @@ class Header(NamedTuple):
     count: int  # type: ignore[assignment]  # Shadows the unused tuple.count.
     payload_bytes: int
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     producer: ProducerId
     epoch: int
     body_bytes: int

@@ -44,7 +44,7 @@ from raftq.base.batch.format import (
     header_struct,
 )
 from raftq.base.batch.headers import EncodedHeaders
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION, KIB
 from raftq.errors import RaftqError
 
@@ -180,7 +180,7 @@ def merge_run(batches: Iterable[LoggedBatch], first_offset: int) -> MergedRun | 
     merged = encode(
         bodies,
         queue=QueueId(queue),
-        partition=Partition(partition),
+        partition=PartitionNumber(partition),
         keys=_filled(keys, offsets, b"") if keys else None,
         headers=EncodedHeaders(_filled(headers, offsets, b"")) if headers else None,
         times=times,

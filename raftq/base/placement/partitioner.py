@@ -25,7 +25,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.limits import MAX_PARTITIONS
 
 _MULTIPLIER: Final = 2_862_933_555_777_941_757
@@ -36,7 +36,7 @@ _REMEMBERED: Final = 8_192
 
 
 @lru_cache(maxsize=_REMEMBERED)
-def partition_of_hash(key_hash: int, partitions: int) -> Partition:
+def partition_of_hash(key_hash: int, partitions: int) -> PartitionNumber:
     """The partition of a key that hashes to `key_hash`."""
     assert 1 <= partitions <= MAX_PARTITIONS
     state, last, candidate = key_hash, 0, 0
@@ -44,13 +44,13 @@ def partition_of_hash(key_hash: int, partitions: int) -> Partition:
         last = candidate
         state = state * _MULTIPLIER + 1 & _MASK
         candidate = (last + 1 << 31) // ((state >> 33) + 1)
-    return Partition(last)
+    return PartitionNumber(last)
 
 
-def partition_for(key: bytes | None, partitions: int, sticky: int = 0) -> Partition:
+def partition_for(key: bytes | None, partitions: int, sticky: int = 0) -> PartitionNumber:
     """The partition of a message. `sticky` is any number that the producer keeps for a while."""
     if not key:
-        return Partition(sticky % partitions)
+        return PartitionNumber(sticky % partitions)
     if partitions == 1:
-        return Partition(0)
+        return PartitionNumber(0)
     return partition_of_hash(xxh3_64_intdigest(key), partitions)

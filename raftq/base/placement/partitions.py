@@ -26,11 +26,11 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import MIB
 from raftq.base.placement.ring import Ring
 
-Part = tuple[QueueId, Partition]
+Part = tuple[QueueId, PartitionNumber]
 
 BYTES_MIN: Final = MIB
 TRAFFIC_MIN: Final = 10

@@ -20,7 +20,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 
 VIRTUAL_NODES: Final = 128
 LOAD_NUMERATOR: Final = 5
@@ -50,7 +50,7 @@ class Ring:
         self._points = [point for point, _ in placed]
         self._owners = [group for _, group in placed]
 
-    def preferences(self, queue: QueueId, partition: Partition) -> Iterator[GroupId]:
+    def preferences(self, queue: QueueId, partition: PartitionNumber) -> Iterator[GroupId]:
         """Every group once, in the order in which the partition meets them clockwise."""
         owners = self._owners
         start = bisect_left(self._points, _point(b"place", queue, partition))
@@ -63,7 +63,9 @@ class Ring:
                 if len(met) == len(self.groups):
                     return
 
-    def place(self, queue: QueueId, partition: Partition, load: Mapping[GroupId, int], *, even: bool = True) -> GroupId:
+    def place(
+        self, queue: QueueId, partition: PartitionNumber, load: Mapping[GroupId, int], *, even: bool = True
+    ) -> GroupId:
         """The proposed group for a new partition.
 
         `load` is each group's number of partitions. Missing groups count as 0, and groups outside

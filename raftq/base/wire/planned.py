@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import MAX_TRANSACTION_BATCHES
 from raftq.errors import InvalidArgument
 
@@ -20,7 +20,7 @@ class PlannedBatch(NamedTuple):
     """A batch that has not been sent."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     messages: int
     body_bytes: int
 

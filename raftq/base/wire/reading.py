@@ -23,7 +23,7 @@ from struct import Struct
 from typing import Final, NamedTuple, cast
 
 from raftq.base.batch import CODEC_AT, RUN_SINGLES_MAX, LoggedBatch, may_merge, merge_run, unpacked_singles
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.errors import ProtocolError
 
@@ -57,13 +57,13 @@ _JOINED_BYTES: Final = 1_024
 class StoredBatch(NamedTuple):
     """A batch from the log. Its first message has the offset `base_offset`."""
 
-    partition: Partition
+    partition: PartitionNumber
     base_offset: Offset
     log_time: Micros
     data: Buffer
 
 
-BatchFields = tuple[Partition, Offset, Micros, Buffer]
+BatchFields = tuple[PartitionNumber, Offset, Micros, Buffer]
 """A `StoredBatch`, or a plain tuple, which is cheaper to make and to unpack."""
 
 
@@ -74,7 +74,7 @@ class MergedBatch(StoredBatch):
     """The log time of each message. `log_time` is the first."""
 
 
-def _merged_batch(partition: Partition, base_offset: Offset, log_times: array[int], data: Buffer) -> MergedBatch:
+def _merged_batch(partition: PartitionNumber, base_offset: Offset, log_times: array[int], data: Buffer) -> MergedBatch:
     merged = MergedBatch(partition, base_offset, Micros(log_times[0]), data)
     merged.log_times = log_times
     return merged
@@ -90,12 +90,12 @@ def named_batches(rows: Iterable[BatchFields]) -> tuple[StoredBatch, ...]:
     return tuple(map(tuple.__new__, repeat(StoredBatch), rows))
 
 
-def batch_fields(partition: Partition, found: Iterable[LoggedBatch]) -> list[BatchFields]:
+def batch_fields(partition: PartitionNumber, found: Iterable[LoggedBatch]) -> list[BatchFields]:
     """A partition's batches as the rows of a response."""
     return [(partition, each.base_offset, each.log_time, each.data) for each in found]
 
 
-def merged_batches(partition: Partition, found: Sequence[LoggedBatch]) -> list[StoredBatch]:
+def merged_batches(partition: PartitionNumber, found: Sequence[LoggedBatch]) -> list[StoredBatch]:
     """A partition's verified batches for a response, with a `MergedBatch` in place of each run of singles.
 
     From the first compressed batch on, it leaves that to the client. Singles that compression did not shrink
@@ -140,7 +140,7 @@ class ReadRequest(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     offset: Offset
     max_bytes: int
     wait_us: int
@@ -313,7 +313,7 @@ def decode_rows(body: memoryview, begin: int, count: int) -> Sequence[StoredBatc
     return tuple(batches)
 
 
-def _decode_merged(partition: Partition, base_offset: Offset, data: memoryview) -> MergedBatch:
+def _decode_merged(partition: PartitionNumber, base_offset: Offset, data: memoryview) -> MergedBatch:
     messages = int.from_bytes(data[: _MESSAGE_COUNT.size], "little")
     batch_start = _MESSAGE_COUNT.size + messages * _LOG_TIME_BYTES
     if not messages or batch_start > len(data):

@@ -45,7 +45,7 @@ from itertools import repeat, starmap
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId, Term
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, SessionId, Term
 from raftq.base.limits import MAX_ACK_RANGES, MAX_PARTITIONS, MAX_QUEUE_NAME, MAX_REASON_BYTES
 from raftq.base.wire.frames import HEADER, PROTOCOL_VERSION, FrameKind
 from raftq.base.wire.reading import Buffer, StoredBatch, decode_rows, with_batches
@@ -116,7 +116,7 @@ class Published(NamedTuple):
     """
 
     group: GroupId
-    partition: Partition
+    partition: PartitionNumber
     base_offset: Offset
     count: int  # type: ignore[assignment]  # Shadows the unused tuple.count.
     acks: int
@@ -151,7 +151,7 @@ class Receive(NamedTuple):
     visibility_us: int
     wait_us: int
     notify_only: bool = False
-    partitions: tuple[Partition, ...] = ()
+    partitions: tuple[PartitionNumber, ...] = ()
     existing: bool = False
     prefetch: bool = False
     """If the delivery expires or the client vanishes, only messages named by a START have failed."""
@@ -174,7 +174,7 @@ class DeliveredRange(NamedTuple):
 class Delivery(NamedTuple):
     """One delivery of ranges of one partition, which expires at `deadline` (log time)."""
 
-    partition: Partition
+    partition: PartitionNumber
     delivery: int
     deadline: Micros
     ranges: tuple[DeliveredRange, ...]
@@ -187,7 +187,7 @@ class Delivery(NamedTuple):
 class SettleItem(NamedTuple):
     """Offsets [start, stop) of one delivery."""
 
-    partition: Partition
+    partition: PartitionNumber
     delivery: int
     start: Offset
     stop: Offset
@@ -275,7 +275,12 @@ def encode_published(reply: Published) -> list[Buffer]:
 
 
 def encode_published_frame(
-    stream: int, group: GroupId, partition: Partition, base_offset: Offset, count: int, entry: tuple[Index, Term, bytes]
+    stream: int,
+    group: GroupId,
+    partition: PartitionNumber,
+    base_offset: Offset,
+    count: int,
+    entry: tuple[Index, Term, bytes],
 ) -> bytes:
     """A whole PUBLISHED frame for the common case: quorum acks, and no duplicates.
 
@@ -435,7 +440,7 @@ def decode_settle(body: memoryview) -> Settle:
 
 def item_of_receive(number: int) -> SettleItem:
     """Return the item that, alone in an EXTEND, stands for what the session's receive `number` delivered."""
-    return SettleItem(Partition(0), 0, Offset(number), Offset(number + 1))
+    return SettleItem(PartitionNumber(0), 0, Offset(number), Offset(number + 1))
 
 
 def encode_settled(reply: Settled) -> list[Buffer]:

@@ -18,7 +18,7 @@ from struct import error as StructError  # noqa: N812 - it is a class, only name
 from typing import Any, Final, NamedTuple
 
 from raftq.base.batch.conditions import MAX_EXPECTED, AppendCondition, decode_conditions, encode_conditions
-from raftq.base.ids import GroupId, Index, Offset, Partition, QueueId, SessionId, Term
+from raftq.base.ids import GroupId, Index, Offset, PartitionNumber, QueueId, SessionId, Term
 from raftq.base.limits import MAX_ACK_RANGES, MAX_QUEUE_NAME, MAX_TRANSACTION_BATCHES, MAX_TRANSACTION_BYTES, OFFSET_MAX
 from raftq.base.wire.reading import Buffer
 from raftq.base.wire.requests import SettleItem, pack_items, read_text, unpack_items
@@ -63,7 +63,7 @@ class PlacedBatch(NamedTuple):
     """The offsets assigned to one batch of the transaction."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     base_offset: Offset
     count: int  # type: ignore[assignment]  # Shadows the unused tuple.count.
 

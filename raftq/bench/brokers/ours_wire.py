@@ -12,7 +12,7 @@ from secrets import randbits
 from typing import Any, ClassVar
 
 from raftq.base import batch
-from raftq.base.ids import Partition, ProducerId, QueueId
+from raftq.base.ids import PartitionNumber, ProducerId, QueueId
 from raftq.base.limits import PRODUCER_WINDOW
 from raftq.base.wire import errors, handshake, requests
 from raftq.base.wire.connection import PONG
@@ -70,7 +70,7 @@ class WireLink(SocketLink):
             data = batch.encode_one(
                 bodies[0],
                 queue=self._queue,
-                partition=Partition(0),
+                partition=PartitionNumber(0),
                 producer=self._producer,
                 epoch=0,
                 sequence=self._sequence,
@@ -78,7 +78,11 @@ class WireLink(SocketLink):
             )
         else:
             data = batch.encode(
-                bodies, queue=self._queue, partition=Partition(0), producer=self._producer, sequence=self._sequence
+                bodies,
+                queue=self._queue,
+                partition=PartitionNumber(0),
+                producer=self._producer,
+                sequence=self._sequence,
             )
         self._sequence += len(bodies)
         self._stream = self._stream % 0xFFFF_FFFF + 1

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftq.base import levels
-from raftq.base.ids import MAX_GENERATION, GroupId, Index, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.base.ids import MAX_GENERATION, GroupId, Index, NodeIncarnation, PartitionNumber, QueueId, ReplicaId
 from raftq.base.jumps import LAST_FLOOR
 from raftq.base.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX_REASON_BYTES
 from raftq.base.placement.federation import ClusterName, ClusterRecord, Destination, Layout, PublicUrl, QueueRecord
@@ -59,7 +59,7 @@ Incarnation = Annotated[NodeIncarnation, Meta(ge=1)]
 """The random id of a node's data directory."""
 AnyGroup = Annotated[GroupId, Meta(ge=0, le=MAX_ID)]
 AnyQueue = Annotated[QueueId, Meta(ge=1, le=MAX_ID)]
-AnyPartition = Annotated[Partition, Meta(ge=0, lt=MAX_PARTITIONS)]
+AnyPartition = Annotated[PartitionNumber, Meta(ge=0, lt=MAX_PARTITIONS)]
 AnyReplica = Annotated[ReplicaId, Meta(ge=1, le=MAX_VERSION)]
 Amount = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
 Version = Annotated[int, Meta(ge=1, le=MAX_VERSION)]

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftq.base.ids import Index, Micros, Partition, QueueId
+from raftq.base.ids import Index, Micros, PartitionNumber, QueueId
 from raftq.base.limits import MAX_CBOR_DEPTH
 from raftq.broker.metadata import commands, plain, queues
 from raftq.broker.metadata.records import PartitionMove, PastMove, Queue, QueueHistory
@@ -104,7 +104,7 @@ def _last_moves(moves: Iterable[PastMove]) -> tuple[PastMove, ...]:
     return tuple(reversed(kept))
 
 
-def partitions_lacking_moves(row: QueueHistory) -> set[Partition]:
+def partitions_lacking_moves(row: QueueHistory) -> set[PartitionNumber]:
     """The partitions of which earlier moves may have been dropped from the row."""
     counts = Counter(each.partition for each in row.moves)
     return {each.partition for each in row.moves if not each.is_switched or counts[each.partition] >= MOVES_KEPT}

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 from xxhash import xxh3_128
 
 from raftq.base import levels
-from raftq.base.ids import ClusterId, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.base.ids import ClusterId, GroupId, Index, Micros, NodeIncarnation, PartitionNumber, QueueId, ReplicaId
 from raftq.base.placement.federation import ClusterRecord, QueueRecord
 from raftq.base.schedules import ScheduleRecord
 from raftq.base.security.records import SecurityTables
@@ -541,7 +541,7 @@ class MetadataMachine:
         """Whether the queue existed and was deleted. False for one that is not known here yet."""
         return queue < self._tables.next_queue and queue not in self._tables.queues
 
-    def group_of(self, queue: QueueId, partition: Partition) -> GroupId | None:
+    def group_of(self, queue: QueueId, partition: PartitionNumber) -> GroupId | None:
         """The group that hosts the partition; None if there is no such partition."""
         known = self._tables.queues.get(queue)
         if known is None or not 0 <= partition < len(known.groups):

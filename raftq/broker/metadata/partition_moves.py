@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftq.base.ids import GroupId, Index, Partition, QueueId
+from raftq.base.ids import GroupId, Index, PartitionNumber, QueueId
 from raftq.broker.metadata import backups, departures
 from raftq.broker.metadata.commands import DeleteQueue, EndMove, ExportQueue, ImportQueue, MoveFollowed, MovePartition
 from raftq.broker.metadata.records import OUTSIDE, MovedPart, PartitionMove, Queue, QueueHistory
@@ -47,7 +47,7 @@ def move(tables: Tables, command: MovePartition) -> MoveReply:
         return MoveReply(None, tables.version)
     if target.state != "active":
         raise Busy(f"group {command.target} is being created; retry", retry_after=_RETRY_SECONDS)
-    together: dict[tuple[QueueId, Partition], None] = {}
+    together: dict[tuple[QueueId, PartitionNumber], None] = {}
     for other, at in ((queue.queue, number), *command.others):
         found = _movable(tables, other)
         if found.groups[at : at + 1] != (source,):
@@ -60,7 +60,7 @@ def move(tables: Tables, command: MovePartition) -> MoveReply:
     return _start(tables, command.at_least, parts, "")
 
 
-def colocated(tables: Tables, queue: Queue, number: Partition) -> list[Queue]:
+def colocated(tables: Tables, queue: Queue, number: PartitionNumber) -> list[Queue]:
     """The queue and those that `colocate_with` ties to it in this partition, by id."""
     neighbours = [
         each for each in tables.tied_by_name(queue) if each.groups[number : number + 1] == (queue.groups[number],)
@@ -101,7 +101,7 @@ def export(tables: Tables, command: ExportQueue | ImportQueue) -> MoveReply:
         raise Busy(f"queue {queue.name!r} is growing; retry", retry_after=_RETRY_SECONDS)
     check_idle(tables, queue, None)
     parts = [
-        MovedPart(queue.queue, Partition(number), *((group, OUTSIDE) if is_export else (OUTSIDE, group)))
+        MovedPart(queue.queue, PartitionNumber(number), *((group, OUTSIDE) if is_export else (OUTSIDE, group)))
         for number, group in enumerate(queue.groups)
     ]
     started = _start(tables, command.at_least, parts, command.note).move
@@ -131,7 +131,7 @@ def unfinished(tables: Tables, queue: QueueId) -> list[PartitionMove]:
     return [row for row in rows if any(part.queue == queue for part in row.parts)]
 
 
-def check_idle(tables: Tables, queue: Queue, number: Partition | None) -> None:
+def check_idle(tables: Tables, queue: Queue, number: PartitionNumber | None) -> None:
     """Raise Busy while the partition `number` is being moved; with None, while any of the queue's is."""
     for row in unfinished(tables, queue.queue):
         if number is None or any(part[:2] == (queue.queue, number) for part in row.parts):
@@ -215,7 +215,7 @@ def end(tables: Tables, command: EndMove) -> MoveReply:
     return MoveReply(row, tables.version)
 
 
-def place(tables: Tables, key: QueueId, number: Partition, group: GroupId) -> None:
+def place(tables: Tables, key: QueueId, number: PartitionNumber, group: GroupId) -> None:
     """Assign a partition of the queue with the id `key` to `group`."""
     queue = tables.queues[key]
     groups = (*queue.groups[:number], group, *queue.groups[number + 1 :])

@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 from msgspec.structs import replace
 
 from raftq.base import levels
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, KIB, MAX_PARTITIONS, MAX_QUEUE_NAME
 from raftq.base.placement import Ring
 from raftq.base.security.permissions import SYSTEM_QUEUES
@@ -384,7 +384,7 @@ def dropped(tables: Tables, command: PartitionDropped) -> QueueReply:
     return _record_report(tables, queue, command.partition)
 
 
-def _record_report(tables: Tables, queue: Queue, partition: Partition) -> QueueReply:
+def _record_report(tables: Tables, queue: Queue, partition: PartitionNumber) -> QueueReply:
     """Record that a partition reached the current version, and advance the state once all have."""
     if queue.reported[partition] == queue.version:
         return _reply(tables, queue)
@@ -571,7 +571,7 @@ def _placed(tables: Tables, command: CreateQueue, partitions: int) -> tuple[Grou
         wanted = zip(ties.sets, ties.groups, strict=True)
         chosen = {key: GroupId(group) for key, group in wanted if group in ring.groups}
     for partition in range(partitions):
-        group = ring.place(queue, Partition(partition), load, even=even)
+        group = ring.place(queue, PartitionNumber(partition), load, even=even)
         if ties is not None:
             group = chosen.setdefault(ties.sets[partition], group)
         load[group] = load.get(group, 0) + 1

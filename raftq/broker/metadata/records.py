@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from raftq.base.ids import NOBODY, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.base.ids import NOBODY, GroupId, Index, Micros, NodeIncarnation, PartitionNumber, QueueId, ReplicaId
 from raftq.base.limits import SECOND
 from raftq.base.placement.federation import Destination
 from raftq.base.placement.shards import ShardMap
@@ -231,7 +231,7 @@ class DeleteRefusal(Struct, frozen=True, array_like=True):
     """Why a queue's delete was refused. `version` is the queue version that the partition refused."""
 
     version: int
-    partition: Partition
+    partition: PartitionNumber
     reason: str
 
 
@@ -310,7 +310,7 @@ class MovedPart(NamedTuple):
     """One partition of a move."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     source: GroupId
     target: GroupId
 
@@ -347,7 +347,7 @@ class PastMove(NamedTuple):
     """A move of one partition, once it is decided."""
 
     move: int
-    partition: Partition
+    partition: PartitionNumber
     source: GroupId
     target: GroupId
     decided_at: Micros

@@ -8,7 +8,7 @@ proposer of a commit to have checked that every partition has saved that checkpo
 
 from msgspec.structs import replace
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.broker.metadata import commands, partition_moves, queues
 from raftq.broker.metadata.records import OUTSIDE, MovedPart, PartitionMove, Standby
 from raftq.broker.metadata.replies import QueueReply
@@ -74,7 +74,9 @@ def promote(tables: Tables, command: commands.PromoteStandbys) -> None:
         partition_moves.forget_finished(tables)
     number = max(command.at_least, max(tables.partition_moves, default=0) + 1)
     for move, (row, queue) in enumerate(waiting, number):
-        parts = tuple(MovedPart(queue.queue, Partition(at), OUTSIDE, group) for at, group in enumerate(queue.groups))
+        parts = tuple(
+            MovedPart(queue.queue, PartitionNumber(at), OUTSIDE, group) for at, group in enumerate(queue.groups)
+        )
         tables.put_partition_move(PartitionMove(move, parts, "copying", (), f"cluster {row.source}"))
         partition_moves.end(tables, commands.EndMove(move, switch=True))
         tables.put_standby(replace(row, move=move))

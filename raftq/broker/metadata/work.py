@@ -8,7 +8,7 @@ or late reports are ignored.
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from raftq.base.ids import METADATA_GROUP, GroupId, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.base.ids import METADATA_GROUP, GroupId, NodeIncarnation, PartitionNumber, QueueId, ReplicaId
 from raftq.broker.metadata.records import Queue, Replica
 from raftq.broker.metadata.tables import Tables
 
@@ -51,7 +51,7 @@ class Configure(NamedTuple):
     """Open the partition, or change it, under this version; then report `PartitionReady`."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     config: dict[str, Any]
     version: int
 
@@ -64,7 +64,7 @@ class Seal(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     config: dict[str, Any]
     version: int
 
@@ -77,7 +77,7 @@ class Drop(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     version: int
     force: bool
 
@@ -146,7 +146,7 @@ def _next_work(queue: Queue | None, group: GroupId, first: int) -> PartitionWork
     for number in range(first, len(queue.groups)):
         if queue.groups[number] != group or queue.reported[number] == queue.version:
             continue
-        partition = Partition(number)
+        partition = PartitionNumber(number)
         if queue.state == "deleting":
             return Drop(queue.queue, partition, queue.version, queue.force)
         kind = Seal if queue.state == "sealing" else Configure

@@ -18,7 +18,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq.base import retry_defaults, subscription_policy
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.limits import BACKOFF_US_MAX, MAX_QUEUE_NAME, SECOND
 from raftq.base.queue_options import (
     DEFAULTS,
@@ -275,15 +275,15 @@ class QueueConfig:
         """Whether the leader removes superseded messages or forgets keys by itself."""
         return self.keep_last > 0 or self.forget_keys
 
-    def retained_bytes_share(self, partition: Partition) -> int:
+    def retained_bytes_share(self, partition: PartitionNumber) -> int:
         """The partition's share of retain_bytes; 0 is no limit."""
         return share(self.retain_bytes, self.partitions, partition)
 
-    def messages_share(self, partition: Partition) -> int:
+    def messages_share(self, partition: PartitionNumber) -> int:
         """The partition's share of max_messages; 0 is no limit."""
         return share(self.max_messages, self.partitions, partition)
 
-    def bytes_share(self, partition: Partition) -> int:
+    def bytes_share(self, partition: PartitionNumber) -> int:
         """The partition's share of max_bytes; 0 is no limit."""
         return share(self.max_bytes, self.partitions, partition)
 
@@ -494,7 +494,7 @@ def _consistent_order(config: QueueConfig) -> QueueConfig:
     return replace(config, reorder_window_us=DEFAULT_REORDER_US)
 
 
-def share(limit: int, partitions: int, partition: Partition) -> int:
+def share(limit: int, partitions: int, partition: PartitionNumber) -> int:
     """Return one partition's part of a limit. The parts of all partitions add up to the limit."""
     return limit // partitions + (partition < limit % partitions)
 

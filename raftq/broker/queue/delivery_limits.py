@@ -8,7 +8,7 @@ stay exact.
 from fractions import Fraction
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.text.rates import parse_rate
 from raftq.broker.queue.config import QueueConfig, share
 
@@ -75,12 +75,12 @@ class DeliveryLimits(NamedTuple):
 _NO_LIMITS: Final = {is_fair: DeliveryLimits(is_fair=is_fair) for is_fair in (False, True)}
 
 
-def limits_of(config: QueueConfig, partition: Partition) -> DeliveryLimits:
+def limits_of(config: QueueConfig, partition: PartitionNumber) -> DeliveryLimits:
     if not (config.paused or config.max_in_flight or config.delivery_rate or config.needs_keys):
         return _NO_LIMITS[config.is_sqs_standard]
 
     def split(limit: int, parts: int) -> int:
-        return max(share(limit, parts, Partition(partition % parts)), 1) if limit else UNLIMITED
+        return max(share(limit, parts, PartitionNumber(partition % parts)), 1) if limit else UNLIMITED
 
     def rate(stored: int | str, burst: int, parts: int) -> Rate | None:
         if not stored:

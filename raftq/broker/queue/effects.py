@@ -2,7 +2,7 @@
 
 from typing import NamedTuple, TypeVar
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.errors import RaftqError
 from raftq.log.machine import Applied
 
@@ -25,7 +25,7 @@ class DeadLettered(NamedTuple):
     """Messages became dead letters."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     reason: str
 
@@ -34,7 +34,7 @@ class Expired(NamedTuple):
     """A delivery passed its visibility deadline, and its messages were requeued or dead-lettered."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     delivery: int
     session: int
@@ -45,14 +45,14 @@ class Fenced(NamedTuple):
     """The partition is out of service in this group, because it is moving to another."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
 
 
 class Opened(NamedTuple):
     """A move between groups, or its cancellation, has put the partition into service in this group."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
 
 
 Effect = Available | Ended | DeadLettered | Expired | Fenced | Opened

@@ -11,7 +11,7 @@ from weakref import ref
 
 from raftq.base import levels
 from raftq.base.batch import IMPORTED, PUBLISH, Buffer, Header
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, SessionId
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId, SessionId
 from raftq.broker.queue import commands, feature_level, prediction
 from raftq.broker.queue.administration import (
     cancelling,
@@ -65,7 +65,7 @@ from raftq.broker.queue.state.dead_letters import DeadLetter
 from raftq.broker.queue.state.group import QueueGroupState, StateItem
 from raftq.broker.queue.state.incremental_digest import IncrementalDigest
 from raftq.broker.queue.state.incremental_snapshot import IncrementalSnapshot
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.revisions import PartitionRevisions
 from raftq.broker.queue.state.sessions import GuestIdentity, Session
 from raftq.broker.queue.state.transit import TransitRecord
@@ -377,10 +377,10 @@ class QueueMachine:
         """Set once the log has been truncated past needed messages, which replicas then keep in files beside it."""
         return self._state.shared.passing
 
-    def kept_of(self, queue: QueueId, partition: Partition) -> PartitionRetention | None:
+    def kept_of(self, queue: QueueId, partition: PartitionNumber) -> PartitionRetention | None:
         return retention.kept_of(self._state, queue, partition)
 
-    def first_needed(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> Offset | None:
+    def first_needed(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> Offset | None:
         return retention.first_needed(self._state, (queue, partition), start, stop)
 
     def kept(self) -> Iterator[PartitionRetention]:
@@ -390,7 +390,7 @@ class QueueMachine:
     def expiring(self) -> Iterator[PartitionRetention]:
         return retention.expiring(self._state)
 
-    def retained(self, queue: QueueId, partition: Partition) -> RetainedMessages | None:
+    def retained(self, queue: QueueId, partition: PartitionNumber) -> RetainedMessages | None:
         found = self.partition_state(queue, partition)
         if found is None:
             return None
@@ -399,11 +399,11 @@ class QueueMachine:
     def moved(self) -> tuple[PartitionArrival, ...]:
         return retention.moved(self._state)
 
-    def settled(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> list[tuple[int, int]]:
+    def settled(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> list[tuple[int, int]]:
         """Return the parts of [start, stop) whose bodies storage may delete."""
         return retention.settled(self._state, queue, partition, start, stop)
 
-    def is_settled(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> bool:
+    def is_settled(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> bool:
         """Whether `settled` covers the whole range, ignoring mirrors' retention holds."""
         return retention.is_settled(self._state, queue, partition, start, stop)
 
@@ -435,12 +435,14 @@ class QueueMachine:
     def idle_cleanup_command(self, scan: IdleScan, log_time: Micros) -> bytes | None:
         return scan.next_command(self._state, log_time)
 
-    def describe(self, queue: QueueId, partition: Partition) -> PartitionStats | None:
+    def describe(self, queue: QueueId, partition: PartitionNumber) -> PartitionStats | None:
         """Return the partition's statistics; None if this group does not host it."""
         found = self._state.partitions.get((queue, partition))
         return None if found is None else queries.describe_partition(found)
 
-    def standings(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> dict[str, list[Standing]]:
+    def standings(
+        self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset
+    ) -> dict[str, list[Standing]]:
         """The state of each message in [start, stop), by subscription."""
         found = self._state.partitions.get((queue, partition))
         return {} if found is None else queries.standings(found, start, stop)
@@ -486,11 +488,11 @@ class QueueMachine:
     def partition_count(self) -> int:
         return len(self._state.partitions)
 
-    def partition_state(self, queue: QueueId, partition: Partition) -> PartitionState | None:
+    def partition_state(self, queue: QueueId, partition: PartitionNumber) -> Partition | None:
         """A partition that is in service in this group, for reading only."""
         return self._state.partitions.get((queue, partition))
 
-    def partitions_of(self, queue: QueueId) -> Sequence[PartitionState]:
+    def partitions_of(self, queue: QueueId) -> Sequence[Partition]:
         """The queue's partitions in this group, for reading only."""
         return self._state.queues.get(queue, ())
 
@@ -499,13 +501,13 @@ class QueueMachine:
         """The key that signs the receipt handles of leases; empty before the first lease."""
         return self._state.shared.lease_key
 
-    def signing_key(self, queue: QueueId, partition: Partition) -> bytes:
+    def signing_key(self, queue: QueueId, partition: PartitionNumber) -> bytes:
         """Return the first `lease_key` that the partition had in this cluster, so that moving it changes no handle."""
         found = self._state.partitions.get((queue, partition))
         former = found.lease_keys if found else ()
         return next((key for key in former if len(key) == loading.LEASE_KEY_BYTES), self.lease_key)
 
-    def lease_keys(self, queue: QueueId, partition: Partition) -> list[bytes]:
+    def lease_keys(self, queue: QueueId, partition: PartitionNumber) -> list[bytes]:
         """The keys that may have signed the partition's receipt handles."""
         found = self._state.partitions.get((queue, partition))
         return list(filter(None, (self.lease_key, *(found.lease_keys if found else ()))))
@@ -521,19 +523,19 @@ class QueueMachine:
         producer = None if partition is None else partition.producers.get(batch.producer)
         return producer is not None and batch.sequence < producer.next_sequence
 
-    def transit(self, queue: QueueId, partition: Partition) -> TransitRecord | None:
+    def transit(self, queue: QueueId, partition: PartitionNumber) -> TransitRecord | None:
         return self._state.transits.get((queue, partition))
 
-    def away(self, queue: QueueId) -> list[Partition]:
+    def away(self, queue: QueueId) -> list[PartitionNumber]:
         """The queue's partitions in `transits`, ascending."""
         return sorted(each.number for each in self._state.transits.values() if each.queue == queue)
 
-    def unavailable(self, queue: QueueId, partition: Partition) -> RaftqError | None:
+    def unavailable(self, queue: QueueId, partition: PartitionNumber) -> RaftqError | None:
         """The error for a request to a partition in `transits`; None for any other."""
         transit = self.transit(queue, partition)
         return None if transit is None else transit.error()
 
-    def is_gone(self, queue: QueueId, partition: Partition) -> bool:
+    def is_gone(self, queue: QueueId, partition: PartitionNumber) -> bool:
         """Whether the group has dropped the partition, after a deletion or a move, and has not got it back."""
         key = (queue, partition)
         is_here = key in self._state.partitions or key in self._state.transits
@@ -560,7 +562,7 @@ class QueueMachine:
             return ()
         return deliveries_in_flight(self._state, found, reply.deliveries)
 
-    def ready_in(self, queue: QueueId, subscription: str) -> list[Partition]:
+    def ready_in(self, queue: QueueId, subscription: str) -> list[PartitionNumber]:
         """Return the partitions in which the subscription may have a message to deliver."""
         found = ((each, each.subscriptions.get(subscription)) for each in self.partitions_of(queue))
         return [each.number for each, sub in found if sub and sub.has_ready]
@@ -591,7 +593,7 @@ class QueueMachine:
         """Whether this group hosts a partition of the queue."""
         return queue in self._state.queues
 
-    def without_subscription(self, queue: QueueId, subscription: str) -> tuple[Partition, ...]:
+    def without_subscription(self, queue: QueueId, subscription: str) -> tuple[PartitionNumber, ...]:
         """The queue's partitions in this group that lack the subscription."""
         partitions = self.partitions_of(queue)
         return tuple(each.number for each in partitions if subscription not in each.subscriptions)
@@ -609,22 +611,22 @@ class QueueMachine:
         """The estimated time to apply a receive of up to `messages`."""
         return apply_budget.delivery_us(self._state, queue, subscription, messages)
 
-    def next_offset(self, queue: QueueId, partition: Partition) -> int | None:
+    def next_offset(self, queue: QueueId, partition: PartitionNumber) -> int | None:
         """The offset of the next message; None if this group does not host the partition."""
         found = self._state.partitions.get((queue, partition))
         return None if found is None else found.next_offset
 
-    def unsettled(self, queue: QueueId, partition: Partition, start: int) -> dict[str, object] | None:
+    def unsettled(self, queue: QueueId, partition: PartitionNumber, start: int) -> dict[str, object] | None:
         """The offsets from `start` on that a subscription needs; None if the partition is not here."""
         found = self._state.partitions.get((queue, partition))
         return None if found is None else unsettled(found, start, self._state.shared)
 
-    def undelivered(self, queue: QueueId, partition: Partition, start: int) -> dict[str, object] | None:
+    def undelivered(self, queue: QueueId, partition: PartitionNumber, start: int) -> dict[str, object] | None:
         """The offsets from `start` on that no consumer gets; None if the partition is not here."""
         found = self._state.partitions.get((queue, partition))
         return None if found is None else undelivered(found, start)
 
-    def readable_from(self, queue: QueueId, partition: Partition) -> int:
+    def readable_from(self, queue: QueueId, partition: PartitionNumber) -> int:
         """The first readable offset. Lower ones are expired or truncated, even if still on disk."""
         found = self._state.partitions.get((queue, partition))
         return 0 if found is None else found.bounds.readable_from
@@ -635,7 +637,7 @@ class QueueMachine:
         return found is not None and number in found.replies
 
     def dead_letters(
-        self, queue: QueueId, partition: Partition, subscription: str, *, after_offset: int = -1, limit: int = 100
+        self, queue: QueueId, partition: PartitionNumber, subscription: str, *, after_offset: int = -1, limit: int = 100
     ) -> list[DeadLetter]:
         """Up to `limit` dead letters above `after_offset`, lowest first."""
         found = self._state.partitions.get((queue, partition))
@@ -643,16 +645,18 @@ class QueueMachine:
         return held.dead.letters(after_offset, limit) if held else []
 
     def outgoing(
-        self, queue: QueueId, partition: Partition, subscription: str, *, limit: int
+        self, queue: QueueId, partition: PartitionNumber, subscription: str, *, limit: int
     ) -> OutgoingDeadLetters | None:
         """Return the batch being forwarded, or up to `limit` dead letters to forward next; None if there is neither."""
         found = self._state.partitions.get((queue, partition))
         return None if found is None else queries.outgoing(found, subscription, limit=limit)
 
-    def _of_queues(self, queues: Iterable[QueueId]) -> list[PartitionState]:
+    def _of_queues(self, queues: Iterable[QueueId]) -> list[Partition]:
         return [each for queue in queues for each in self._state.queues.get(queue, ())]
 
-    def with_outgoing(self, queues: Iterable[QueueId] | None = None) -> tuple[tuple[QueueId, Partition, str], ...]:
+    def with_outgoing(
+        self, queues: Iterable[QueueId] | None = None
+    ) -> tuple[tuple[QueueId, PartitionNumber, str], ...]:
         """(queue, partition, subscription) of each subscription with dead letters to forward."""
         active = self._state.activity.active.values()
         return tuple(
@@ -662,7 +666,7 @@ class QueueMachine:
             if each.dead.shipment or (each.dead.messages and partition.config.dead_letter_queue)
         )
 
-    def sqs_targets(self, queues: Iterable[QueueId] | None) -> list[tuple[QueueId, Partition, str, str]]:
+    def sqs_targets(self, queues: Iterable[QueueId] | None) -> list[tuple[QueueId, PartitionNumber, str, str]]:
         """List the SQS partitions that have a dead-letter queue or have recorded a missing one, with both names."""
         partitions = self._state.partitions.values() if queues is None else self._of_queues(queues)
         return [
@@ -671,22 +675,22 @@ class QueueMachine:
             if (each.config.dead_letter_queue or each.missing_target) and each.config.is_sqs
         ]
 
-    def makes_room(self, queue: QueueId, partition: Partition) -> bool:
+    def makes_room(self, queue: QueueId, partition: PartitionNumber) -> bool:
         """Whether a publish may drop older messages."""
         found = self._state.partitions.get((queue, partition))
         return found is not None and found.config.overflow != REJECT
 
-    def is_emptying(self, queue: QueueId, partition: Partition) -> bool:
+    def is_emptying(self, queue: QueueId, partition: PartitionNumber) -> bool:
         """Whether the partition is sealed for deletion and still has dead letters to forward."""
         found = self._state.partitions.get((queue, partition))
         return found is not None and found.sealed and any(each.dead.messages for each in found.subscriptions.values())
 
-    def cursors(self, queue: QueueId, partition: Partition) -> dict[str, int]:
+    def cursors(self, queue: QueueId, partition: PartitionNumber) -> dict[str, int]:
         """The offsets of the partition's cursors, by name."""
         found = self._state.partitions.get((queue, partition))
         return {} if found is None else dict(found.cursors)
 
-    def partitions(self) -> tuple[tuple[QueueId, Partition, int], ...]:
+    def partitions(self) -> tuple[tuple[QueueId, PartitionNumber, int], ...]:
         """(queue, partition, configuration version) of each partition in this group."""
         return tuple(
             (partition.queue, partition.number, partition.version) for partition in self._state.partitions.values()

@@ -7,7 +7,7 @@ their snapshot encoding.
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from raftq.base.ids import Index, Micros, Offset, Partition, ProducerId, QueueId, SessionId
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, ProducerId, QueueId, SessionId
 from raftq.base.message_outcomes import MessageOutcome
 from raftq.errors import QueueNotFound, RaftqError, from_code
 
@@ -43,7 +43,7 @@ class SweepStep(NamedTuple):
     """The dead letters that one step of a redrive has made ready."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     ranges: tuple[tuple[int, int], ...]
 
@@ -98,7 +98,7 @@ class Delivery(NamedTuple):
 
     delivery: int
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     deadline: Micros
     ranges: Sequence[Range]
@@ -164,15 +164,15 @@ class Delivered(NamedTuple):
 class Settled(NamedTuple):
     """An ack, nack, extend or start took effect, except on the stale ranges."""
 
-    stale: tuple[tuple[QueueId, Partition, int, int, int], ...]
+    stale: tuple[tuple[QueueId, PartitionNumber, int, int, int], ...]
     """(queue, partition, delivery, start, stop) of each range that is no longer in its delivery."""
 
 
 class PartlySettled(NamedTuple):
     """An ack, nack, extend or start took effect, except on stale ranges and in the moving partitions `away`."""
 
-    stale: tuple[tuple[QueueId, Partition, int, int, int], ...]
-    away: tuple[tuple[QueueId, Partition], ...]
+    stale: tuple[tuple[QueueId, PartitionNumber, int, int, int], ...]
+    away: tuple[tuple[QueueId, PartitionNumber], ...]
 
 
 class MoveStep(NamedTuple):
@@ -190,7 +190,7 @@ class Committed(NamedTuple):
     """The whole transaction took effect."""
 
     index: Index  # type: ignore[assignment]  # As in Published.
-    published: tuple[tuple[QueueId, Partition, Offset, int], ...]
+    published: tuple[tuple[QueueId, PartitionNumber, Offset, int], ...]
     """(queue, partition, base offset, count) of each batch."""
 
 
@@ -323,6 +323,6 @@ def _as_tuple(value: Any) -> Any:
     return tuple(map(_as_tuple, value)) if isinstance(value, list) else value
 
 
-def no_partition(queue: QueueId, partition: Partition) -> QueueNotFound:
+def no_partition(queue: QueueId, partition: PartitionNumber) -> QueueNotFound:
     """Return the error for an unknown partition. Sessions store it in snapshots, so its text must not change."""
     return QueueNotFound(f"queue {queue} has no partition {partition} here (any more)")

@@ -15,8 +15,7 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from raftq.base.endings import KEY_DELETED
-from raftq.base.ids import Micros, Offset, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.leftovers import has_dead_letter, has_dead_letter_of_deleted_key, next_leftovers
 from raftq.broker.queue.machine import QueueMachine

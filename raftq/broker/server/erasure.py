@@ -19,12 +19,12 @@ Rules:
 from asyncio import TimerHandle, sleep
 from typing import Final, NamedTuple
 
-from raftq.base.ids import METADATA_GROUP, GroupId, Micros, Partition, QueueId, ReplicaId, Term
+from raftq.base.ids import METADATA_GROUP, GroupId, Micros, PartitionNumber, QueueId, ReplicaId, Term
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.transit import GONE, TransitRecord
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.deleted_data import ErasureDueTimes
@@ -107,11 +107,11 @@ class ErasureDriver:
             return status._replace(blocker="a backup or a standby is reading the group")
         return status
 
-    def due_since(self, group: Group, partition: PartitionState) -> Micros | None:
+    def due_since(self, group: Group, partition: Partition) -> Micros | None:
         """Return since when the partition's deleted messages may be erased. The group must have a `status`."""
         return self._replica_of(group).due_times.of(partition)
 
-    def note_deletion(self, group: Group, partition: PartitionState) -> None:
+    def note_deletion(self, group: Group, partition: Partition) -> None:
         if self._period(group):
             self._replica_of(group).due_times.note_deletion(partition)
 
@@ -216,7 +216,7 @@ class ErasureDriver:
             needs_entry_after=report.needs_entry_after,
             begins_round=begins_round,
         )
-        obsolete: set[tuple[QueueId, Partition]] = set()
+        obsolete: set[tuple[QueueId, PartitionNumber]] = set()
         try:
             reply = await self._calls.call(request)
             if begins_round:
@@ -238,7 +238,7 @@ class ErasureDriver:
             replica.next_step = Micros(0)
             self._step_all()
 
-    async def _obsolete(self, group: Group) -> set[tuple[QueueId, Partition]]:
+    async def _obsolete(self, group: Group) -> set[tuple[QueueId, PartitionNumber]]:
         """The partitions that have left the group, and whose queues have a shorter audit retention by now.
 
         Only the metadata knows that, because updates do not reach such a group. Raises: RaftqError.

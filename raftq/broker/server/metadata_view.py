@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.reserved_names import MOVE_LABEL, RESTORE_LABEL
 from raftq.base.text.commands import queue_command, raftq_command
@@ -196,7 +196,7 @@ class MetadataView:
             return {}
         return {"standby_lag_us": max(now - row.cut_at, 0) if row.generation else None}
 
-    def group_of(self, queue: QueueId, partition: Partition) -> GroupId | None:
+    def group_of(self, queue: QueueId, partition: PartitionNumber) -> GroupId | None:
         row = self._queues.get(queue)
         return row.groups[partition] if row and 0 <= partition < len(row.groups) else None
 

@@ -9,12 +9,12 @@ messages. A new leader learns of a notice from its next renewal.
 from collections import OrderedDict
 from typing import Final
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 
 _NOTICE_US: Final = 2 * SECOND
 
-_Subscription = tuple[QueueId, Partition, str]
+_Subscription = tuple[QueueId, PartitionNumber, str]
 _Expiries = OrderedDict[_Subscription, int]
 
 

@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final, Generic
 
-from raftq.base.ids import GroupId, Partition
+from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.task_groups import shielded
 from raftq.base.wire.errors import WireError
 from raftq.client.consuming.group_turns import FairGroupOrder
@@ -153,7 +153,7 @@ class ReceiveFlow(Generic[AnyMessage]):
         demand: ConsumerDemand[AnyMessage],
         one_group: bool,
         placement: int,
-        partitions: tuple[Partition, ...],
+        partitions: tuple[PartitionNumber, ...],
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._now = router.outside.clock.monotonic

@@ -15,7 +15,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from raftq.base.batch import Batch
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.task_groups import together
 from raftq.client.consuming.feed import ConsumerFeed
 from raftq.client.reading.requests import QueueReads
@@ -65,7 +65,7 @@ class KeyLookahead:
         self._feed = feed
         self._changed = changed
         self._is_due = asyncio.Event()
-        self._known = defaultdict[Partition, _BusyRanges](_BusyRanges)
+        self._known = defaultdict[PartitionNumber, _BusyRanges](_BusyRanges)
 
     def tick(self) -> None:
         if self._feed.skipped.count or self._feed.needs_lookahead():
@@ -83,7 +83,7 @@ class KeyLookahead:
                         feed.stop_searching()
                 elif feed.needs_lookahead():
                     numbers, busy = range(len(reads.info.groups)), feed.busy_keys()
-                    await together(self._look(reads, subscription, Partition(it), busy) for it in numbers)
+                    await together(self._look(reads, subscription, PartitionNumber(it), busy) for it in numbers)
                     if feed.needs_lookahead():
                         pause = max(pause, len(numbers) / _PARTITIONS_PER_SECOND)
             except RaftqError:  # A receive reports it.
@@ -91,7 +91,7 @@ class KeyLookahead:
                 pause = _ERROR_PAUSE_SECONDS
             await asyncio.sleep(pause)
 
-    async def _look(self, reads: QueueReads, subscription: str, partition: Partition, busy: set[bytes]) -> None:
+    async def _look(self, reads: QueueReads, subscription: str, partition: PartitionNumber, busy: set[bytes]) -> None:
         try:
             is_found = await self._has_other_key(reads, subscription, partition, busy)
             if is_found and await reads.may_skip(subscription, partition):
@@ -102,7 +102,7 @@ class KeyLookahead:
                 raise
 
     async def _has_other_key(
-        self, reads: QueueReads, subscription: str, partition: Partition, busy: set[bytes]
+        self, reads: QueueReads, subscription: str, partition: PartitionNumber, busy: set[bytes]
     ) -> bool:
         if not self._known[partition].keys <= busy:
             del self._known[partition]
@@ -121,7 +121,7 @@ class KeyLookahead:
         return False
 
 
-async def _renew(reads: QueueReads, subscription: str, partition: Partition) -> bool:
+async def _renew(reads: QueueReads, subscription: str, partition: PartitionNumber) -> bool:
     """Tell the leader that the search goes on, and return whether it may.
 
     Without a leader, nothing can be purged or requeued, so it may then too.

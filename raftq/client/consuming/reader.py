@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, Literal, Self
 
 from raftq.base.bare_offsets import only_partition
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.task_groups import cancel_all, finish_all, together
 from raftq.base.text.plurals import counted
 from raftq.base.wire.control import check_cursor
@@ -207,7 +207,7 @@ class Reader(Generic[AnyMessage]):
     async def _add_partitions(self, reads: QueueReads, start: str | int | dict[str, int]) -> None:
         """Begin in the partitions that have no position yet: at the cursor, or else at `start`."""
         wanted = range(len(reads.info.groups)) if self._only is None else [self._only]
-        numbers = [Partition(each) for each in wanted if each not in self._partitions]
+        numbers = [PartitionNumber(each) for each in wanted if each not in self._partitions]
         stored = (await reads.cursor(self.cursor)).offsets if numbers and self.cursor else {}
         if stored and self._only is None and (self.starts_latest or start == "earliest"):
             start = 0  # A commit covers every partition, so the others were added since.
@@ -371,7 +371,7 @@ class Reader(Generic[AnyMessage]):
 
 
 async def _beginnings(
-    reads: QueueReads, numbers: list[Partition], start: str | int | dict[str, int]
+    reads: QueueReads, numbers: list[PartitionNumber], start: str | int | dict[str, int]
 ) -> list[ReaderStart]:
     if isinstance(start, dict):
         rows = await reads.offsets_at(start["time"])

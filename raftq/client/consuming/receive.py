@@ -34,7 +34,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final, Generic
 
-from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Offset, Partition, SessionId
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Offset, PartitionNumber, SessionId
 from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_US
 from raftq.base.text.parsing import Duration, parse_duration
 from raftq.base.wire import operations as ops
@@ -120,7 +120,7 @@ class Receiver(Generic[AnyMessage]):
         """Unavailable groups, and until when each is skipped."""
         self.expected_filter: ExpectedFilter | None = None
         self._is_pinned = False
-        self._relayed: tuple[Partition, ...] = ()
+        self._relayed: tuple[PartitionNumber, ...] = ()
         """Partitions that have left the pinned group. Requests name them and no placement, so it relays."""
         self._tries = 0
         """How many watches in a row ended with an error."""

@@ -29,7 +29,7 @@ from heapq import heapify, heappop, heappush
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.wire.requests import SettleItem
 from raftq.client.consuming.settle import RangesByTarget
 from raftq.client.message import AnyMessage, BaseMessage, DeliveryReceipt, Target
@@ -39,12 +39,12 @@ CHUNKS_MAX: Final = 10_000
 
 _OFFER_MIN: Final = 4
 
-_Key = tuple[Partition, bytes | None]
+_Key = tuple[PartitionNumber, bytes | None]
 """A partition and a message key. It is made for each message, so it is a plain tuple, which is faster."""
 
 
 class _DeliveryId(NamedTuple):
-    partition: Partition
+    partition: PartitionNumber
     number: int
 
 
@@ -162,7 +162,7 @@ class SkippedMessages:
     def is_full(self) -> bool:
         return sum([len(backlog.chunks) for backlog in self._backlogs.values()]) >= CHUNKS_MAX
 
-    def partitions(self) -> list[Partition]:
+    def partitions(self) -> list[PartitionNumber]:
         return sorted({partition for partition, _ in self._backlogs})
 
     def _chunks(self) -> Iterator[_SkippedChunk]:

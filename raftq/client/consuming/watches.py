@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from raftq.base.ids import GroupId, Partition, SessionId
+from raftq.base.ids import GroupId, PartitionNumber, SessionId
 from raftq.base.wire import requests
 from raftq.base.wire.errors import WireError
 from raftq.base.wire.frames import Frame, FrameKind
@@ -41,7 +41,7 @@ class ReadinessWatches:
         on_ready: Callable[[GroupId], None],
         on_end: Callable[[GroupId, WireError | None], None],
         placement: int,
-        partitions: tuple[Partition, ...],
+        partitions: tuple[PartitionNumber, ...],
     ) -> None:
         self._partitions = partitions
         self._placement = placement  # The version of the assignment of partitions to groups.

@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable
 from typing import Final, Generic, NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire.reading import LATEST
 from raftq.client.message import AnyMessage
@@ -33,7 +33,7 @@ _OVERHEAD_BYTES: Final = 256
 """About what a message's key, headers and batch header add to its body."""
 _GROWTH: Final = 4
 """How many times more each further request of one page asks for."""
-_PARTITION: Final = Partition(0)
+_PARTITION: Final = PartitionNumber(0)
 
 _log: Final = logging.getLogger("raftq.client")
 

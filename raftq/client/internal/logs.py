@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.jumps import Jumps
 from raftq.client.blocking.client import Client
 from raftq.client.blocking.message import BlockingMessage
@@ -14,7 +14,7 @@ from raftq.client.results import QueueDescription
 
 __all__ = ["LogPageRequest", "PagedLog", "connection_epoch"]
 
-_PARTITION: Final = Partition(0)
+_PARTITION: Final = PartitionNumber(0)
 
 
 def connection_epoch(client: Client) -> object:

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, Self
 
 from raftq.base.batch import Batch, read_header
 from raftq.base.batch.returned import addressee_of
-from raftq.base.ids import DEFAULT_SUBSCRIPTION, Micros, Offset, Partition
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, Micros, Offset, PartitionNumber
 from raftq.base.limits import KIB, MIB, OFFSET_MAX
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
@@ -228,7 +228,7 @@ class MessageWalker:
         return self._row(reply["ranges"][0])._replace(attempts=attempts, holder=holder)
 
     async def extent(self, partition: int) -> PartitionExtent:
-        return await self._reads.extent(Partition(partition))
+        return await self._reads.extent(PartitionNumber(partition))
 
     async def retained(self, partition: int, *, since: float = 0.0, newest: int = OFFSET_MAX) -> range:
         """Return the offsets of the `newest` messages that the log has, and that were stored from `since` on."""
@@ -257,7 +257,7 @@ class MessageWalker:
         finished = _without(listed, [MessageStateRange(offsets.start, offsets.stop, "unknown")])
         jumps = united((await self.extent(partition)).jumps)
         # Below feature level 10, the promotion of a standby skips offsets instead.
-        return list(_without(jumps | await self._reads.skipped(Partition(partition)), finished))
+        return list(_without(jumps | await self._reads.skipped(PartitionNumber(partition)), finished))
 
     async def with_states(self, found: list[WalkedMessage]) -> list[WalkedMessage]:
         """Return the messages with their present states and reasons."""
@@ -316,21 +316,21 @@ class MessageWalker:
         dead = deque(each for each in rows if each.state == "dead")
         decrypt = await self._reads.opener() if rows else None
         while pending:
-            parts, stop, fetched_bytes = await self._read_next(Partition(partition), pending)
+            parts, stop, fetched_bytes = await self._read_next(PartitionNumber(partition), pending)
             present = united((part.row.start, part.row.stop) for part in parts)
             for missed in _without(present, _take_below(dead, stop)):
                 earlier = []
                 while parts and parts[0].row.start < missed.start:
                     earlier.append(parts.popleft())
                 yield LazyWalkStep(self._decode(earlier, decrypt), missed.start, fetched_bytes=0)
-                async for step in self._dead_letters(Partition(partition), missed, decrypt):
+                async for step in self._dead_letters(PartitionNumber(partition), missed, decrypt):
                     yield step
             # A read can go beyond the rows, and the caller's next page may want those messages.
             yield LazyWalkStep(self._decode(_drained(parts), decrypt), min(stop, rows[-1].stop), fetched_bytes)
             await asyncio.sleep(0)
 
     async def _read_next(
-        self, partition: Partition, pending: deque[MessageStateRange]
+        self, partition: PartitionNumber, pending: deque[MessageStateRange]
     ) -> tuple[deque[_BatchPart], int, int]:
         """Send one READ for the first pending row, and remove from `pending` all that it has covered.
 
@@ -364,7 +364,7 @@ class MessageWalker:
         return parts, stop, sum(len(stored.data) for stored in reply.batches)
 
     async def _dead_letters(
-        self, partition: Partition, dead: MessageStateRange, decrypt: Open | None
+        self, partition: PartitionNumber, dead: MessageStateRange, decrypt: Open | None
     ) -> AsyncGenerator[LazyWalkStep]:
         """Yield those of a range's messages that are still dead letters.
 
@@ -379,7 +379,7 @@ class MessageWalker:
             messages = self._decode(parts, decrypt, is_partial=True)
             yield LazyWalkStep(messages, dead.start, sum(len(part.stored.data) for part in parts))
 
-    async def _first_dead_letters(self, partition: Partition, dead: MessageStateRange) -> list[_BatchPart]:
+    async def _first_dead_letters(self, partition: PartitionNumber, dead: MessageStateRange) -> list[_BatchPart]:
         request = ops.DEAD_LETTERS(
             name=self.name,
             subscription=self._subscription,

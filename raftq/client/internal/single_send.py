@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.client.client import BaseClient
 from raftq.client.internal.requests import ControlRequests, router_of
 from raftq.client.producing.identity import ProducerIdentity
@@ -47,7 +47,7 @@ class SingleSend:
         back_off = ControlRequests(self.client).start_retries()
         while True:
             identities = [
-                ProducerIdentity(router, info, Partition(number), self.name if number == partition else None)
+                ProducerIdentity(router, info, PartitionNumber(number), self.name if number == partition else None)
                 for number in range(len(info.groups))
             ]
             await identities[partition].take_over(seconds)

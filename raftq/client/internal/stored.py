@@ -3,7 +3,7 @@
 from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import Batch
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.wire.reading import StoredBatch
 from raftq.client.client import BaseClient
 from raftq.client.encryption import open_message
@@ -37,7 +37,7 @@ async def read_stored(client: BaseClient[Any], queue: str, *, partition: int, of
     info = await router.recent_queue(queue, client.timeout)
     if partition >= len(info.groups):
         return None
-    number, start = Partition(partition), Offset(offset)
+    number, start = PartitionNumber(partition), Offset(offset)
     reads = QueueReads(router, info, client.timeout)
     reply = await reads.raw_read(number, start, max_bytes=1)
     if offset < reply.first_offset or not reply.batches:
@@ -67,7 +67,7 @@ class StoredBodies:
         self._router = router_of(client)
         self._seconds = client.timeout
         self._queue = queue
-        self._partition = Partition(partition)
+        self._partition = PartitionNumber(partition)
         self._last_batch: dict[int, bytes] = {}
         """Its bodies by offset. A node sends a whole batch for each of its messages."""
 

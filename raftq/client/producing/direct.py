@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import Headers
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.wire import requests
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.options import MessageOptions, SharedOptions
@@ -28,7 +28,7 @@ from raftq.errors import ProtocolError
 BATCH_BYTES_MAX: Final = 8 * 1024
 """An idle socket takes this much in one write."""
 
-_ONLY_PARTITION: Final = Partition(0)
+_ONLY_PARTITION: Final = PartitionNumber(0)
 
 
 class OneMessage(NamedTuple):

@@ -16,7 +16,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import GroupId, Partition, ProducerId
+from raftq.base.ids import GroupId, PartitionNumber, ProducerId
 from raftq.base.task_groups import at_most
 from raftq.base.wire import operations as ops
 from raftq.client.transport.queue_info import QueueInfo
@@ -30,7 +30,7 @@ class ProducerIdentity:
     """A producer's id, epoch and next sequence number in one partition."""
 
     def __init__(
-        self, router: Router, info: QueueInfo, partition: Partition, name: str | None, min_sequence: int = 0
+        self, router: Router, info: QueueInfo, partition: PartitionNumber, name: str | None, min_sequence: int = 0
     ) -> None:
         entropy = router.outside.entropy
         number = entropy.bits(64) if name is None else xxh3_64_intdigest(name.encode())
@@ -153,13 +153,13 @@ async def take_name(router: Router, info: QueueInfo, name: str, seconds: float) 
 
     Raises: ProducerFenced if a later opener has won, other RaftqError.
     """
-    deciding = ProducerIdentity(router, info, Partition(0), name)
+    deciding = ProducerIdentity(router, info, PartitionNumber(0), name)
     await deciding.take_over(seconds)
     # The previous holder may have partitions that were added after the first lookup.
     recent = await router.recent_queue(info.name, seconds)
     if recent.id == info.id and len(recent.groups) > len(info.groups):
         info = recent
-    others = [ProducerIdentity(router, info, Partition(number), name) for number in range(1, len(info.groups))]
+    others = [ProducerIdentity(router, info, PartitionNumber(number), name) for number in range(1, len(info.groups))]
     unclaimed = others
     while unclaimed:
         await at_most(_OPENINGS_AT_ONCE, (identity.claim(seconds) for identity in unclaimed))

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.outcomes import combined
 from raftq.base.placement.partitioner import partition_for
 from raftq.client.producing.encoding import MessageColumns
@@ -37,16 +37,18 @@ class PartitionChoice(NamedTuple):
     """The possible destinations: all partitions for a keyed message, and the `open` (writable) ones for others."""
 
     existing: int
-    open: Sequence[Partition]
+    open: Sequence[PartitionNumber]
     sticky: int
     """The index into `open` of the next partition, modulo its length."""
 
 
-def by_partition(keys: Sequence[bytes | None], partitions: PartitionChoice) -> Iterator[tuple[Partition, list[int]]]:
+def by_partition(
+    keys: Sequence[bytes | None], partitions: PartitionChoice
+) -> Iterator[tuple[PartitionNumber, list[int]]]:
     """Yield each partition that gets messages, with their positions in ascending order."""
     sticky = partitions.open[partitions.sticky % len(partitions.open)]
     chosen: dict[bytes | None, list[int]] = {}
-    lists: dict[Partition, list[int]] = {}
+    lists: dict[PartitionNumber, list[int]] = {}
     for position, key in enumerate(keys):
         positions = chosen.get(key)
         if positions is None:
@@ -56,7 +58,7 @@ def by_partition(keys: Sequence[bytes | None], partitions: PartitionChoice) -> I
     yield from lists.items()
 
 
-def fixed_partition(key: bytes | None, dedup_id: str | None, partitions: int) -> Partition | None:
+def fixed_partition(key: bytes | None, dedup_id: str | None, partitions: int) -> PartitionNumber | None:
     """Return the partition that `divide` gives a message, or None if any open one will do."""
     route = key or (dedup_id or "").encode()
     return partition_for(route, partitions) if route else None
@@ -65,7 +67,7 @@ def fixed_partition(key: bytes | None, dedup_id: str | None, partitions: int) ->
 class BatchPlan(NamedTuple):
     """The messages of one batch. `positions` indexes the input; None if batches are in input order."""
 
-    partition: Partition
+    partition: PartitionNumber
     messages: MessageColumns
     size: int
     positions: list[int] | None

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import KEEPS_AGE, EncodedHeaders, dedup_hash, encode, encode_one, read_identity
-from raftq.base.ids import ClusterId, Offset, Partition, ProducerId, QueueId
+from raftq.base.ids import ClusterId, Offset, PartitionNumber, ProducerId, QueueId
 from raftq.base.limits import MAX_BATCH_MESSAGES
 from raftq.base.outcomes import own_copy
 from raftq.base.queue_options import FILTERS_KEY, filter_bits
@@ -76,7 +76,7 @@ class SentBatch(NamedTuple):
 
     cluster: ClusterId
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     base_offset: Offset
     checksum: int
     # One message, split off as a batch of its own, has another checksum. The remaining fields identify it.
@@ -92,7 +92,7 @@ def sent_batch(cluster: ClusterId, data: bytes, published: Published) -> SentBat
     return stored_batch(cluster, data, published.partition, published.base_offset)
 
 
-def stored_batch(cluster: ClusterId, data: bytes, partition: Partition, base_offset: Offset) -> SentBatch:
+def stored_batch(cluster: ClusterId, data: bytes, partition: PartitionNumber, base_offset: Offset) -> SentBatch:
     count, queue, producer, epoch, sequence, base_time, max_time, checksum = read_identity(data)
     # This runs for every batch, so it avoids the Python-level call in the NamedTuple's constructor.
     fields = (
@@ -306,7 +306,7 @@ class OutgoingBatch:
         self.epoch = epoch
         self.sequence = next_sequence + self.gap  # A writer may skip numbers on purpose.
 
-    def encode(self, queue: QueueId, partition: Partition, compression: str = "none") -> bytes:
+    def encode(self, queue: QueueId, partition: PartitionNumber, compression: str = "none") -> bytes:
         """Encode the batch with its current sequence number, and keep the bytes in `data` for
         retries.
 

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple, Self, Unpack
 
 from raftq.base.batch import Headers
 from raftq.base.env.process import thread_id
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import PRODUCER_WINDOW
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.parsing import Duration, parse_duration, text_bytes
@@ -129,7 +129,7 @@ class Producer:
         """The size and the number of messages at which a batch is full."""
         self._sticky = 0
         """The round-robin position in `_keyless`. It advances with each batch."""
-        self._keyless = [Partition(0)]
+        self._keyless = [PartitionNumber(0)]
         """The partitions that take messages without a key."""
         self._info: QueueInfo
         self._dead: frozenset[GroupId] | None = None
@@ -152,7 +152,7 @@ class Producer:
         self._ended: RaftqError | None = None
         self.keep_open: object = None
         """Keeps the client's connections open while the program holds only this producer."""
-        self.keyless_partition: Partition | None = None
+        self.keyless_partition: PartitionNumber | None = None
         """Internal: if it is set before `start`, the only partition for messages without a key."""
         self._thread = 0
         self._loop: asyncio.AbstractEventLoop
@@ -201,13 +201,13 @@ class Producer:
         self._info, self._dead = info, None
         self._refresh_at = self._clock.monotonic() + REFRESH_US
         self._send_queues = [
-            self._send_queue(info, Partition(number), identity) for number, identity in enumerate(named)
+            self._send_queue(info, PartitionNumber(number), identity) for number, identity in enumerate(named)
         ]
         self._follow_metadata()
         self._is_closed = self._is_left = False
         self._ended = None
 
-    def _send_queue(self, info: QueueInfo, partition: Partition, identity: ProducerIdentity) -> SendQueue:
+    def _send_queue(self, info: QueueInfo, partition: PartitionNumber, identity: ProducerIdentity) -> SendQueue:
         return SendQueue(
             self._router,
             self,
@@ -591,7 +591,7 @@ class Producer:
             return
         self._info, self._dead = known, dead
         while self.name is None and len(self._send_queues) < len(known.groups):
-            partition = Partition(len(self._send_queues))
+            partition = PartitionNumber(len(self._send_queues))
             identity = ProducerIdentity(self._router, known, partition, None)
             self._send_queues.append(self._send_queue(known, partition, identity))
         for send_queue in self._send_queues:

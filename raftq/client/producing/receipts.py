@@ -7,14 +7,14 @@ from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Self, cast, overload
 
 from raftq.base.batch import key_hash
-from raftq.base.ids import GroupId, Index, Offset, Partition, Term
+from raftq.base.ids import GroupId, Index, Offset, PartitionNumber, Term
 from raftq.base.wire.requests import ACKS_NAMES, NO_OFFSET, Published
 from raftq.client import legacy
 from raftq.client.producing.outgoing import OutgoingBatch, SentBatch
 
 
 class _ReceiptFields(NamedTuple):
-    partition: Partition
+    partition: PartitionNumber
     offset: Offset
     term: Term
     index: Index  # type: ignore[assignment]  # Shadows tuple.index.

@@ -59,7 +59,7 @@ from typing import Final, NamedTuple, Protocol
 
 from raftq.base.batch import read_header
 from raftq.base.env import Buffer
-from raftq.base.ids import GroupId, Partition, ProducerId, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, ProducerId, QueueId
 from raftq.base.wire import requests
 from raftq.base.wire.errors import Moved, NotLeader, WireError
 from raftq.base.wire.frames import Frame, FrameKind
@@ -144,7 +144,7 @@ class SendQueue:
         identity: ProducerIdentity,
         *,
         queue: QueueId,
-        partition: Partition,
+        partition: PartitionNumber,
         compression: str,
         window: int,
         seconds: float,
@@ -887,7 +887,7 @@ class SendQueue:
         return True
 
 
-def _forgotten(partition: Partition) -> SessionExpired:
+def _forgotten(partition: PartitionNumber) -> SessionExpired:
     return SessionExpired(
         f"partition {partition} expired this idle producer, so the messages may or may not "
         "have been published; check before sending them again",

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base.batch import read_header
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.wire.reading import BatchesReply
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets
 from raftq.client.reading.requests import QueueReads
@@ -26,7 +26,7 @@ _STEPS_TO_SEND: Final = 2
 class ReadAhead:
     """Reads one partition, with at most one request ahead of the reader."""
 
-    def __init__(self, reads: QueueReads, partition: Partition) -> None:
+    def __init__(self, reads: QueueReads, partition: PartitionNumber) -> None:
         self._reads = reads
         self._read = partial(reads.raw_read, partition, omits_removed=True, merges=True)
         self._has_read = False

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 from raftq.base.batch import Batch, key_hash
-from raftq.base.ids import Micros, Offset, Partition, ranges_of_offsets
+from raftq.base.ids import Micros, Offset, PartitionNumber, ranges_of_offsets
 from raftq.base.jumps import Jumps
 from raftq.base.limits import MAX_KEY_BYTES, OFFSET_MAX
 from raftq.base.placement.partitioner import partition_for
@@ -153,7 +153,7 @@ class KeyRead(Generic[AnyMessage]):
             else:
                 start = min(last + 1, stop)
 
-    def _unpack(self, info: QueueInfo, partition: Partition, row: ops.KeyBatch) -> list[AnyMessage]:
+    def _unpack(self, info: QueueInfo, partition: PartitionNumber, row: ops.KeyBatch) -> list[AnyMessage]:
         unpacking = self.unpacking
         base_offset, log_time, data, offsets = row
         batch = Batch(data)

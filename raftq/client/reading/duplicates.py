@@ -21,7 +21,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base.batch import DUE, EXPIRE, Header
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.wire.reading import LATEST
 from raftq.client.reading.absent import NOTHING_ABSENT
 from raftq.client.reading.duplicate_records import DuplicateRecords, ListedOffsets, UnexplainedDiscards
@@ -34,7 +34,7 @@ _DISCARDING_OPTIONS: Final = ("message_ttl_us", "delay_us")
 class ReaderDuplicates:
     """The records for the part of one partition that a reader has reached."""
 
-    def __init__(self, reads: QueueReads, partition: Partition) -> None:
+    def __init__(self, reads: QueueReads, partition: PartitionNumber) -> None:
         self.known_until = 0
         """A batch with dedup ids that ends after this offset needs a call of `learn` first."""
         self.folded = ListedOffsets()

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftq.base.env import Clock
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.sharing import MEMBERS_MAX, RequestCoalescer, Resend, SharedCall
 from raftq.base.wire import operations as ops
 from raftq.client.reading.requests import QueueReads
@@ -39,7 +39,7 @@ class _KeyReadSender:
         return _UnlimitedCapacity()
 
     async def send_alone(self, read: _KeyPageRequest, _waited_us: int) -> ops.KeyPage:
-        partition = Partition(read.fields["partition"])
+        partition = PartitionNumber(read.fields["partition"])
         return await read.queue.key_page(partition, ops.READ_KEY(**read.fields))
 
     async def send_together(self, members: Sequence[SharedCall[_KeyPageRequest, ops.KeyPage]]) -> Resend | None:
@@ -50,7 +50,7 @@ class _KeyReadSender:
             partition=first["partition"],
             reads=ops.pack_key_reads([member.item.fields for member in members]),
         )
-        reply = await queue.key_page(Partition(first["partition"]), request)
+        reply = await queue.key_page(PartitionNumber(first["partition"]), request)
         for member, page in zip(members, reply["pages"], strict=False):
             member.succeed(page)
         return Resend.ALONE if len(reply["pages"]) < _FEW_PAGES else Resend.TOGETHER

@@ -34,7 +34,7 @@ from copy import copy
 from typing import Final, Generic, NamedTuple
 
 from raftq.base.batch import DEDUP, FLAGS_AT, HEADER_BYTES, NO_DEDUP, Batch, read_header, unpacked_bytes
-from raftq.base.ids import Offset, Partition, SessionId
+from raftq.base.ids import Offset, PartitionNumber, SessionId
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.limits import KIB
 from raftq.base.wire.reading import LATEST, BatchesReply, BatchFields, MergedBatch, StoredBatch, merge_first_run
@@ -90,7 +90,7 @@ class _ReadSource(BatchSource):
     __slots__ = ("duplicates",)
 
 
-def reader_target(info: QueueInfo, partition: Partition) -> Target:
+def reader_target(info: QueueInfo, partition: PartitionNumber) -> Target:
     """Return the target of a reader's messages. Unlike a consumer's, it has no subscription or session."""
     return Target(
         queue=info.name, queue_id=info.id, subscription="", group=info.groups[partition], session=SessionId(0)
@@ -119,7 +119,7 @@ class PartitionReader(Generic[AnyMessage]):
     """Reads one partition: `fetch` gets batches, and `unpack` moves their messages to `ready`."""
 
     def __init__(
-        self, reads: QueueReads, number: Partition, beginning: ReaderStart, unpacking: UnpackSettings[AnyMessage]
+        self, reads: QueueReads, number: PartitionNumber, beginning: ReaderStart, unpacking: UnpackSettings[AnyMessage]
     ) -> None:
         self.number = number
         self.ready: deque[AnyMessage] = deque()

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.base import last_release
-from raftq.base.ids import GroupId, Offset, Partition
+from raftq.base.ids import GroupId, Offset, PartitionNumber
 from raftq.base.jumps import Jumps
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.wire import frames, reading
@@ -128,7 +128,7 @@ class QueueReads:
 
     async def raw_read(
         self,
-        partition: Partition,
+        partition: PartitionNumber,
         offset: Offset,
         *,
         wait_us: int = 0,
@@ -193,17 +193,17 @@ class QueueReads:
     def in_background(self, request: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return self._router.in_background(request)
 
-    async def held(self, partition: Partition) -> range:
+    async def held(self, partition: PartitionNumber) -> range:
         """Return the retained offsets. They end after every message acknowledged before this call."""
         reply = await self.raw_read(partition, LATEST)  # Past the end, so it gets no batch.
         return range(reply.first_offset, reply.end_offset)
 
-    async def extent(self, partition: Partition) -> PartitionExtent:
+    async def extent(self, partition: PartitionNumber) -> PartitionExtent:
         """As `held`, for a caller that counts or searches the offsets."""
         reply = await self.raw_read(partition, LATEST)
         return PartitionExtent(range(reply.first_offset, reply.end_offset), reply.jumps)
 
-    async def jumps(self, partition: Partition) -> Jumps:
+    async def jumps(self, partition: PartitionNumber) -> Jumps:
         """Return the offsets that were left out whenever history went back. A recovery may add more at any time."""
         return (await self.raw_read(partition, LATEST)).jumps
 
@@ -214,7 +214,7 @@ class QueueReads:
             return None
         return await keyring.opener(self.info, self._call)
 
-    async def unsettled(self, partition: Partition, start: int) -> ops.Unsettled:
+    async def unsettled(self, partition: PartitionNumber, start: int) -> ops.Unsettled:
         """Return one page of the partition's records of needed and discarded messages.
 
         This goes by name. The caller may trust the page once a later `held`, which is pinned, has succeeded.
@@ -222,7 +222,7 @@ class QueueReads:
         request = ops.UNSETTLED(name=self.info.name, partition=partition, start=start)
         return await self._call_leader(partition, request)
 
-    async def key_page(self, partition: Partition, request: ops.Call[ops.Reply]) -> ops.Reply:
+    async def key_page(self, partition: PartitionNumber, request: ops.Call[ops.Reply]) -> ops.Reply:
         """Send one request of `read_key`, `read_keys` or `delete_key`."""
         group = self._group_of(partition)
         return await self._once_open(partial(self._router.call, request, self._seconds, group=group, is_patient=True))
@@ -233,12 +233,12 @@ class QueueReads:
 
     # --- Absent offsets ----------------------------------------------------------------------
 
-    async def absent(self, partition: Partition, offsets: range) -> AbsentOffsets:
+    async def absent(self, partition: PartitionNumber, offsets: range) -> AbsentOffsets:
         """Return the skipped and the removed offsets among `offsets`. The result may have others too."""
         jumps = united(await self.jumps(partition))
         return AbsentOffsets(await self.skipped(partition), jumps) | await self.removed(partition, offsets)
 
-    async def removed(self, partition: Partition, offsets: range) -> AbsentOffsets:
+    async def removed(self, partition: PartitionNumber, offsets: range) -> AbsentOffsets:
         """Return the whole removed ranges that have any of `offsets`. A READ lists those that it spans.
 
         They include every removal that was done before this call, and may include jumps.
@@ -258,17 +258,17 @@ class QueueReads:
                 return AbsentOffsets(removed=united(sorted(ranges)), log_end=page["end"])
             start = page["next"]
 
-    async def kinds(self, partition: Partition, start: int, stop: int) -> ops.KindsPage:
+    async def kinds(self, partition: PartitionNumber, start: int, stop: int) -> ops.KindsPage:
         """Return one page of the duplicates and the cancelled messages from `start` on."""
         request = ops.MESSAGE_KINDS(name=self.info.name, id=self.info.id, partition=partition, start=start, stop=stop)
         return await self._call_leader(partition, request)
 
-    async def complete_from(self, partition: Partition) -> int:
+    async def complete_from(self, partition: PartitionNumber) -> int:
         """Return the offset from which no settled message is gone."""
         request = ops.COMPLETE_FROM(name=self.info.name, id=self.info.id, partition=partition)
         return (await self._call_leader(partition, request))["offset"]
 
-    async def reasons(self, subscription: str, partition: Partition, offsets: list[int]) -> list[str]:
+    async def reasons(self, subscription: str, partition: PartitionNumber, offsets: list[int]) -> list[str]:
         """Return why each message has ended in the subscription, or "" if it has no such reason."""
         places: list[list[int]] = [[partition, offset] for offset in offsets]
         request = ops.MESSAGE_STATUS(
@@ -276,7 +276,7 @@ class QueueReads:
         )
         return [reason for _, reason, *_ in (await self._call_leader(partition, request))["statuses"]]
 
-    async def skipped(self, partition: Partition) -> OffsetSet:
+    async def skipped(self, partition: PartitionNumber) -> OffsetSet:
         """Return the offsets that promotions have skipped.
 
         Call this after each READ, since the queue may have been promoted meanwhile. It is cheap: a client
@@ -287,7 +287,7 @@ class QueueReads:
             ranges = await self._ask_skipped(partition)
         return OffsetSet(ranges) if ranges else NO_OFFSETS
 
-    async def _ask_skipped(self, partition: Partition) -> list[tuple[int, int]]:
+    async def _ask_skipped(self, partition: PartitionNumber) -> list[tuple[int, int]]:
         request = ops.SKIPPED_OFFSETS(name=self.info.name, id=self.info.id, partition=partition)
         reply = await self._call_leader(partition, request)
         ranges = [(start, stop) for start, stop in reply["ranges"]]
@@ -304,7 +304,7 @@ class QueueReads:
 
     # --- A worker's look behind busy keys (`consuming/lookahead.py`) -------------------------
 
-    async def ready(self, subscription: str, partition: Partition) -> list[range]:
+    async def ready(self, subscription: str, partition: PartitionNumber) -> list[range]:
         """Return the offsets of the subscription's ready messages. This goes by name."""
         ready: list[range] = []
         page_start = 0
@@ -317,7 +317,7 @@ class QueueReads:
                 return ready
             page_start = page["stop"]
 
-    async def may_skip(self, subscription: str, partition: Partition) -> bool:
+    async def may_skip(self, subscription: str, partition: PartitionNumber) -> bool:
         """Tell the leader that a worker skips a backlog, and return whether it may. This goes by name.
 
         The request starts past every offset, so that the reply lists no messages.
@@ -326,7 +326,7 @@ class QueueReads:
         return reply.get("may_skip", False)
 
     async def _states(
-        self, subscription: str, partition: Partition, start: int, *, skipping: bool
+        self, subscription: str, partition: PartitionNumber, start: int, *, skipping: bool
     ) -> ops.MessageStates:
         """Request one page of message states."""
         request = ops.MESSAGE_STATES(
@@ -347,7 +347,7 @@ class QueueReads:
         offsets = {partition: offset for page in pages for partition, offset, *_ in page["cursors"].get(name, ())}
         return StoredCursor(offsets, reads_all=any(name in page.get("reading_all", ()) for page in pages))
 
-    async def commit(self, cursor: str, partition: Partition, offset: int, *, reads_all: bool = False) -> None:
+    async def commit(self, cursor: str, partition: PartitionNumber, offset: int, *, reads_all: bool = False) -> None:
         """Store an offset in a cursor.
 
         With `reads_all`, partition 0 also records that the reader reads every partition.
@@ -359,14 +359,14 @@ class QueueReads:
 
     # --- Sending -----------------------------------------------------------------------------
 
-    def _group_of(self, partition: Partition) -> GroupId:
+    def _group_of(self, partition: PartitionNumber) -> GroupId:
         """Return the group that hosts the partition. It differs from the one in `info` after a move."""
         return self._router.latest(self.info).groups[partition]
 
     async def _call(self, request: ops.Call[ops.Reply]) -> ops.Reply:
         return await self._router.call(request, self._seconds)
 
-    async def _call_leader(self, partition: Partition, request: ops.Call[ops.Reply]) -> ops.Reply:
+    async def _call_leader(self, partition: PartitionNumber, request: ops.Call[ops.Reply]) -> ops.Reply:
         group = self._group_of(partition)
         return await self._once_open(partial(self._router.call, request, self._seconds, group=group))
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from raftq.base.bare_offsets import only_partition
 from raftq.base.batch import key_hash
 from raftq.base.batch.conditions import NONE, AppendCondition
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.limits import MAX_KEY_BYTES
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.plurals import counted
@@ -29,7 +29,7 @@ class PreparedAppend(NamedTuple):
     """Messages for one partition, already encrypted, and what they expect of it."""
 
     queue: QueueInfo
-    partition: Partition
+    partition: PartitionNumber
     bodies: list[bytes]
     keys: list[bytes]
     headers: list[bytes]
@@ -143,7 +143,9 @@ def _checked_versions(versions: Versions) -> Versions:
     return dict(versions)
 
 
-def _partition(queue: QueueInfo, given: int | None, keys: Sequence[bytes | None], versions: Versions) -> Partition:
+def _partition(
+    queue: QueueInfo, given: int | None, keys: Sequence[bytes | None], versions: Versions
+) -> PartitionNumber:
     count = len(queue.groups)  # `groups` has each partition's Raft group.
     if versions and not queue.indexes_keys:
         raise InvalidArgument(
@@ -152,13 +154,13 @@ def _partition(queue: QueueInfo, given: int | None, keys: Sequence[bytes | None]
     if given is not None and given >= count:
         raise InvalidArgument(f"queue {queue.name!r} has {counted(count, 'partition')}")
     if count == 1:
-        return Partition(0)
+        return PartitionNumber(0)
     found = {partition_for(key, count) for key in {*keys, *versions} if key}
     if given is not None:
-        found.add(Partition(given))
+        found.add(PartitionNumber(given))
     if len(found) > 1:
         raise InvalidArgument(
             f"an append goes to one partition, but this one involves partitions {sorted(found)} of "
             f"{queue.name!r}; use keys of one partition (see partition_of)"
         )
-    return found.pop() if found else Partition(0)
+    return found.pop() if found else PartitionNumber(0)

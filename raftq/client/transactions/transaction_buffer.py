@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple, Self
 
 from raftq.base.batch.conditions import NONE, AppendCondition
-from raftq.base.ids import GroupId, Partition
+from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.wire.requests import ACKS_QUEUE, ACKS_QUORUM
 from raftq.client.hybrid_clock import HybridClock
@@ -43,7 +43,7 @@ class _SendRun(NamedTuple):
     """Consecutive messages with one destination. The lists have an item for each, and are not empty."""
 
     queue: QueueInfo
-    partition: Partition | None
+    partition: PartitionNumber | None
     """The partition of their keys or their append, if any."""
     compression: str
     bodies: list[bytes]
@@ -52,7 +52,7 @@ class _SendRun(NamedTuple):
 
 class _PartitionBatch(NamedTuple):
     first_run: _SendRun
-    partition: Partition
+    partition: PartitionNumber
     batch: OutgoingBatch
     positions: list[int]
     """Where its messages are among all of the buffer."""
@@ -83,7 +83,7 @@ class TransactionBuffer:
         run.envelopes.append(envelope)
         self._count += 1
 
-    def _run_for(self, queue: QueueInfo, partition: Partition | None, compression: str) -> _SendRun:
+    def _run_for(self, queue: QueueInfo, partition: PartitionNumber | None, compression: str) -> _SendRun:
         """Return the last run if it has this destination, and otherwise begin one."""
         run = self._runs[-1] if self._runs else None
         if run is None or run.queue is not queue or run.partition != partition or run.compression != compression:
@@ -193,13 +193,13 @@ class TransactionBuffer:
         groups = [group for group in groups if group not in dead] or groups
         return groups[self._outside.entropy.below(len(groups))] if groups[1:] else groups[0]
 
-    def batches(self, group: GroupId, acked_partition: Partition | None) -> tuple[list[bytes], list[list[int]]]:
+    def batches(self, group: GroupId, acked_partition: PartitionNumber | None) -> tuple[list[bytes], list[list[int]]]:
         """Encode the batches for partitions of the group, and return them with the messages in each.
 
         Raises: CrossGroupTransaction, MessageTooLarge.
         """
-        chosen: dict[str, Partition] = {}
-        filling: dict[tuple[str, Partition], _PartitionBatch] = {}
+        chosen: dict[str, PartitionNumber] = {}
+        filling: dict[tuple[str, PartitionNumber], _PartitionBatch] = {}
         batches: list[_PartitionBatch] = []
         position = 0
         for run in self._runs:
@@ -225,7 +225,7 @@ class TransactionBuffer:
         encoded = [batch.encode(run.queue.id, partition, run.compression) for run, partition, batch, _ in batches]
         return encoded, [each.positions for each in batches]
 
-    def _choose(self, queue: QueueInfo, group: GroupId, acked_partition: Partition | None) -> Partition:
+    def _choose(self, queue: QueueInfo, group: GroupId, acked_partition: PartitionNumber | None) -> PartitionNumber:
         """Choose the partition for messages without a key."""
         there = queue.by_group().get(group)
         if there is None:

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftq.base.env import Clock
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import KIB, MAX_FRAME_BYTES, ROOM_WAIT_US_MAX
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
@@ -60,7 +60,7 @@ class PendingWrite(NamedTuple):
     """Describes a write for its admission request."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     sender: int
     """The id of its producer or session."""
     size: int

@@ -3,7 +3,7 @@
 from collections.abc import Container
 from typing import NamedTuple
 
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.queue_options import DEFAULTS, LABEL_PREFIX
 from raftq.base.reserved_names import SQS_CREATED_LABEL
@@ -79,27 +79,27 @@ class QueueInfo(NamedTuple):
     def max_handling_us(self) -> int:
         return int(self.config.get("max_handling_time_us") or 0)
 
-    def keyless_partitions(self, dead: Container[GroupId], known: int) -> list[Partition]:
+    def keyless_partitions(self, dead: Container[GroupId], known: int) -> list[PartitionNumber]:
         """Return where messages without a key go, among the first `known` partitions.
 
         Partitions in `dead` groups are skipped, unless there are no others.
         """
-        partitions = [Partition(number) for number in range(known)]
+        partitions = [PartitionNumber(number) for number in range(known)]
         available = [each for each in partitions if self.groups[each] not in dead]
         return (available or partitions)[: self.open_partitions]
 
-    def by_group(self) -> dict[GroupId, tuple[Partition, ...]]:
+    def by_group(self) -> dict[GroupId, tuple[PartitionNumber, ...]]:
         """Return the partitions that each group hosts, with the groups in the order of their first partition."""
-        found: dict[GroupId, tuple[Partition, ...]] = {}
+        found: dict[GroupId, tuple[PartitionNumber, ...]] = {}
         for partition, group in enumerate(self.groups):
-            found[group] = (*found.get(group, ()), Partition(partition))
+            found[group] = (*found.get(group, ()), PartitionNumber(partition))
         return found
 
 
 def queue_info(queue: ops.QueueDefinition) -> QueueInfo:
     """Parse a queue from a metadata response. Raises: KeyError, TypeError."""
     groups = {each["partition"]: each["group"] for each in queue["partitions"]}
-    ordered = tuple(groups[Partition(number)] for number in range(len(groups)))
+    ordered = tuple(groups[PartitionNumber(number)] for number in range(len(groups)))
     open_partitions = queue.get("open_partitions", len(ordered))
     return QueueInfo(
         name=queue["name"],

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, Protocol
 
 from raftq.base.batch import Header
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.moving import pieces
 from raftq.errors import NotInstalled, ProtocolError
@@ -65,7 +65,7 @@ class ComparedCopy(Protocol):
         """
 
 
-async def proven_end(read: BatchReader, partition: Partition, copy: ComparedCopy, stop: int) -> int:
+async def proven_end(read: BatchReader, partition: PartitionNumber, copy: ComparedCopy, stop: int) -> int:
     """Return the offset below which the copy, which ends at `stop`, is proven to equal its source.
 
     Both sides store none of the copy's messages from that offset on.
@@ -87,7 +87,7 @@ async def proven_end(read: BatchReader, partition: Partition, copy: ComparedCopy
     raise ComparisonFailed
 
 
-async def _newest_batch(read: BatchReader, partition: Partition, offsets: range) -> ComparedBatch | None:
+async def _newest_batch(read: BatchReader, partition: PartitionNumber, offsets: range) -> ComparedBatch | None:
     """The source's last batch that begins below the end of `offsets`.
 
     It is usually among them. Otherwise a binary search finds it, because the source reads only forwards.

@@ -11,7 +11,7 @@ from typing import Final
 
 from raftq.base.batch import Batch, Header, singles_size
 from raftq.base.env.offload import offload
-from raftq.base.ids import GroupId, Offset, Partition, QueueId
+from raftq.base.ids import GroupId, Offset, PartitionNumber, QueueId
 from raftq.base.limits import MAX_COMMANDS
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.moving import backups, pieces
@@ -62,7 +62,7 @@ def _is_same_send(one: ComparedBatch, other: ComparedBatch, offset: int) -> bool
 class _SavedMessages:
     """A partition's pieces, as a `ComparedCopy`."""
 
-    def __init__(self, uploads: Uploads, number: Partition, saved: list[SavedPiece]) -> None:
+    def __init__(self, uploads: Uploads, number: PartitionNumber, saved: list[SavedPiece]) -> None:
         self._uploads = uploads
         self._number = number
         self._pieces = saved
@@ -104,7 +104,7 @@ class PartitionSaver:
     def __init__(self, cluster: ClusterRequests, uploads: Uploads, key: Key, earlier: list[SavedPiece]) -> None:
         self._cluster = cluster
         self._uploads = uploads
-        self._queue, self._number = QueueId(key[0]), Partition(key[1])
+        self._queue, self._number = QueueId(key[0]), PartitionNumber(key[1])
         self._pieces = earlier
         self._leader: Leadership | None = None
         """The leader whose log the pieces are known to agree with."""

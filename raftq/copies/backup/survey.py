@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftq.base.env.offload import offload
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.limits import KIB, MIB
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue.config import QueueConfig
@@ -115,7 +115,7 @@ class _Survey:
 
     def check_piece(self, queue: SavedQueue, number: int, piece: SavedPiece, after: int) -> None:
         try:
-            verify.check_piece(self._repository, piece, Partition(number), after)
+            verify.check_piece(self._repository, piece, PartitionNumber(number), after)
         except Corrupted as error:
             log_time = queue.partitions[number].log_time
             left = salvage(self._repository, piece, number, log_time)

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.env import loop
 from raftq.base.env.offload import set_threads
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.broker.queue.moving import backups
 from raftq.broker.queue.moving.pieces import ranges_of
 from raftq.broker.queue.state.export import DetachedPartition
@@ -44,7 +44,7 @@ def verify(repository: BackupRepository, manifest: Manifest, progress: Progress 
     """
 
     def read_piece(_: SavedQueue, number: int, piece: SavedPiece, after: int) -> None:
-        check_piece(repository, piece, Partition(number), after)
+        check_piece(repository, piece, PartitionNumber(number), after)
 
     def read_state(queue: SavedQueue, number: int) -> None:
         importable(repository, (queue.id, number), queue.partitions[number])
@@ -130,7 +130,7 @@ def checks_of(
     return found
 
 
-def check_piece(repository: BackupRepository, piece: SavedPiece, number: Partition, after: int) -> None:
+def check_piece(repository: BackupRepository, piece: SavedPiece, number: PartitionNumber, after: int) -> None:
     """Raise Corrupted unless the piece is intact, and begins at or after the offset `after`."""
     if ranges_of(repository.get(piece.digest), number) != piece.ranges:
         raise Corrupted(f"objects/{piece.digest} has other offsets than the manifest says")

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from raftq.base import last_release
-from raftq.base.ids import GroupId, Partition
+from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.wire import operations as ops
 from raftq.copies.backup.cluster import ClusterRequests
 from raftq.copies.backup.comparison import BatchReader, ComparedBatch, ComparisonFailed, CopyDiffers, proven_end
@@ -108,7 +108,9 @@ class StandbyMessages:
         self._lost: list[tuple[int, int]] = []
         """The offsets whose bodies a recovery of the primary has given up."""
 
-    async def check(self, read: BatchReader, partition: Partition, is_unbroken: Callable[[], Awaitable[bool]]) -> None:
+    async def check(
+        self, read: BatchReader, partition: PartitionNumber, is_unbroken: Callable[[], Awaitable[bool]]
+    ) -> None:
         """Check that the primary continues this partition (rule 1). Raises: Diverged, Unproven.
 
         `is_unbroken` asks the `PrimaryHistory`.

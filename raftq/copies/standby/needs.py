@@ -3,7 +3,7 @@
 A message that the state has finished stays finished in every later cut, unless the primary goes back in time.
 """
 
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import PartitionNumber
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.moving import backups, pieces
 from raftq.broker.queue.structures.ranges import union

@@ -10,7 +10,7 @@ from contextlib import nullcontext
 from typing import Any, Final
 
 from raftq.base.env.offload import offload
-from raftq.base.ids import GENERATION_OFFSETS, GroupId, Partition, QueueId
+from raftq.base.ids import GENERATION_OFFSETS, GroupId, PartitionNumber, QueueId
 from raftq.base.jumps import FIRST_FLOOR, Jumps
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
@@ -227,7 +227,7 @@ class FollowedPartition:
         if "mark" in self._row:
             vouched_end = dict(enumerate(self._row["ends"])).get(self.key[1], 0)
         messages = StandbyMessages(self._follow, followed, saved_end=self._end or 0, vouched_end=vouched_end)
-        await messages.check(self._read, Partition(self.key[1]), is_unbroken)
+        await messages.check(self._read, PartitionNumber(self.key[1]), is_unbroken)
         self._leader, self._compares = leader, True
         self.needs = None
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raftq.base.batch import KEYS, Batch, key_hash
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, united
@@ -78,7 +78,7 @@ class KeyDeletions:
         """List the removals so far, unless an earlier list is still waiting."""
         if self._listed is None and not self._is_refused:
             copied = range(self._copy.position)
-            self._listed = await self._source.reads(self._from).removed(Partition(self._copy.partition), copied)
+            self._listed = await self._source.reads(self._from).removed(PartitionNumber(self._copy.partition), copied)
 
     async def pass_on(self, stored: int) -> None:
         """Delete the keys of the listed removals, if the target has `stored` the source's offsets up to them."""

@@ -18,7 +18,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raftq.base.batch import MAX_ARRIVAL, PUBLISH, STAMP_BYTES
-from raftq.base.ids import Index, Offset, Partition, QueueId
+from raftq.base.ids import Index, Offset, PartitionNumber, QueueId
 from raftq.log.raft.entry import BODY_IS_DIGEST, ENTRY_HEADER_BYTES, HEADER, Buffer, Entry
 from raftq.log.storage.index import PATCH, ByteRange, EntryRun, FileLocation
 
@@ -59,7 +59,7 @@ class BatchRun(NamedTuple):
     """The batches of one arrival of a partition in one segment or patch."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     bases: "array[int]"
     counts: "array[int]"
     positions: "array[int]"
@@ -144,7 +144,7 @@ class _IndexedRun:
         """The same columns, not copied."""
         queue, partition, arrival = self.key
         columns = self.bases, self.counts, self.positions, self.lengths
-        return BatchRun(QueueId(queue), Partition(partition), *columns, arrival)
+        return BatchRun(QueueId(queue), PartitionNumber(partition), *columns, arrival)
 
     def location(self, ordinal: int) -> FileLocation:
         return FileLocation(self.file, self.positions[ordinal], self.lengths[ordinal])
@@ -188,7 +188,7 @@ class BatchIndex:
 
     # --- Arrivals -----------------------------------------------------------------------------
 
-    def arrival(self, queue: QueueId, partition: Partition) -> int:
+    def arrival(self, queue: QueueId, partition: PartitionNumber) -> int:
         """The partition's highest arrival in this log. Batches of lower ones are never needed."""
         return self._arrivals.get((queue, partition), 0)
 
@@ -197,9 +197,9 @@ class BatchIndex:
         _raise_arrival(self._arrivals, key)
         _raise_arrival(self._lasting, key)
 
-    def forget_arrivals(self, is_deleted: Callable[[QueueId, Partition], bool]) -> None:
+    def forget_arrivals(self, is_deleted: Callable[[QueueId, PartitionNumber], bool]) -> None:
         """Forget the arrivals of deleted partitions, unless the log still has a batch of them."""
-        deleted = {each for each in self._arrivals if is_deleted(QueueId(each[0]), Partition(each[1]))}
+        deleted = {each for each in self._arrivals if is_deleted(QueueId(each[0]), PartitionNumber(each[1]))}
         if deleted:
             for each in deleted.difference(key[:2] for key in self._runs):
                 del self._arrivals[each]
@@ -318,15 +318,15 @@ class BatchIndex:
         """The batches in patches, by patch number. The columns are shared, and never change."""
         return {file: self.shared_runs_of(file) for file in self._by_file if file >= PATCH}
 
-    def _current(self, queue: QueueId, partition: Partition) -> Sequence[_IndexedRun]:
+    def _current(self, queue: QueueId, partition: PartitionNumber) -> Sequence[_IndexedRun]:
         """The runs of the highest arrival."""
         return self._runs.get((queue, partition, self._arrivals.get((queue, partition), 0)), ())
 
-    def stored_bytes(self, queue: QueueId, partition: Partition) -> int:
+    def stored_bytes(self, queue: QueueId, partition: PartitionNumber) -> int:
         """The size of the current arrival's batches."""
         return sum(run.size for run in self._current(queue, partition))
 
-    def bytes_among(self, queue: QueueId, partition: Partition, covered: CoveredRanges) -> int:
+    def bytes_among(self, queue: QueueId, partition: PartitionNumber, covered: CoveredRanges) -> int:
         """The size of the batches that lie entirely within the `covered` ranges."""
         total = 0
         for run in self._current(queue, partition):
@@ -338,7 +338,7 @@ class BatchIndex:
                 total += sum(run.lengths[first:after])
         return total
 
-    def begin_of_newest(self, queue: QueueId, partition: Partition, newest_bytes: int) -> Offset:
+    def begin_of_newest(self, queue: QueueId, partition: PartitionNumber, newest_bytes: int) -> Offset:
         """The first offset of the newest batches that fit in `newest_bytes`; 0 if all fit."""
         left = newest_bytes
         # Take whole runs, then bisect one: there may be millions of small batches.
@@ -359,7 +359,7 @@ class BatchIndex:
         return run.end(low)
 
     def first_after(
-        self, queue: QueueId, partition: Partition, index: Index, index_at: Callable[[FileLocation], Index]
+        self, queue: QueueId, partition: PartitionNumber, index: Index, index_at: Callable[[FileLocation], Index]
     ) -> Offset | None:
         """The first offset in the entries after `index`; `index_at` gives a batch's entry."""
         runs = self._current(queue, partition)
@@ -371,7 +371,9 @@ class BatchIndex:
         at = bisect_right(ordinals, index, key=lambda ordinal: index_at(run.location(ordinal)))
         return Offset(run.bases[at])
 
-    def find(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, max_bytes: int) -> list[FoundRun]:
+    def find(
+        self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset, max_bytes: int
+    ) -> list[FoundRun]:
         """Batches that overlap [start, stop), in order, cut at max_bytes but at least one."""
         runs = self._current(queue, partition)
         found: list[FoundRun] = []
@@ -390,7 +392,7 @@ class BatchIndex:
                 break
         return found
 
-    def gaps(self, queue: QueueId, partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
+    def gaps(self, queue: QueueId, partition: PartitionNumber, start: int, stop: int) -> Iterator[tuple[int, int]]:
         """The ranges in [start, stop) that have no batch."""
         runs = self._current(queue, partition)
         position = start  # Every offset below it has a batch, or is in a gap that was yielded.
@@ -405,7 +407,7 @@ class BatchIndex:
         if position < stop:
             yield position, stop
 
-    def first_from(self, queue: QueueId, partition: Partition, offset: Offset) -> BatchLocation | None:
+    def first_from(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> BatchLocation | None:
         """The batch that holds `offset`, or else the first one after it."""
         runs = self._current(queue, partition)
         if (at := bisect_right(runs, offset, key=_IndexedRun.end)) == len(runs):
@@ -414,7 +416,7 @@ class BatchIndex:
         return BatchLocation(Offset(run.bases[ordinal]), run.counts[ordinal], run.location(ordinal))
 
     def around(
-        self, queue: QueueId, partition: Partition, offset: Offset
+        self, queue: QueueId, partition: PartitionNumber, offset: Offset
     ) -> tuple[FileLocation | None, FileLocation | None]:
         """The locations of the last batch that starts before `offset` and the first from it on."""
         runs = self._current(queue, partition)
@@ -423,7 +425,7 @@ class BatchIndex:
             before = runs[at - 1].location(bisect_left(runs[at - 1].bases, offset) - 1)
         return before, after.location if after else None
 
-    def bounds(self, queue: QueueId, partition: Partition) -> tuple[Offset, Offset] | None:
+    def bounds(self, queue: QueueId, partition: PartitionNumber) -> tuple[Offset, Offset] | None:
         """The first stored offset, and the one after the last; None if there is no batch."""
         runs = self._current(queue, partition)
         return (runs[0].start(), runs[-1].end()) if runs else None
@@ -494,7 +496,7 @@ def _run_of(head: Buffer, position: int) -> BatchRun | None:
     positions = array("I", accumulate(lengths[:-1], initial=position + headers_at + headers_bytes))
     bases = array("Q", stamps)[2::4]
     counts, arrival = words[3::8], first >> 16 & MAX_ARRIVAL
-    return BatchRun(QueueId(queue), Partition(partition), bases, counts, positions, lengths, arrival)
+    return BatchRun(QueueId(queue), PartitionNumber(partition), bases, counts, positions, lengths, arrival)
 
 
 def _batches_of(head: Buffer, position: int, *, digests: bool = False) -> Iterator[tuple[_Key, int, int, int, int]]:
@@ -522,12 +524,12 @@ def _batches_of(head: Buffer, position: int, *, digests: bool = False) -> Iterat
         body_at += body_bytes
 
 
-def stamped(header: bytes) -> tuple[QueueId, Partition, Offset, Offset] | None:
+def stamped(header: bytes) -> tuple[QueueId, PartitionNumber, Offset, Offset] | None:
     """A publish header's queue, partition and half-open offset range; None for other commands."""
     if len(header) != STAMP_BYTES or header[0] != PUBLISH:
         return None
     _, _, _, queue, partition, messages, base = _STAMP.unpack(header)
-    return QueueId(queue), Partition(partition), Offset(base), Offset(base + messages)
+    return QueueId(queue), PartitionNumber(partition), Offset(base), Offset(base + messages)
 
 
 def arrival_of(stamp: bytes) -> int:
@@ -535,7 +537,7 @@ def arrival_of(stamp: bytes) -> int:
     return int.from_bytes(stamp[2:4], "little") & MAX_ARRIVAL
 
 
-def highest_arrival(entries: Sequence[Entry], queue: QueueId, partition: Partition) -> int:
+def highest_arrival(entries: Sequence[Entry], queue: QueueId, partition: PartitionNumber) -> int:
     """The partition's highest arrival in entries that are not indexed yet."""
     keys = (found[0] for entry in entries for found in _batches_of(entry.vectors[0], 0))
     return max((key[2] for key in keys if key[2] and key[:2] == (queue, partition)), default=0)

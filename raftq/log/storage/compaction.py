@@ -29,7 +29,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
 from raftq.base.env import Disk
-from raftq.base.ids import Index, Offset, Partition, QueueId, Term
+from raftq.base.ids import Index, Offset, PartitionNumber, QueueId, Term
 from raftq.base.limits import KIB, MIB
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import Entry, without_bodies
@@ -77,7 +77,7 @@ class DeadRangeFinder(Protocol):
     """
 
     def __call__(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, last: Index, /
+        self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset, last: Index, /
     ) -> Sequence[tuple[int, int]]: ...
 
 
@@ -314,14 +314,14 @@ class Compaction:
 
     # --- Packing ------------------------------------------------------------------------------
 
-    def supersede(self, queue: QueueId, partition: Partition, arrival: int) -> None:
+    def supersede(self, queue: QueueId, partition: PartitionNumber, arrival: int) -> None:
         """Mark a partition's batches from before this committed `arrival` as dead (rule 6).
 
         The log may have no batch of the new arrival.
         """
         self._contents.batches.note_arrival((queue, partition, arrival))
 
-    def forget_arrivals(self, is_deleted: Callable[[QueueId, Partition], bool]) -> None:
+    def forget_arrivals(self, is_deleted: Callable[[QueueId, PartitionNumber], bool]) -> None:
         self._contents.batches.forget_arrivals(is_deleted)
 
     def passes(self, find_dead: DeadRangeFinder, *, after: Index = _BEGIN) -> Iterator[int]:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from raftq.base.env import Disk
-from raftq.base.ids import Index, Micros, Partition, QueueId
+from raftq.base.ids import Index, Micros, PartitionNumber, QueueId
 from raftq.errors import Corrupted
 from raftq.log.storage.patch import range_of
 from raftq.log.storage.reading import LogFiles
@@ -49,7 +49,7 @@ class DueFiles(NamedTuple):
 class AuditRetentions(NamedTuple):
     """How long a group keeps settled messages, in microseconds."""
 
-    of_partition: Callable[[QueueId, Partition], int]
+    of_partition: Callable[[QueueId, PartitionNumber], int]
     shortest: int
 
     def divided_by(self, divisor: int) -> "AuditRetentions":
@@ -103,7 +103,10 @@ class AgedFiles:
         self._last_cutoff = cutoff
         shortest_in = {
             file.name: min(
-                (retentions.of_partition(QueueId(queue), Partition(partition)) for queue, partition in file.partitions),
+                (
+                    retentions.of_partition(QueueId(queue), PartitionNumber(partition))
+                    for queue, partition in file.partitions
+                ),
                 default=retentions.shortest,
             )
             for file in files

@@ -3,7 +3,7 @@
 from bisect import bisect_left
 from typing import NamedTuple
 
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted
 from raftq.log.storage.batch_index import CoveredRanges
 from raftq.log.storage.imported import PublishTimes
@@ -65,7 +65,7 @@ class LogLookup:
         except Corrupted:
             return None
 
-    def first_offset_since(self, queue: QueueId, partition: Partition, timestamp: Micros) -> TimePosition | None:
+    def first_offset_since(self, queue: QueueId, partition: PartitionNumber, timestamp: Micros) -> TimePosition | None:
         """Look up a time in a partition. Batches copied from another group count with their original times."""
         index = self.first_index_since(timestamp)
         if index is None:
@@ -83,7 +83,7 @@ class LogLookup:
         except Corrupted:
             return None
 
-    def published_at(self, queue: QueueId, partition: Partition, offset: Offset) -> Micros | None:
+    def published_at(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Micros | None:
         """The log time at which `offset`, or else the next stored one, was first published."""
         if (kept := self._below.published_at(queue, partition, offset)) is not None:
             return kept
@@ -93,27 +93,27 @@ class LogLookup:
         except Corrupted:
             return None
 
-    def index_of(self, queue: QueueId, partition: Partition, offset: Offset) -> Index | None:
+    def index_of(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Index | None:
         """The index of the entry whose batch holds `offset`, or else has the next higher offset."""
         _, after = self._contents.batches.around(queue, partition, offset)
         return None if after is None else self._index_at(after)
 
-    def first_offset_after(self, queue: QueueId, partition: Partition, index: Index) -> Offset | None:
+    def first_offset_after(self, queue: QueueId, partition: PartitionNumber, index: Index) -> Offset | None:
         """The first offset in the entries after `index`; None if they hold no batch."""
         batches = self._contents.batches
         return batches.first_after(queue, partition, index, self._index_at)
 
-    def begin_of_newest(self, queue: QueueId, partition: Partition, newest_bytes: int) -> Offset:
+    def begin_of_newest(self, queue: QueueId, partition: PartitionNumber, newest_bytes: int) -> Offset:
         """The first offset of the newest batches that fit in `newest_bytes`; 0 if all fit."""
         found = self._contents.batches.begin_of_newest(queue, partition, newest_bytes)
         return found or self._below.begin_of_newest(queue, partition, newest_bytes)
 
-    def bytes_among(self, queue: QueueId, partition: Partition, covered: CoveredRanges) -> int:
+    def bytes_among(self, queue: QueueId, partition: PartitionNumber, covered: CoveredRanges) -> int:
         """The size of the batches, in the log and in kept files, that lie entirely within the `covered` ranges."""
         in_log = self._contents.batches.bytes_among(queue, partition, covered)
         return in_log + self._below.bytes_among(queue, partition, covered)
 
-    def gaps(self, queue: QueueId, partition: Partition, start: int, stop: int) -> list[tuple[int, int]]:
+    def gaps(self, queue: QueueId, partition: PartitionNumber, start: int, stop: int) -> list[tuple[int, int]]:
         """The ranges in [start, stop) of which neither the log nor a kept file has a written batch."""
         key = self._below.key(queue, partition)
         return [

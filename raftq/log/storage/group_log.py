@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from raftq.base.env import Clock, Disk
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, Term, WriteSeq
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId, Term, WriteSeq
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import Entry
 from raftq.log.raft.membership import Membership
@@ -415,7 +415,7 @@ class GroupLog(LogWriter):
     def batches(
         self,
         queue: QueueId,
-        partition: Partition,
+        partition: PartitionNumber,
         start: Offset,
         stop: Offset,
         max_bytes: int,
@@ -468,7 +468,13 @@ class GroupLog(LogWriter):
         return found
 
     def _batches_in_log(
-        self, queue: QueueId, partition: Partition, start: Offset, stop: Offset, max_bytes: int, records_damage: bool
+        self,
+        queue: QueueId,
+        partition: PartitionNumber,
+        start: Offset,
+        stop: Offset,
+        max_bytes: int,
+        records_damage: bool,
     ) -> list[StoredBatch]:
         contents = self._contents
         runs = contents.batches.find(queue, partition, start, stop, max_bytes)
@@ -525,18 +531,18 @@ class GroupLog(LogWriter):
         stored, indexes = self._contents.entries, map(Index, range(first, last + 1))
         return all(stored.location(each) and self._files.is_sound(each) for each in indexes)
 
-    def offsets(self, queue: QueueId, partition: Partition) -> tuple[Offset, Offset] | None:
+    def offsets(self, queue: QueueId, partition: PartitionNumber) -> tuple[Offset, Offset] | None:
         """The first stored offset, and the one after the last written."""
         return self.below.bounds(queue, partition)
 
-    def first_offset(self, queue: QueueId, partition: Partition) -> Offset | None:
+    def first_offset(self, queue: QueueId, partition: PartitionNumber) -> Offset | None:
         """The first offset that `batches` can return, whether it is written or not."""
         written = self.offsets(queue, partition)
         if written is not None:
             return written[0]
         return next((each.base_offset for each in self.unwritten_batches(queue, partition)), None)
 
-    def unwritten_batches(self, queue: QueueId, partition: Partition) -> Iterator[StoredBatch]:
+    def unwritten_batches(self, queue: QueueId, partition: PartitionNumber) -> Iterator[StoredBatch]:
         """Yield the batches that still wait for the disk. Followers can commit them while this disk stalls."""
         waiting = list(self.pending.values())
         written_arrival = self.below.key(queue, partition).arrival

@@ -14,7 +14,7 @@ from itertools import accumulate
 from msgspec.structs import replace
 
 from raftq.base.batch import STAMP_BYTES, Stamp, read_stamp
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted, RaftqError
 from raftq.log.raft.entry import BODY_IS_DIGEST, ENTRY_HEADER_BYTES, HEADER
 from raftq.log.storage.batch_index import BatchLocation, FoundRun
@@ -75,16 +75,16 @@ class PublishTimes:
     def __init__(self, contents: LogContents, files: LogFiles) -> None:
         self._contents = contents
         self._files = files
-        self._local_from: dict[tuple[QueueId, Partition, int], Offset] = {}
+        self._local_from: dict[tuple[QueueId, PartitionNumber, int], Offset] = {}
         """For each arrival, the lowest offset known to have been published here."""
 
-    def may_be_imported(self, queue: QueueId, partition: Partition, offset: Offset) -> bool:
+    def may_be_imported(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> bool:
         arrival = self._contents.batches.arrival(queue, partition)
         local_from = self._local_from.get((queue, partition, arrival))
         return arrival > 0 and (local_from is None or offset < local_from)
 
     def restored(
-        self, queue: QueueId, partition: Partition, run: FoundRun, read: list[StoredBatch]
+        self, queue: QueueId, partition: PartitionNumber, run: FoundRun, read: list[StoredBatch]
     ) -> list[StoredBatch]:
         """The batches that were read from `run`, with the original log times of the imported ones.
 
@@ -108,7 +108,7 @@ class PublishTimes:
             ]
         return found + read[at:]
 
-    def of(self, queue: QueueId, partition: Partition, batch: BatchLocation) -> Micros:
+    def of(self, queue: QueueId, partition: PartitionNumber, batch: BatchLocation) -> Micros:
         """The log time of one batch's publish.
 
         Raises: Corrupted.
@@ -126,7 +126,9 @@ class PublishTimes:
             self._note_local(stamp)
         return published_at(stamp, stamps.log_time)
 
-    def first_since(self, queue: QueueId, partition: Partition, start: Offset, timestamp: Micros) -> Offset | None:
+    def first_since(
+        self, queue: QueueId, partition: PartitionNumber, start: Offset, timestamp: Micros
+    ) -> Offset | None:
         """The first batch from `start` on that was published at or after `timestamp`, or None.
 
         Raises: Corrupted.

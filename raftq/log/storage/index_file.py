@@ -41,7 +41,7 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 from raftq.base.env import Disk
-from raftq.base.ids import Index, Partition, QueueId, Term
+from raftq.base.ids import Index, PartitionNumber, QueueId, Term
 from raftq.base.limits import FORMAT_VERSION
 from raftq.errors import Corrupted
 from raftq.log.raft.ready import SnapshotMeta
@@ -164,7 +164,7 @@ class FieldReader:
         queue, partition, count, arrival = self.struct(_PARTITION)
         return BatchRun(
             queue=QueueId(queue),
-            partition=Partition(partition),
+            partition=PartitionNumber(partition),
             bases=self.array("Q", count),
             counts=self.array("I", count),
             positions=self.array("I", count),

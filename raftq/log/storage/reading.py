@@ -21,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.base import batch
 from raftq.base.batch import HEADER_BYTES
 from raftq.base.env import Disk, File
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import KIB
 from raftq.errors import Corrupted, RaftqError
 from raftq.log.raft.entry import COMMANDS, ENTRY_HEADER_BYTES, HEADER, Buffer, Entry, commands, is_whole, parse, verify
@@ -412,7 +412,7 @@ def check_batch(data: Buffer, base_offset: Offset, count: int) -> None:
 
 
 def batches_in(
-    entries: Sequence[Entry], queue: QueueId, partition: Partition, start: Offset, stop: Offset, arrival: int = 0
+    entries: Sequence[Entry], queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset, arrival: int = 0
 ) -> Iterator[StoredBatch]:
     """Yield a partition's batches that overlap [start, stop), from entries in memory.
 

@@ -12,7 +12,7 @@ removed (`horizon.py`).
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId, Term
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId, Term
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import ENTRY_HEADER_BYTES, GENESIS, HEADER
 from raftq.log.raft.membership import Membership
@@ -223,7 +223,7 @@ class LogContents:
         self.known_chains[Index(run.first_index - 1)] = indexed.previous_chain
         self.not_whole_through = max(self.not_whole_through, indexed.not_whole_through)
 
-    def is_lost(self, queue: QueueId, partition: Partition, offset: Offset) -> bool:
+    def is_lost(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> bool:
         """Whether the missing batch at `offset` may be in a hole."""
         holes = self.entries.holes
         if not holes:

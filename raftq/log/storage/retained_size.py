@@ -27,7 +27,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from raftq.base.batch import BatchRemainder, Header, blobs_start, largest_single, read_header, unpacked, unpacked_bytes
-from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.base.limits import KIB
 from raftq.errors import ProtocolError
 from raftq.log.storage.group_log import GroupLog
@@ -47,7 +47,7 @@ class RetainedView(Protocol):
     """A live view of the messages that one partition of a log retains. A removal is final."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     codec: int
     """The strongest codec with which its batches may have been sent."""
 
@@ -91,7 +91,7 @@ class RetainedView(Protocol):
 class Measurable(Protocol):
     """A state machine whose logs can retain less than a replica stores."""
 
-    def retained(self, queue: QueueId, partition: Partition) -> RetainedView | None:
+    def retained(self, queue: QueueId, partition: PartitionNumber) -> RetainedView | None:
         """Return the partition's retained messages, or None unless it is in service here."""
         ...
 

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from raftq.base.ids import DEFAULT_SUBSCRIPTION, Partition
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, PartitionNumber
 from raftq.base.queue_options import DELIVERY_OPTIONS, OPTIONS
 from raftq.base.subscription_policy import POLICY_OPTIONS
 from raftq.base.wire.control import LETTERS_MAX
@@ -457,7 +457,7 @@ class CopyCheck:
     def _check_limits(self, received: Sequence[Record]) -> None:
         config = QueueConfig.from_map(self.config)
         for partition in sorted({each.partition for each in received}):
-            limits = limits_of(config, Partition(partition))
+            limits = limits_of(config, PartitionNumber(partition))
             by_key = Counter(each.key for each in received if each.partition == partition)
             most_of_key = _most_at_once(limits.key)
             if not self.expected.knows_all_keys:

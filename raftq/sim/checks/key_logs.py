@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import PUBLISH, Batch, key_hash
 from raftq.base.endings import KEY_DELETED
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.reader import decode
@@ -145,7 +145,7 @@ class KeyLog:
     @property
     def _size_limit(self) -> int:
         _, partition = self.where
-        return self.config.retained_bytes_share(Partition(partition))
+        return self.config.retained_bytes_share(PartitionNumber(partition))
 
     def configure(self, config: QueueConfig) -> None:
         self.config = config

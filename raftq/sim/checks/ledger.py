@@ -25,7 +25,7 @@ Rules
 from collections.abc import Callable, Container, Iterable
 from typing import NamedTuple
 
-from raftq.base.ids import Micros, Offset, Partition
+from raftq.base.ids import Micros, Offset, PartitionNumber
 from raftq.sim.checks.replication import ViolationError
 
 ATTEMPT_SEPARATOR = "~"
@@ -35,7 +35,7 @@ class Position(NamedTuple):
     """The location of a message."""
 
     queue: str
-    partition: Partition
+    partition: PartitionNumber
     offset: Offset
 
 
@@ -59,7 +59,7 @@ class Ledger:
         self.acknowledged_count = 0
         self.delivered_count = 0
         self._attempted: dict[str, str] = {}
-        self._acknowledged: dict[tuple[str, Partition], dict[Offset, str]] = {}
+        self._acknowledged: dict[tuple[str, PartitionNumber], dict[Offset, str]] = {}
         self._numbers: dict[str, int] = {}
         """For each payload, how many were attempted before it."""
         self._receipts: dict[str, Position] = {}
@@ -76,7 +76,7 @@ class Ledger:
         """The dedup id at each position that a duplicate's receipt named."""
         self._requeued: dict[tuple[object, ...], Offset] = {}
         self._cancelled: dict[Position, bool] = {}
-        self._cursors: dict[tuple[str, str, Partition], tuple[Offset, Offset]] = {}
+        self._cursors: dict[tuple[str, str, PartitionNumber], tuple[Offset, Offset]] = {}
         """The lowest and highest possible offset of each cursor (a reader's committed position)."""
 
     def attempted(self, queue: str, payload: str, *, again: bool = False) -> None:
@@ -176,7 +176,7 @@ class Ledger:
         self,
         node: str,
         queue: str,
-        partition: Partition,
+        partition: PartitionNumber,
         records: Iterable[tuple[Offset, str]],
         *,
         end: Offset | None = None,
@@ -233,7 +233,7 @@ class Ledger:
         self,
         subscription: str,
         queue: str,
-        is_settled: Callable[[Partition, Offset], bool] = lambda _partition, _offset: True,
+        is_settled: Callable[[PartitionNumber, Offset], bool] = lambda _partition, _offset: True,
     ) -> None:
         """Check that a drained subscription received every acknowledged message that was settled."""
         for (name, partition), payloads in self._acknowledged.items():

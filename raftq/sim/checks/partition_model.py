@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from raftq.base import levels
 from raftq.base.batch import HEADERS, Batch, Buffer, column, decode_headers
 from raftq.base.endings import FILTERED, FOREIGN
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
 from raftq.base.subscription_policy import own_options
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
@@ -32,7 +32,7 @@ from raftq.sim.checks.key_order import KeyOrder
 from raftq.sim.checks.replication import ViolationError
 from raftq.sim.checks.time_order import TimestampOrder
 
-PartitionKey = tuple[QueueId, Partition]
+PartitionKey = tuple[QueueId, PartitionNumber]
 NEVER_HAD: Final = "passed over"
 """How a message has ended that lies between a redelivered one and its subscription's former start."""
 

@@ -10,7 +10,7 @@ After either, that consumer is no longer checked.
 
 from collections.abc import Sequence
 
-from raftq.base.ids import GroupId, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId, SessionId
 from raftq.broker.queue.commands import Deliver, DeliverRequest
 from raftq.broker.queue.commands.layout import DELIVER
 from raftq.broker.queue.commands.reader import decode
@@ -22,7 +22,7 @@ from raftq.log.machine import Commands
 from raftq.sim.checks.partition_locations import PartitionLocations
 from raftq.sim.checks.replication import ViolationError
 
-_DeliveryKey = tuple[GroupId, SessionId, Partition, int]
+_DeliveryKey = tuple[GroupId, SessionId, PartitionNumber, int]
 """A delivery, with the group and session that took it."""
 
 

@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 from raftq.base import levels
 from raftq.base.batch import IMPORTED, PUBLISH, Buffer, read_header, read_stamp
 from raftq.base.endings import ACKED_LATE, KEY_DELETED
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration.queries import PartitionStats
 from raftq.broker.queue.commands import leases, move, sweep
@@ -332,7 +332,7 @@ class QueueModel:
 
     def _settle_leases(self, meta: Meta, command: leases.SettleLeases, reply: Any) -> None:
         for change, result in zip(command.changes, reply.results, strict=True):
-            partition = self.partitions.get((command.queue, Partition(change.partition)))
+            partition = self.partitions.get((command.queue, PartitionNumber(change.partition)))
             if partition is None:
                 continue
             subscription = partition.subscriptions[command.subscription]
@@ -369,7 +369,7 @@ class QueueModel:
         message = subscription.messages[change.offset]
         if message.is_unacked:
             self._end_delivery(partition, subscription, change.offset)
-        where = ((command.queue, Partition(change.partition)), command.subscription)
+        where = ((command.queue, PartitionNumber(change.partition)), command.subscription)
         message.delivery, message.is_unacked, message.due = (min(0, *partition.deliveries) - 1, True, 0)
         partition.deliveries[message.delivery] = DeliveryState(where, commands.NO_SESSION, 0)
         partition.deliveries[message.delivery].held = 1
@@ -433,7 +433,7 @@ class QueueModel:
             for offset in range(start, stop)
         }
         for queue, index, name, delivery, start, stop in items:
-            partition = self.partitions.get((QueueId(queue), Partition(index)))
+            partition = self.partitions.get((QueueId(queue), PartitionNumber(index)))
             subscription = partition.subscriptions.get(name) if partition else None
             state = partition.deliveries.get(delivery) if partition else None
             if partition is None or subscription is None or state is None:

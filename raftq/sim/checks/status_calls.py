@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Partition, QueueId
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, PartitionNumber, QueueId
 from raftq.broker.queue.administration.statuses import UNKNOWN, StatusFields, statuses
 from raftq.broker.queue.machine import QueueMachine
 from raftq.client.results import MessageStatus
@@ -25,7 +25,7 @@ class WatchedMessage:
 
     def __init__(self, queue: QueueId, partition: int, offset: int) -> None:
         self.queue = queue
-        self.partition = Partition(partition)
+        self.partition = PartitionNumber(partition)
         self.offset = offset
         self.possible: set[StatusFields] = set()
         """The statuses that it has had. They lack `until`, because each leader converts it with its own clock."""

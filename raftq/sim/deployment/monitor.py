@@ -12,7 +12,7 @@ Rules
 
 from collections.abc import Callable, Sequence
 
-from raftq.base.ids import METADATA_GROUP, GroupId, Index, Partition, QueueId, ReplicaId, Term, WriteSeq
+from raftq.base.ids import METADATA_GROUP, GroupId, Index, PartitionNumber, QueueId, ReplicaId, Term, WriteSeq
 from raftq.broker.metadata import MetadataMachine
 from raftq.broker.queue.machine import QueueMachine
 from raftq.client.message import BaseMessage
@@ -196,7 +196,7 @@ class ReplicaMonitor:
             for observe in self.observers:
                 observe(group.group, machine, replies)
 
-    def model_of(self, queue: QueueId, partition: Partition) -> QueueModel | None:
+    def model_of(self, queue: QueueId, partition: PartitionNumber) -> QueueModel | None:
         """The model of the group that hosts the partition; None while it is not in service."""
         return next((model for model in self.models.values() if (queue, partition) in model.partitions), None)
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.base.ids import GroupId, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.wire.requests import ISOLATE
 from raftq.broker.queue.config import BY_KEY, QueueConfig
 from raftq.broker.queue.machine import QueueMachine
@@ -57,8 +57,8 @@ LOOP_DELIVERIES: Final = 10
 LOOP_SECONDS: Final = 2.0
 """No message is requeued that often in this time, whatever the reason."""
 
-MessagePosition = tuple[QueueId, Partition, int]
-QueueKey = tuple[QueueId, Partition | None, int]
+MessagePosition = tuple[QueueId, PartitionNumber, int]
+QueueKey = tuple[QueueId, PartitionNumber | None, int]
 
 
 @dataclass(eq=False)
@@ -224,8 +224,8 @@ class SchedulingRules:
         self._locations, self._clock, self._record, self._fetch = locations, clock, record, fetch
         self._wait_seconds_max = WAIT_SECONDS + 2 * fetch
         self._messages: dict[MessagePosition, TrackedMessage] = {}
-        self._published = Counter[tuple[QueueId, Partition]]()
-        self._open_since: dict[tuple[QueueId, Partition], float] = {}
+        self._published = Counter[tuple[QueueId, PartitionNumber]]()
+        self._open_since: dict[tuple[QueueId, PartitionNumber], float] = {}
         """The partitions that can deliver a message."""
         self._key_served_at: dict[QueueKey, float] = defaultdict(float)
         self._configs: dict[QueueId, list[tuple[float, QueueConfig]]] = defaultdict(list)
@@ -264,7 +264,7 @@ class SchedulingRules:
                             message = self._messages[each.queue, each.partition, offset]
                             self._delivered(message, WorkerDelivery(worker, self._clock(), count, suspicion))
 
-    def _follow(self, where: tuple[QueueId, Partition], partition: PartitionModel) -> None:
+    def _follow(self, where: tuple[QueueId, PartitionNumber], partition: PartitionModel) -> None:
         queue, number = where
         configs = self._configs[queue]
         if not configs or (not number and configs[-1][1] != partition.config):

@@ -24,7 +24,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base import batch
-from raftq.base.ids import GroupId, Offset, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, Offset, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import KIB, MIB, SECOND
 from raftq.base.wire import operations as ops
 from raftq.base.wire import reading, requests
@@ -221,7 +221,7 @@ class HogLoad(SideLoad):
         choose, frames, responses = self._choose, b"", []
         for _ in range(choose.randint(1, 3)):
             body = bytes(choose.choice(_UPLOAD_BYTES))
-            partition = Partition(choose.randrange(2))
+            partition = PartitionNumber(choose.randrange(2))
             data = batch.encode([body], queue=self._ids[PARCELS], partition=partition)
             publish = requests.Publish(requests.ACKS_QUORUM, 0, data)
             frame, response = connection.prepare(FrameKind.PUBLISH, *requests.encode_publish(publish))
@@ -260,14 +260,14 @@ class HogLoad(SideLoad):
 
     def _has_moved(self, node: str) -> bool:
         server = self._cluster.servers.get(node)
-        group = server and server.metadata.group_of(self._ids[BACKLOG], Partition(0))
+        group = server and server.metadata.group_of(self._ids[BACKLOG], PartitionNumber(0))
         return group not in {None, self._home}
 
     async def _request_read(self, connection: RawConnection) -> Response:
         """Send a read. It may or may not wait, because forwarded reads take a different path for each."""
         wait_us = self._choose.choice((0, SECOND))
         max_bytes = self._choose.choice((1, 8 * MIB, 8 * MIB))
-        read = reading.ReadRequest(self._ids[BACKLOG], Partition(0), Offset(0), max_bytes, wait_us)
+        read = reading.ReadRequest(self._ids[BACKLOG], PartitionNumber(0), Offset(0), max_bytes, wait_us)
         response = connection.ask(FrameKind.READ, *reading.encode_read(read))
         if max_bytes > 1:
             response.add_done_callback(self._count_if_shrunk)

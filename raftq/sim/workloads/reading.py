@@ -7,7 +7,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final, Literal
 
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.labels import OwnLabels
 from raftq.base.limits import SECOND
 from raftq.client.client import AsyncClient
@@ -103,7 +103,7 @@ class CursorReader(WorkloadWorker):
             return
         self.succeeded("read")
         assert reader.next_offset is not None, "it has read"
-        position = Position(plan.name, Partition(partition), Offset(reader.next_offset))
+        position = Position(plan.name, PartitionNumber(partition), Offset(reader.next_offset))
         ledger.committing(self.name, position)
         if await self.call_ok("commit", reader.commit()):
             ledger.committed(self.name, position)
@@ -223,9 +223,9 @@ class ReadOffsets:
 
     def check(self) -> None:
         for partition, offset in self._reader.positions.items():
-            self._advance(Partition(partition), offset)
+            self._advance(PartitionNumber(partition), offset)
 
-    def _advance(self, partition: Partition, offset: int) -> None:
+    def _advance(self, partition: PartitionNumber, offset: int) -> None:
         queue, expected = self._plan.name, self._expected.get(partition, 0)
         if offset < expected or (offset > expected and not self._skips):
             raise ViolationError(f"a reader of {queue}/{partition} went from {expected} to {offset}")

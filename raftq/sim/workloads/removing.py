@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import EXPIRE_EVERY_US
 from raftq.base.queue_options import OPTIONS
 from raftq.base.task_groups import together
@@ -165,7 +165,7 @@ class RemovalLoad(SideLoad):
 
     async def _check_report(self, erasure: ErasureCheck, name: str) -> None:
         for partition in (await self._client.describe_queue(name)).partitions:
-            where = (self._ids[name], Partition(partition.partition))
+            where = (self._ids[name], PartitionNumber(partition.partition))
             erased_before = partition.erased_before
             if erased_before is None or erased_before == self._reports.get(where):
                 continue
@@ -192,7 +192,7 @@ class RemovalLoad(SideLoad):
 
     def _has_split_jobs(self) -> bool:
         """Whether a replica has split a batch of jobs. Jobs are never sent alone, so a batch of one shows that."""
-        where = (self._ids[FAILURES], Partition(0))
+        where = (self._ids[FAILURES], PartitionNumber(0))
         for server in self._cluster.servers.values():
             for replica in server.host.groups.values():
                 machine = replica.machine

@@ -8,7 +8,7 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.errors import InvalidArgument, QueueNotEmpty, RaftqError
@@ -129,7 +129,7 @@ class FanOutSubscriber(WorkloadWorker):
     def _copies(self) -> list[object]:
         """The model of the subscription in each of the queue's first partitions."""
         partitions = self.workload.cluster.monitor.locations.partitions
-        found = (partitions[QueueId(self._queue), Partition(number)] for number in range(PARTITIONS[0]))
+        found = (partitions[QueueId(self._queue), PartitionNumber(number)] for number in range(PARTITIONS[0]))
         return [each.subscriptions.get(self._name) for each in found]
 
     def _is_excused(self) -> bool:

@@ -22,7 +22,7 @@ import random
 from collections.abc import Sequence
 
 from raftq.base.env import Environment
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.client.client import AsyncClient
 from raftq.client.message import BaseMessage, Message
 from raftq.client.producing.receipts import Receipt
@@ -247,7 +247,7 @@ class Workload:
         now = self.loop.now
         refusals = self._refusals.setdefault(queue, collections.deque())
         refusals.append(now)
-        model = self.cluster.monitor.model_of(self.queue_ids[queue], Partition(0))
+        model = self.cluster.monitor.model_of(self.queue_ids[queue], PartitionNumber(0))
         if model is None or len(model.partitions_of(self.queue_ids[queue])) > 1:
             return  # The error does not say which partition was full.
         since = Micros(now - REFUSAL_US)
@@ -255,7 +255,7 @@ class Workload:
         over = sum(1 for refused in refusals if refused < since)
         with self._monitor.recording():
             model.refused(
-                (self.queue_ids[queue], Partition(0)), since=EPOCH + since, sent=self.ledger.sent(queue) - over
+                (self.queue_ids[queue], PartitionNumber(0)), since=EPOCH + since, sent=self.ledger.sent(queue) - over
             )
 
     def delivered(self, messages: Sequence[BaseMessage]) -> None:
@@ -271,7 +271,7 @@ class Workload:
 
     def dead_lettered(self, letter: DeadLetter) -> None:
         """Check a dead letter that a client listed."""
-        position = Position(letter.queue, Partition(letter.partition), Offset(letter.offset))
+        position = Position(letter.queue, PartitionNumber(letter.partition), Offset(letter.offset))
         with self._monitor.recording():
             self.ledger.read(position, payload_of(letter.body))
             if not letter.reason:

@@ -20,9 +20,9 @@ from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.broker.queue.administration.queries import DEAD, DELAYED, IN_FLIGHT, READY, standings
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.errors import Corrupted
 from raftq.past.moves import state_of
 from raftq.spark.analysis.offset_ranges import Messages, overlaps
@@ -100,7 +100,7 @@ def _state_at_start(part: IntervalPart, messages: Messages) -> object:
         return object()
     state: list[object] = []
     for (queue, number), ranges in messages.items():
-        key = QueueId(queue), Partition(number)
+        key = QueueId(queue), PartitionNumber(number)
         # A transit is the partition's unfinished move to or from another group.
         if (transit := machine.transit(*key)) is not None:
             state.append((key, transit.move, transit.phase))
@@ -114,7 +114,7 @@ def _state_at_start(part: IntervalPart, messages: Messages) -> object:
     return state
 
 
-def _unfinished(partition: PartitionState, start: int, stop: int) -> Iterator[object]:
+def _unfinished(partition: Partition, start: int, stop: int) -> Iterator[object]:
     for name, found in sorted(standings(partition, start, stop).items()):
         for each in found:
             if each.state not in {READY, DELAYED, IN_FLIGHT, DEAD}:

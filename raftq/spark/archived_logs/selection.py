@@ -22,7 +22,7 @@ from typing import NamedTuple
 from raftq.archive.format import OffsetRange
 from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
-from raftq.base.ids import METADATA_GROUP, GroupId, Offset, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, GroupId, Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted
 from raftq.past.catalog import Catalog, Metadata, catalog_from
 from raftq.past.moves import EVERYTHING
@@ -191,7 +191,7 @@ def _begins_before_queues(part: IntervalPart, queues: Sequence[QueueId], catalog
             return False
         # For a partition that the group lacks, `is_settled` is true only if it was deleted.
         for number in range(len(catalog.queues[queue].groups)):
-            if machine.is_settled(queue, Partition(number), Offset(0), EVERYTHING):
+            if machine.is_settled(queue, PartitionNumber(number), Offset(0), EVERYTHING):
                 return False
     return True
 

@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import Stamp
-from raftq.base.ids import METADATA_GROUP, Offset, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, Offset, PartitionNumber, QueueId
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.losses import LostRange, read_discard_lost
@@ -171,7 +171,7 @@ class _Placement(NamedTuple):
     """A partition's time in one group. Each time that it moves there, it gets a higher placement `number`."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     number: int
 
 
@@ -394,7 +394,7 @@ def _unauthorized(machine: QueueMachine, member: PlannedReplica, gone: _GoneBodi
     # Past its commit mark, a replica may rightly have another entry.
     if stored_chain is not None and stored_chain != chain and through <= member.marked_through:
         yield finding(f"the truncation up to entry {through} names a different chain value than the log has")
-    by_partition: dict[tuple[QueueId, Partition], list[LostRange]] = {}
+    by_partition: dict[tuple[QueueId, PartitionNumber], list[LostRange]] = {}
     for lost in gone.unsettled(machine):
         by_partition.setdefault((lost.queue, lost.partition), []).append(lost)
     for (queue, partition), ranges in sorted(by_partition.items()):
@@ -422,7 +422,7 @@ def _bounds(group: int, machine: QueueMachine, partitions: Partitions) -> tuple[
         if state is not None:
             jumps[queue_id, number] = state.jumps
     for queue, partition in sorted(set(partitions) - ends.keys()):
-        if machine.is_settled(QueueId(queue), Partition(partition), Offset(0), EVERYTHING):
+        if machine.is_settled(QueueId(queue), PartitionNumber(partition), Offset(0), EVERYTHING):
             ends[queue, partition] = EVERYTHING
     return tuple(
         CompactionBound(

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
-from raftq.base.ids import METADATA_GROUP, Offset, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, Offset, PartitionNumber, QueueId
 from raftq.base.jumps import NO_JUMPS
 from raftq.errors import Corrupted
 from raftq.past.directory import start_of
@@ -50,7 +50,7 @@ def _read_snapshot(member: PlannedReplica, partitions: Partitions) -> UnreadEntr
     unread = UnreadEntries({}, [])
     hosted = {(queue, number) for queue, number, _ in machine.partitions()}
     for queue_id, number in sorted({*hosted, *machine.transits, *partitions}):
-        queue, partition = QueueId(queue_id), Partition(number)
+        queue, partition = QueueId(queue_id), PartitionNumber(number)
         state = state_of(machine, queue, partition)
         is_moving_or_gone = machine.transit(queue, partition) is not None
         if state is not None:

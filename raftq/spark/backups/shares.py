@@ -10,11 +10,11 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from raftq.base.batch import Header
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.limits import MIB
 from raftq.broker.queue.administration.skipped import revealed_by_batches
 from raftq.broker.queue.moving import pieces, state_stream
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.client.reading.absent import AbsentOffsets, OffsetSet
 from raftq.copies.backup.manifest import Manifest, SavedPartition, SavedPiece, SavedQueue
 from raftq.copies.backup.repository import BackupRepository
@@ -109,7 +109,7 @@ def read_piece(repository: BackupRepository, place: BackupPartition, piece: Save
     """Read a piece, and verify it and each batch. Raises: Corrupted, UnsupportedVersion, OSError."""
     data = repository.get(piece.digest)
     try:
-        found = pieces.decode(data, Partition(place.partition))
+        found = pieces.decode(data, PartitionNumber(place.partition))
     except Corrupted as error:
         raise Corrupted(f"objects/{piece.digest}: {error}") from error
     offsets: list[tuple[int, int]] = []
@@ -123,7 +123,7 @@ def read_piece(repository: BackupRepository, place: BackupPartition, piece: Save
     return found
 
 
-def read_state(repository: BackupRepository, place: BackupPartition, parts: Sequence[str]) -> PartitionState:
+def read_state(repository: BackupRepository, place: BackupPartition, parts: Sequence[str]) -> Partition:
     """Decode a partition's saved state. Raises: Corrupted, UnsupportedVersion, OSError."""
     partition = finish(state_stream.decode([repository.get(digest) for digest in parts])).partition
     if (partition.queue, partition.number) != (place.queue, place.partition):
@@ -132,7 +132,7 @@ def read_state(repository: BackupRepository, place: BackupPartition, parts: Sequ
 
 
 def absent_offsets(
-    repository: BackupRepository, place: BackupPartition, state: PartitionState, saved: Sequence[SavedPiece]
+    repository: BackupRepository, place: BackupPartition, state: Partition, saved: Sequence[SavedPiece]
 ) -> AbsentOffsets:
     """The offsets that readers leave out: those removed by key, and those skipped when a standby queue was promoted.
 

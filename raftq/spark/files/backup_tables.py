@@ -14,7 +14,7 @@ from typing import Final, cast
 import pyarrow as pa
 
 from raftq.base import batch
-from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.broker.queue.administration.skipped import may_lack_record
 from raftq.client.reading.absent import OffsetSet
 from raftq.copies.backup.manifest import SavedPiece
@@ -104,7 +104,7 @@ class BackupScan:
         self, repository: BackupRepository, place: BackupPartition, piece: SavedPiece, *, needs_contents: bool
     ) -> Iterator[BatchRow]:
         """Yield a row for each batch of a piece. A damaged piece gives one row, which says why."""
-        where, name = (QueueId(place.queue), Partition(place.partition)), place.queue_name
+        where, name = (QueueId(place.queue), PartitionNumber(place.partition)), place.queue_name
         try:
             found = shares.read_piece(repository, place, piece)
         except Corrupted as error:

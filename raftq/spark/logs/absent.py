@@ -12,10 +12,10 @@ removed ones among them as a gap, or bring back those that are still stored. Thi
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.broker.queue.administration.skipped import skipped
 from raftq.broker.queue.administration.withholding import skip_withheld
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.client.reading.absent import AbsentOffsets, OffsetSet, united
 from raftq.past.catalog import Catalog
 from raftq.past.moves import state_of
@@ -24,7 +24,7 @@ from raftq.spark.logs.skipped import AbsentInLogs, jumps_in_log, last_state, of_
 from raftq.spark.tasks import IN_PROCESS, TaskRunner
 
 
-def absent_from(partition: PartitionState) -> AbsentOffsets:
+def absent_from(partition: Partition) -> AbsentOffsets:
     """What a partition's state has on record as absent."""
     line = partition.bounds
     # A partition opts in when it first removes or forgets keys, or uses erasure.
@@ -74,7 +74,7 @@ def _absent_in_group(
     if machine is None:
         return absent
     for queue, number in partitions:
-        state = state_of(machine, QueueId(queue), Partition(number))
+        state = state_of(machine, QueueId(queue), PartitionNumber(number))
         if state is None:
             continue
         if state.is_opted_in and state.config.index_keys:

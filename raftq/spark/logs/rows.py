@@ -19,7 +19,7 @@ from xxhash import xxh3_64
 
 from raftq.base import batch
 from raftq.base.batch import Header, Stamp
-from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted, ProtocolError, RaftqError
 from raftq.log.raft.entry import Entry, commands, is_whole, replaced
 from raftq.log.storage.reader import FoundEntry, entries_in
@@ -240,7 +240,7 @@ def _run(rows: list[BatchRow]) -> BatchRun:
     return BatchRun(first.base_offset, count, hasher.intdigest())
 
 
-NO_STAMP = Stamp(QueueId(-1), Partition(-1), Offset(-1), 0, 0)
+NO_STAMP = Stamp(QueueId(-1), PartitionNumber(-1), Offset(-1), 0, 0)
 """The stamp of an unreadable batch."""
 
 

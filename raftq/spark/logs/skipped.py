@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.jumps import Jumps
 from raftq.broker.queue.administration.skipped import may_lack_record, skipped
 from raftq.broker.queue.machine import QueueMachine
@@ -26,7 +26,7 @@ from raftq.spark.logs.rows import entry_rows
 AbsentInLogs = dict[tuple[int, int], AbsentOffsets]
 """By queue id and partition. One from which nothing is absent may be left out."""
 
-_Key = tuple[QueueId, Partition]
+_Key = tuple[QueueId, PartitionNumber]
 _Found = set[tuple[_Key, tuple[int, int]]]
 """Pairs of a partition and one of its skipped ranges."""
 _Result = TypeVar("_Result")
@@ -37,7 +37,7 @@ def find_skipped(planned: Sequence[PlannedReplica], choice: CopyChoice) -> Absen
     imported: dict[int, set[_Key]] = {}
     for series in choice.offsets:
         if series.arrival:  # Above 0 once the partition was imported into this group.
-            key = QueueId(series.queue), Partition(series.partition)
+            key = QueueId(series.queue), PartitionNumber(series.partition)
             imported.setdefault(series.group, set()).add(key)
     groups = {group: each for group, each in by_group(planned).items() if group in imported}
     found: _Found = set()
@@ -77,7 +77,7 @@ def jumps_in(states: Iterable[QueueMachine], partitions: Collection[tuple[int, i
     found: dict[tuple[int, int], Jumps] = {}
     for machine in states:
         for queue, number in partitions:
-            state = state_of(machine, QueueId(queue), Partition(number))
+            state = state_of(machine, QueueId(queue), PartitionNumber(number))
             if state is not None and state.jumps:
                 found[queue, number] = state.jumps
     return {key: of_jumps(jumps) for key, jumps in found.items()}

@@ -41,7 +41,7 @@ from pyspark.sql import types
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
 from xxhash import xxh3_64_hexdigest
 
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.task_groups import together
 from raftq.client.blocking.bridge import Bridge
@@ -773,7 +773,7 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
 async def _digest_of(queue: QueueInfo, partition: int, offset: int, client: PipelineClient) -> str | None:
     """A hash of what every copy of a message has, or None if it is not retained."""
     try:
-        reply = await client.reads(queue).raw_read(Partition(partition), Offset(offset), max_bytes=1)
+        reply = await client.reads(queue).raw_read(PartitionNumber(partition), Offset(offset), max_bytes=1)
     except QueueNotFound:  # The next look-up reports it.
         return None
     for block in blocks.decode(reply.batches[:1]):

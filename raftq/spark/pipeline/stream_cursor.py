@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.jumps import Jumps
 from raftq.base.reserved_names import is_internal_cursor
 from raftq.base.task_groups import finish_all
@@ -113,7 +113,7 @@ class StreamCursor:
                 stacklevel=1,
             )
         await finish_all(
-            reads.commit(self.name, Partition(partition), offset, reads_all=partition == 0)
+            reads.commit(self.name, PartitionNumber(partition), offset, reads_all=partition == 0)
             for partition, offset in enumerate(map(progress.position, range(len(progress.held))))
             if stored.offsets.get(partition, -1) < offset or (partition == 0 and not stored.reads_all)
         )

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.limits import OFFSET_MAX
 from raftq.base.wire import operations as ops
 from raftq.client.reading.absent import NO_OFFSETS, united
@@ -24,7 +24,7 @@ _ALL_OFFSETS: Final = range(OFFSET_MAX)
 
 async def complete_from(reads: QueueReads, partition: int) -> int:
     """The offset from which the cluster has every message, and knows its kind. Raises: RaftqError."""
-    number = Partition(partition)
+    number = PartitionNumber(partition)
     return await _from_any_release(
         partial(reads.complete_from, number), partial(last_release.complete_from, reads, number)
     )
@@ -32,9 +32,9 @@ async def complete_from(reads: QueueReads, partition: int) -> int:
 
 async def kinds_in_cluster(reads: QueueReads, partition: int) -> PartitionKinds:
     """The kinds of all that the partition has now. Read its messages afterwards. Raises: RaftqError."""
-    recorded = await _recorded(reads, Partition(partition), _ALL_OFFSETS)
-    absent = await reads.absent(Partition(partition), _ALL_OFFSETS)
-    jumps = united(await reads.jumps(Partition(partition)))
+    recorded = await _recorded(reads, PartitionNumber(partition), _ALL_OFFSETS)
+    absent = await reads.absent(PartitionNumber(partition), _ALL_OFFSETS)
+    jumps = united(await reads.jumps(PartitionNumber(partition)))
     removed = (part for each in absent.removed.ranges for part in jumps.around(range(*each)))
     more = {
         removal_kind(has_keep_last=bool(reads.info.config.get("keep_last"))): united(
@@ -46,7 +46,7 @@ async def kinds_in_cluster(reads: QueueReads, partition: int) -> PartitionKinds:
     return replace(recorded, ranges=ranges, start=await complete_from(reads, partition))
 
 
-async def _recorded(reads: QueueReads, partition: Partition, offsets: range) -> PartitionKinds:
+async def _recorded(reads: QueueReads, partition: PartitionNumber, offsets: range) -> PartitionKinds:
     """The duplicates, cancelled and unknown messages among these offsets, up to the `end` of the result."""
     pages: list[ops.KindsPage] = []
     start, stop = offsets.start, offsets.stop
@@ -88,7 +88,7 @@ class ClusterView:
         self.kinds = PartitionKinds(end=0)
         """It covers every stretch that `narrow` has returned. Removed offsets are in the stretches instead."""
         self._reads = reads
-        self._partition = Partition(partition)
+        self._partition = PartitionNumber(partition)
 
     async def prepare(self, offsets: range) -> None:
         """Fetch the kinds of the offsets that the read is planned for, before it begins."""

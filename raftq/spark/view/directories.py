@@ -9,8 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftq.base.ids import METADATA_GROUP
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import METADATA_GROUP, PartitionNumber
 from raftq.base.limits import OFFSET_MAX
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.machine import QueueMachine

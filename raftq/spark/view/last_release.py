@@ -7,7 +7,7 @@ from itertools import batched
 
 from raftq.base.batch import read_header
 from raftq.base.endings import CANCELLED
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.kinds import delays_of
 from raftq.client.reading.absent import OffsetSet
@@ -15,7 +15,7 @@ from raftq.client.reading.requests import QueueReads
 from raftq.spark.view.kinds import offset_set
 
 
-async def kinds(reads: QueueReads, partition: Partition, start: int, stop: int) -> ops.KindsPage:
+async def kinds(reads: QueueReads, partition: PartitionNumber, start: int, stop: int) -> ops.KindsPage:
     """One page, which ends with the shortest list of `unsettled`: any of them may be cut short."""
     page = await reads.unsettled(partition, start)
     first = (await reads.held(partition)).start  # It is pinned, and shows what was truncated meanwhile.
@@ -46,7 +46,7 @@ async def kinds(reads: QueueReads, partition: Partition, start: int, stop: int) 
 
 
 async def _cancelled_among(
-    reads: QueueReads, partition: Partition, offsets: list[int], subscriptions: list[str]
+    reads: QueueReads, partition: PartitionNumber, offsets: list[int], subscriptions: list[str]
 ) -> list[tuple[int, int]]:
     found = []
     for subscription in subscriptions:
@@ -56,7 +56,7 @@ async def _cancelled_among(
     return found
 
 
-async def complete_from(reads: QueueReads, partition: Partition) -> int:
+async def complete_from(reads: QueueReads, partition: PartitionNumber) -> int:
     """Read the messages that no log retains, and return the end of the last gap or folded record."""
     held = await reads.held(partition)
     if reads.info.config.get("retain") == "log":

@@ -18,7 +18,7 @@ from raftq.base.wire.operations.declaration import (
     Field,
     GroupNumber,
     Operation,
-    PartitionNumber,
+    PartitionField,
     QueueNumber,
     Timestamp,
 )
@@ -183,7 +183,7 @@ BACKUP_END = Operation("backup_end", InCut, Empty, "admin", "group leader", audi
 
 class OfCutPartition(InCut):
     queue: QueueNumber
-    partition: PartitionNumber
+    partition: PartitionField
 
 
 class BackupBatches(OfCutPartition):

@@ -5,13 +5,13 @@ from typing import Annotated, TypedDict
 from raftq.base import levels
 from raftq.base.ids import QueueId
 from raftq.base.limits import MAX_CHOSEN_MESSAGES
-from raftq.base.wire.operations.declaration import U32_MAX, Field, Operation, PartitionNumber, Positive
+from raftq.base.wire.operations.declaration import U32_MAX, Field, Operation, PartitionField, Positive
 from raftq.base.wire.operations.queues import OfSubscription, Position
 
 
 class ChooseMessages(OfSubscription):
     id: Annotated[QueueId, Field(low=1, high=U32_MAX)]
-    partition: PartitionNumber
+    partition: PartitionField
     offsets: Annotated[list[Position], Field(low=1, high=MAX_CHOSEN_MESSAGES)]
     call: Positive
 

@@ -5,7 +5,7 @@ from typing import Annotated, Final, TypedDict
 from raftq.base import levels
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import KIB, OFFSET_MAX
-from raftq.base.wire.operations.declaration import U32_MAX, Empty, Field, Operation, PartitionNumber, Positive
+from raftq.base.wire.operations.declaration import U32_MAX, Empty, Field, Operation, PartitionField, Positive
 from raftq.base.wire.operations.queues import Letter, QueueRequest
 
 DEATHS_MAX: Final = 100
@@ -18,7 +18,7 @@ _Deaths = Annotated[list[Annotated[list[int], "offset, died_at"]], Field(high=DE
 
 class FindDeaths(QueueRequest):
     forwarded: bool
-    partition: PartitionNumber
+    partition: PartitionField
     start: _Offset
     reporter: Positive
 
@@ -65,7 +65,7 @@ REPORT_DEATHS = Operation("report_deaths", ReportDeaths, Empty, "receive", needs
 
 class AnnounceDeath(QueueRequest):
     id: _KnownId
-    partition: PartitionNumber
+    partition: PartitionField
     offset: _Offset
 
 

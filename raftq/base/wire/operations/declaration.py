@@ -65,7 +65,7 @@ Positive = Annotated[int, Field(low=1)]
 U32 = Annotated[int, Field(high=U32_MAX)]
 GroupNumber = Annotated[GroupId, Field(high=U32_MAX)]
 QueueNumber = Annotated[QueueId, Field(high=U32_MAX)]
-PartitionNumber = Annotated[int, Field(high=MAX_PARTITIONS - 1)]
+PartitionField = Annotated[int, Field(high=MAX_PARTITIONS - 1)]
 Timestamp = Annotated[int, Field(high=TIMESTAMP_US_MAX)]
 PageStart = Annotated[int, Field(low=-1, high=U32_MAX)]
 

@@ -13,7 +13,7 @@ from raftq.base.wire.operations.declaration import (
     Empty,
     Field,
     Operation,
-    PartitionNumber,
+    PartitionField,
     QueueName,
     QueueNumber,
     SubscriptionName,
@@ -271,7 +271,7 @@ CLOSE_QUEUE = Operation("close_queue", CloseQueue, Empty, "manage", "metadata le
 """Closes a queue to publishes: each node refuses them once it has learned of this. Without a `destination` it
 accepts them again. Only the moves of 0.9.0 close a queue."""
 
-OfPartition = TypedDict("OfPartition", {"name": QueueName, "partition": PartitionNumber})
+OfPartition = TypedDict("OfPartition", {"name": QueueName, "partition": PartitionField})
 
 
 class FromOffset(OfPartition):

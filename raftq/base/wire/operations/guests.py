@@ -7,7 +7,7 @@ older ones.
 
 from typing import Annotated, TypedDict
 
-from raftq.base.ids import GroupId, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.wire.operations.declaration import Empty, Operation
 
 
@@ -21,7 +21,7 @@ class OfGuests(TypedDict):
 
 class OpenGuest(OfGuests):
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     attachment: int
     owner: int
 
@@ -34,14 +34,14 @@ OPEN_GUEST = Operation("open_guest", OpenGuest, GuestOpened, "node", "group lead
 class SurveyGuests(OfGuests):
     queue: QueueId
     subscription: str
-    partitions: list[Partition]
+    partitions: list[PartitionNumber]
     number: int
 
 
 class GuestSurvey(TypedDict):
-    hosted: list[Partition]
-    ready: list[Partition]
-    missing: list[Partition]
+    hosted: list[PartitionNumber]
+    ready: list[PartitionNumber]
+    missing: list[PartitionNumber]
     delivered: bytes
 
 
@@ -54,7 +54,7 @@ session's guests."""
 class AbortAsGuest(TypedDict):
     group: GroupId
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     session: SessionId
     attachment: int
     number: int
@@ -70,7 +70,7 @@ ABORT_AS_GUEST = Operation("abort_as_guest", AbortAsGuest, Aborted, "node", "gro
 class ReleaseGuests(OfGuests):
     attachment: int
     goodbye: bool
-    partitions: list[Annotated[tuple[QueueId, Partition], "queue, partition"]]
+    partitions: list[Annotated[tuple[QueueId, PartitionNumber], "queue, partition"]]
 
 
 RELEASE_GUESTS = Operation("release_guests", ReleaseGuests, Empty, "node", "group leader", linearizable=True)

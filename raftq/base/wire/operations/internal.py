@@ -7,7 +7,7 @@ to the group leaders, and joins their replies. A subscription's *copy* is its sh
 from collections.abc import Collection
 from typing import Annotated, Any, Final, Literal, NotRequired, TypedDict
 
-from raftq.base.ids import GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId, Term
+from raftq.base.ids import GroupId, Index, Micros, NodeIncarnation, PartitionNumber, QueueId, ReplicaId, Term
 from raftq.base.limits import KIB
 from raftq.base.wire.operations.cluster import Roster
 from raftq.base.wire.operations.declaration import Empty, Operation
@@ -151,7 +151,7 @@ class GroupPart(TypedDict):
     cursors: NotRequired[dict[str, Lag]]
     oldest: NotRequired[OldestMessage]
     near_miss: NotRequired[dict[str, str]]
-    away: NotRequired[list[Partition]]
+    away: NotRequired[list[PartitionNumber]]
 
 
 GROUP_DESCRIBE = Operation("group_describe", DescribeInGroup, GroupPart, "node", "group leader", linearizable=True)

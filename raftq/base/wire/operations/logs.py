@@ -5,7 +5,7 @@ A reader takes a *log lease* to keep compaction from deleting the entries and fi
 
 from typing import Annotated, Final, NotRequired, TypedDict
 
-from raftq.base.ids import GroupId, Index, Micros, Partition
+from raftq.base.ids import GroupId, Index, Micros, PartitionNumber
 from raftq.base.limits import KIB, MIB, SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.base.wire.operations.declaration import (
     Empty,
@@ -13,7 +13,7 @@ from raftq.base.wire.operations.declaration import (
     GroupNumber,
     GroupRequest,
     Operation,
-    PartitionNumber,
+    PartitionField,
     Positive,
     QueueNumber,
     Word,
@@ -56,7 +56,7 @@ LOG_SNAPSHOT = Operation("log_snapshot", GetSnapshot, SnapshotChunk, "audit", "g
 
 class FindEntry(GroupRequest):
     queue: QueueNumber
-    partition: PartitionNumber
+    partition: PartitionField
     offset: int
 
 
@@ -71,7 +71,8 @@ GetMoves = TypedDict("GetMoves", {"queue": QueueNumber})
 class PastMoves(TypedDict):
     moves: list[
         Annotated[
-            tuple[int, Partition, GroupId, GroupId, Micros, str], "move, partition, source, target, decided_at, note"
+            tuple[int, PartitionNumber, GroupId, GroupId, Micros, str],
+            "move, partition, source, target, decided_at, note",
         ]
     ]
 

@@ -13,7 +13,7 @@ from raftq.base.wire.operations.declaration import (
     Field,
     GroupNumber,
     Operation,
-    PartitionNumber,
+    PartitionField,
     QueueName,
     QueueNumber,
 )
@@ -65,7 +65,7 @@ AllMoves = TypedDict("AllMoves", {"moves": list[MoveStatus]})
 
 class MovePartition(TypedDict):
     name: QueueName
-    partition: PartitionNumber
+    partition: PartitionField
     group: GroupNumber
     force: NotRequired[bool | None]
 
@@ -148,7 +148,7 @@ class InMove(TypedDict):
     group: GroupNumber
     move: MoveNumber
     queue: QueueNumber
-    partition: PartitionNumber
+    partition: PartitionField
 
 
 class ExportBatches(InMove):

@@ -28,7 +28,7 @@ from raftq.base.wire.operations.declaration import (
     Operation,
     PageRequest,
     PageStart,
-    PartitionNumber,
+    PartitionField,
     Positive,
     QueueName,
     SubscriptionName,
@@ -480,7 +480,7 @@ for the messages without a key. `key` is null for those, and if the leader canno
 
 
 class GetMessageStates(OfSubscription):
-    partition: PartitionNumber
+    partition: PartitionField
     start: int
     skipping: NotRequired[bool]
 
@@ -499,7 +499,7 @@ A worker keeps sending `skipping` while it [skips a backlog](reference/workers.m
 
 
 class GetMessageDetails(OfSubscription):
-    partition: PartitionNumber
+    partition: PartitionField
     start: int
     tried: NotRequired[str | None]
     single: NotRequired[bool]
@@ -531,7 +531,7 @@ of `message_status`, its `attempts`, and its `holder` if it is in flight."""
 
 
 class FindOriginal(QueueRequest):
-    partition: PartitionNumber
+    partition: PartitionField
     dedup_hash: Annotated[bytes, Field(low=16, high=16)]
     key: NotRequired[Annotated[bytes, Field(low=1, high=MAX_KEY_BYTES)] | None]
 
@@ -566,7 +566,7 @@ PURGE_DEAD = Operation("purge_dead", PurgeDead, Purged, "manage", "all group lea
 
 
 class Trim(QueueRequest):
-    partition: PartitionNumber
+    partition: PartitionField
     before: int
     force: bool
     id: NotRequired[Annotated[QueueId, Field(low=1, high=U32_MAX)] | None]
@@ -580,7 +580,7 @@ and created again."""
 
 class SelectLetters(OfSubscription, total=False):
     reason: Annotated[str, Field(high=MAX_REASON_BYTES)] | None
-    partition: PartitionNumber | None
+    partition: PartitionField | None
 
 
 class ListLetters(SelectLetters):
@@ -659,7 +659,7 @@ fails with QueueNotFound if the queue was deleted and created again."""
 
 class WakeMessages(OfSubscription):
     id: Annotated[QueueId, Field(low=1, high=U32_MAX)]
-    partition: PartitionNumber
+    partition: PartitionField
     offsets: Annotated[list[Position], Field(high=MAX_WOKEN_MESSAGES)]
     delivery_count: NotRequired[int | None]
 
@@ -692,7 +692,7 @@ STATUSES_MAX = 500
 
 
 class GetMessageStatus(OfSubscription):
-    partition: PartitionNumber
+    partition: PartitionField
     offsets: Annotated[list[Position], Field(low=1, high=STATUSES_MAX)]
     id: NotRequired[Annotated[QueueId, Field(low=1, high=U32_MAX)] | None]
 
@@ -710,7 +710,7 @@ _OFFSET = struct.Struct("<Q")
 
 
 class AwaitMessages(OfSubscription):
-    partition: PartitionNumber
+    partition: PartitionField
     id: Annotated[QueueId, Field(low=1, high=U32_MAX)]
     offsets: Annotated[bytes, Field(low=_OFFSET.size, high=AWAITED_MAX * _OFFSET.size)]
     wait_us: Annotated[int, Field(high=60_000_000)]
@@ -737,7 +737,7 @@ def unpack_offsets(packed: bytes) -> list[int]:
 
 
 class FindBatch(QueueRequest):
-    partition: PartitionNumber
+    partition: PartitionField
     base_offset: int
     sent_to: Annotated[QueueId, Field(low=1, high=U32_MAX)]
     checksum: int
@@ -759,7 +759,7 @@ with sequence numbers that equal their offsets. The manage permission is enough 
 
 
 class ReadKey(KnownQueue):
-    partition: PartitionNumber
+    partition: PartitionField
     key_hash: int
     start: int
     stop: int
@@ -793,7 +793,7 @@ KEY_READ = struct.Struct("<QQQQ?")
 
 
 class ReadKeys(KnownQueue):
-    partition: PartitionNumber
+    partition: PartitionField
     reads: Annotated[bytes, Field(low=KEY_READ.size, high=KEY_READS_MAX * KEY_READ.size)]
 
 
@@ -830,7 +830,7 @@ def unpack_key_reads(fields: ReadKeys) -> list[ReadKey]:
 
 
 class DeleteKey(KnownQueue):
-    partition: PartitionNumber
+    partition: PartitionField
     key: Annotated[bytes, Field(low=1, high=MAX_KEY_BYTES)]
     key_hash: int
     before: int
@@ -855,7 +855,7 @@ still have `dead` as dead letters, and `unsettled` in flight or redriven."""
 
 
 class GetSkipped(KnownQueue):
-    partition: PartitionNumber
+    partition: PartitionField
 
 
 Skipped = TypedDict("Skipped", {"ranges": list[Annotated[tuple[int, int], "start, stop"]]})
@@ -866,7 +866,7 @@ partition."""
 
 
 class GetRemoved(KnownQueue):
-    partition: PartitionNumber
+    partition: PartitionField
     start: int
     stop: int
 
@@ -991,7 +991,7 @@ CURSORS = Operation("cursors", GetCursors, Cursors, "receive", "all group leader
 
 
 class CommitCursor(KnownQueue, OfNotes):
-    partition: PartitionNumber
+    partition: PartitionField
     cursor: CursorName
     offset: int
     reads_all: NotRequired[bool]

@@ -3,7 +3,7 @@
 from typing import Annotated, Any, NotRequired, TypedDict
 
 from raftq.base import levels
-from raftq.base.wire.operations.declaration import Field, Operation, PartitionNumber, Positive
+from raftq.base.wire.operations.declaration import Field, Operation, PartitionField, Positive
 from raftq.base.wire.operations.internal import OfCopies
 from raftq.base.wire.operations.queues import OfSubscription
 
@@ -13,7 +13,7 @@ _Target = Annotated[tuple[int, int], "partition, offset"]
 class SeekSubscription(OfSubscription):
     to: Annotated[str | int | dict[str, int], Field("start")]
     call: Positive
-    partition: NotRequired[PartitionNumber | None]
+    partition: NotRequired[PartitionField | None]
     force: NotRequired[bool | None]
     dry_run: NotRequired[bool | None]
 

@@ -7,7 +7,7 @@ that belongs to no session, and is settled by its handle.
 
 from typing import Annotated, NotRequired, TypedDict
 
-from raftq.base.ids import Offset, Partition, ProducerId, QueueId, SessionId
+from raftq.base.ids import Offset, PartitionNumber, ProducerId, QueueId, SessionId
 from raftq.base.limits import MAX_FRAME_BYTES, MAX_LEASES, ROOM_WAIT_US_MAX, VISIBILITY_US_MAX
 from raftq.base.wire import leases, planned
 from raftq.base.wire.operations.declaration import (
@@ -16,7 +16,7 @@ from raftq.base.wire.operations.declaration import (
     Field,
     GroupRequest,
     Operation,
-    PartitionNumber,
+    PartitionField,
     Positive,
     QueueNumber,
     SubscriptionName,
@@ -42,7 +42,7 @@ class HeldDelivery(TypedDict):
 
     delivery: int
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     deadline: int
     ranges: list[Annotated[tuple[Offset, Offset, int], "start, stop, delivery_count"]]
@@ -59,7 +59,7 @@ CLOSE_SESSION = Operation("close_session", OfSession, Empty, "authenticated", "g
 
 class OfProducer(TypedDict):
     queue: QueueNumber
-    partition: PartitionNumber
+    partition: PartitionField
     producer: Annotated[ProducerId, Field(low=1)]
     opener: Positive
     min_sequence: NotRequired[Annotated[int, Field(high=(1 << 62) - 1)] | None]
@@ -86,7 +86,7 @@ gets the same response."""
 
 class WaitForRoom(TypedDict):
     queue: QueueNumber
-    partition: PartitionNumber
+    partition: PartitionField
     sender: int
     size: Annotated[int, Field(low=1, high=MAX_FRAME_BYTES)]
     timeout: Annotated[int, Field(high=ROOM_WAIT_US_MAX)]

@@ -17,7 +17,7 @@ from raftq.base.wire.operations.declaration import (
     GroupNumber,
     Operation,
     PageStart,
-    PartitionNumber,
+    PartitionField,
     QueueName,
     QueueNumber,
     Timestamp,
@@ -233,7 +233,7 @@ MEASURED_RANGES_MAX = 1_000
 class MeasureStandby(TypedDict):
     group: GroupNumber
     queue: QueueNumber
-    partition: PartitionNumber
+    partition: PartitionField
     ranges: list[list[int]]
 
 

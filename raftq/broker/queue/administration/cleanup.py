@@ -9,7 +9,7 @@ from collections.abc import Callable
 from itertools import pairwise
 from typing import Final
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import MAX_PARTITIONS
 from raftq.broker.queue.administration import idle_state
 from raftq.broker.queue.commands.cleanup import CleanUp, encode_clean_up
@@ -61,7 +61,7 @@ def _unused_rotations(state: QueueGroupState) -> list[tuple[QueueId, str]]:
 
 
 def clean_up(state: QueueGroupState, meta: Meta, command: CleanUp) -> Result[None]:
-    shared, zero = state.shared, Partition(0)
+    shared, zero = state.shared, PartitionNumber(0)
     state.touch(shared)
     for first, last in command.deleted:
         shared.dropped.include(partition_key(first, zero), partition_key(QueueId(last + 1), zero))

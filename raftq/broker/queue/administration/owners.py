@@ -5,7 +5,7 @@ A user is an id here, and 0 is no owner.
 
 from collections.abc import Iterable
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.security.permissions import NODE_USER
 from raftq.broker.queue.administration.operations import open_producer
 from raftq.broker.queue.commands.claim import Claim
@@ -64,11 +64,11 @@ class OwnerLookup:
         places = (self._state.held(session, each) for each in self._state.held_from(session, 0))
         return {subscription.name for _, subscription in filter(None, places)}
 
-    def producer(self, queue: QueueId, partition: Partition, producer: int) -> int:
+    def producer(self, queue: QueueId, partition: PartitionNumber, producer: int) -> int:
         found = self._state.partitions.get((queue, partition))
         return found.producers[producer].owner if found and producer in found.producers else 0
 
-    def delivery(self, queue: QueueId, partition: Partition, subscription: str, delivery: int) -> int | None:
+    def delivery(self, queue: QueueId, partition: PartitionNumber, subscription: str, delivery: int) -> int | None:
         """Return a delivery's owner; None if it has not been made yet, or its partition may be about to open.
 
         The owner of a delivery in a partition that has left is checked in its present group.

@@ -7,8 +7,7 @@ from collections.abc import Iterable, Iterator
 from heapq import nsmallest
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Micros, Offset, QueueId, SessionId, ranges_of_offsets
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId, SessionId, ranges_of_offsets
 from raftq.broker.queue.commands.forward import DeadLetterShipment
 from raftq.broker.queue.commands.packing import OFFSET_MAX
 from raftq.broker.queue.ordering.fair import FairQueue, KeyStats

@@ -24,8 +24,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftq.base import levels
-from raftq.base.ids import Index, Micros, Offset, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.broker.queue.administration import folding, unhandled
 from raftq.broker.queue.administration.skipped import skipped, unexplained
 from raftq.broker.queue.commands.holds import SetHold

@@ -5,7 +5,7 @@
 
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_CHOSEN_MESSAGES
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import OFFSET_MAX, packed, packed_names, read_names, unpacked
@@ -19,7 +19,7 @@ class Skip(NamedTuple):
     """Make the messages at `offsets` dead letters of one subscription."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     request: int
     """A random id, by which a repeat gets the first reply and changes nothing."""
@@ -43,7 +43,7 @@ class Redeliver(NamedTuple):
     """Give one subscription the messages at `offsets` again."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     request: int
     """As in `Skip`."""
@@ -101,4 +101,4 @@ def read_redeliver(header: bytes) -> Redeliver:
         unwanted=tuple(offset for offset, flags in rows if flags & _UNWANTED),
         were_filtered=tuple(offset for offset, flags in rows if flags & _WAS_FILTERED),
     )
-    return Redeliver(QueueId(queue), Partition(partition), subscription, request, offsets, matches)
+    return Redeliver(QueueId(queue), PartitionNumber(partition), subscription, request, offsets, matches)

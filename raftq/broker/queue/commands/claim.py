@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import exactly, packed
@@ -13,7 +13,7 @@ class Claim(NamedTuple):
 
     owner: int
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     number: int
 
 
@@ -24,4 +24,4 @@ def encode_claim(owner: int, number: int, queue: int = 0, partition: int = 0) ->
 def read_claim(header: bytes) -> Claim:
     """Decode a CLAIM. Raises: ProtocolError."""
     owner, queue, partition, number = exactly(layout.CLAIM_STRUCT, header)[2:]
-    return Claim(owner, QueueId(queue), Partition(partition), number)
+    return Claim(owner, QueueId(queue), PartitionNumber(partition), number)

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftq.base.ids import Partition, ProducerId, QueueId, SessionId
+from raftq.base.ids import PartitionNumber, ProducerId, QueueId, SessionId
 from raftq.base.limits import FORMAT_VERSION, MAX_REASON_BYTES, MAX_RECEIVE_BYTES
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue.commands import layout
@@ -53,7 +53,7 @@ class Configure(NamedTuple):
     """Create or reconfigure a partition. `sealed` requires it to be empty, and rejects publishes from then on."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     version: int
     config: QueueConfig
     sealed: bool = False
@@ -70,7 +70,7 @@ class Drop(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     force: bool
     forward: bool = False
 
@@ -103,7 +103,7 @@ class OpenProducer(NamedTuple):
     """Start a new epoch and fence older ones; see `raftq.broker.queue.state.producers`."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     producer: ProducerId
     epoch: int
     """The epoch that the caller expects. If it is wrong, the reply only reports the current one."""
@@ -127,7 +127,7 @@ class DeliverRequest(NamedTuple):
     max_messages: int
     max_bytes: int = MAX_RECEIVE_BYTES
     visibility_us: int = 0
-    partitions: tuple[Partition, ...] = ()
+    partitions: tuple[PartitionNumber, ...] = ()
     prefetch: bool = False
     """Whether the consumer fetches ahead of its handler; see `state/suspects.py`. Needs feature level 2."""
 
@@ -191,7 +191,7 @@ class Subscribe(NamedTuple):
 
     by: CommandSender
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     start: str | int
     expires_us: int = 0
@@ -210,7 +210,7 @@ class Unsubscribe(NamedTuple):
 
     by: CommandSender
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     has_expired: bool = False
 
@@ -227,7 +227,7 @@ class Purge(NamedTuple):
 
     by: CommandSender
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
 
 
@@ -236,7 +236,7 @@ class PurgeDead(NamedTuple):
 
     by: CommandSender
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
 
 
@@ -245,7 +245,7 @@ class Redrive(NamedTuple):
 
     by: CommandSender
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     reason: str
     ranges: tuple[tuple[int, int], ...]
@@ -258,14 +258,18 @@ def encode_tick() -> bytes:
 
 
 def encode_configure(
-    queue: QueueId, partition: Partition, version: int, config: QueueConfig, *, sealed: bool = False
+    queue: QueueId, partition: PartitionNumber, version: int, config: QueueConfig, *, sealed: bool = False
 ) -> bytes:
     head = packed(layout.CONFIGURE_STRUCT, layout.CONFIGURE, FORMAT_VERSION, sealed, queue, partition, version)
     return head + msgspec.json.encode(config.to_map())
 
 
 def encode_add_partition(
-    queue: QueueId, partition: Partition, version: int, config: QueueConfig, subscriptions: Iterable[SubscriptionSpec]
+    queue: QueueId,
+    partition: PartitionNumber,
+    version: int,
+    config: QueueConfig,
+    subscriptions: Iterable[SubscriptionSpec],
 ) -> bytes:
     head = packed(layout.CONFIGURE_STRUCT, layout.ADD_PARTITION, FORMAT_VERSION, 0, queue, partition, version)
     settings = {
@@ -274,7 +278,7 @@ def encode_add_partition(
     return head + msgspec.json.encode([config.to_map(), settings])
 
 
-def encode_drop(queue: QueueId, partition: Partition, *, force: bool, forward: bool = False) -> bytes:
+def encode_drop(queue: QueueId, partition: PartitionNumber, *, force: bool, forward: bool = False) -> bytes:
     how = force | forward << 1
     return packed(layout.DROP_STRUCT, layout.DROP, FORMAT_VERSION, how, queue, partition)
 
@@ -292,7 +296,7 @@ def encode_release(session: SessionId, attachment: int, *, goodbye: bool) -> byt
 
 
 def encode_open_producer(
-    queue: QueueId, partition: Partition, producer: ProducerId, *, epoch: int, opener: int, min_sequence: int = 0
+    queue: QueueId, partition: PartitionNumber, producer: ProducerId, *, epoch: int, opener: int, min_sequence: int = 0
 ) -> bytes:
     values = (queue, partition, epoch, producer, opener)
     if min_sequence:
@@ -365,7 +369,7 @@ def encode_subscribe(
     by: CommandSender,
     *,
     queue: QueueId,
-    partition: Partition,
+    partition: PartitionNumber,
     subscription: str,
     start: str | int = EARLIEST,
     expires_us: int = 0,
@@ -386,7 +390,7 @@ def encode_subscribe(
 
 
 def encode_unsubscribe(
-    by: CommandSender, *, queue: QueueId, partition: Partition, subscription: str, has_expired: bool = False
+    by: CommandSender, *, queue: QueueId, partition: PartitionNumber, subscription: str, has_expired: bool = False
 ) -> bytes:
     body = packed(layout.WHERE_STRUCT, queue, partition)
     kind = layout.EXPIRE_SUBSCRIPTION if has_expired else layout.UNSUBSCRIBE
@@ -402,7 +406,7 @@ def encode_purge(
     by: CommandSender,
     *,
     queue: QueueId,
-    partition: Partition,
+    partition: PartitionNumber,
     subscription: str = DEFAULT_SUBSCRIPTION,
     dead: bool = False,
 ) -> bytes:
@@ -416,7 +420,7 @@ def encode_redrive(
     by: CommandSender,
     *,
     queue: QueueId,
-    partition: Partition,
+    partition: PartitionNumber,
     subscription: str = DEFAULT_SUBSCRIPTION,
     reason: str = "",
     ranges: Iterable[tuple[int, int]] = (),

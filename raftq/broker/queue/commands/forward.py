@@ -7,7 +7,7 @@ shipment) to a producer sequence number before it is sent, so that a new leader 
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import packed, packed_names, packed_ranges, unpacked
@@ -18,7 +18,7 @@ class DeadLetterShipment(NamedTuple):
     """Identifies a batch of dead letters by its destination and sequence number."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     sequence: int
     """The batch's sequence at the destination, under the subscription's own producer."""
 
@@ -31,7 +31,7 @@ class Forward(NamedTuple):
     """Resolve the shipment in flight, and start the next one."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     shipment: DeadLetterShipment
     """The next batch. A batch with a lower sequence at the same destination has arrived."""
@@ -41,7 +41,7 @@ class Forward(NamedTuple):
 
 def encode_forward(
     queue: QueueId,
-    partition: Partition,
+    partition: PartitionNumber,
     subscription: str,
     shipment: DeadLetterShipment,
     ranges: Sequence[tuple[int, int]] = (),
@@ -55,7 +55,7 @@ class SetMissingTarget(NamedTuple):
     """Record that the dead-letter queue `name` does not exist, or with "" that none is missing."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     name: str
 
 
@@ -70,4 +70,4 @@ def read_missing_target(header: bytes) -> SetMissingTarget:
     rest = header[layout.TARGET_STRUCT.size :]
     if not rest or rest[0] != len(rest) - 1 or not rest[1:].isascii():
         raise ProtocolError("SET_MISSING_TARGET must end with a queue name and its length")
-    return SetMissingTarget(QueueId(queue), Partition(partition), rest[1:].decode())
+    return SetMissingTarget(QueueId(queue), PartitionNumber(partition), rest[1:].decode())

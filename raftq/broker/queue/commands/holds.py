@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, packed, packed_names, read_names, unpacked
@@ -14,7 +14,7 @@ class SetHold(NamedTuple):
     """Keep the messages from `offset` on; None removes the hold. `target` is a note for operators."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     name: str
     offset: int | None
     target: str = ""
@@ -35,4 +35,4 @@ def read_set_hold(header: bytes) -> SetHold:
     if removes > 1 or offset > OFFSET_MAX:
         raise InvalidArgument(f"a hold must be removed or set to at most {OFFSET_MAX}")
     name = check_subscription_name(name)
-    return SetHold(QueueId(queue), Partition(partition), name, None if removes else offset, target)
+    return SetHold(QueueId(queue), PartitionNumber(partition), name, None if removes else offset, target)

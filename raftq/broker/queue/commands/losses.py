@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import packed, unpacked
@@ -13,7 +13,7 @@ class LostRange(NamedTuple):
     """The offsets [start, stop) of a partition."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     start: int
     stop: int
 

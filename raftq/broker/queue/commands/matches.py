@@ -3,7 +3,7 @@
 from itertools import chain, pairwise
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import OFFSET_MAX, packed, packed_names, packed_ranges, read_names, unpacked
@@ -21,7 +21,7 @@ class MatchStored(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     filter: str
     start: int
@@ -65,4 +65,4 @@ def read_match_stored(header: bytes) -> MatchStored:
         is_within = start < stop <= OFFSET_MAX and (not edges or (start <= edges[0] and edges[-1] <= stop))
         if not is_within or any(low >= high for low, high in pairwise(edges)):
             raise InvalidArgument("the ranges of a MATCH_STORED must ascend without touching, within its offsets")
-    return MatchStored(QueueId(queue), Partition(partition), subscription, text, start, stop, wanted, foreign)
+    return MatchStored(QueueId(queue), PartitionNumber(partition), subscription, text, start, stop, wanted, foreign)

@@ -6,7 +6,7 @@ partition that has moved. A generation is one checkpoint of a standby.
 
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId, SessionId
+from raftq.base.ids import PartitionNumber, QueueId, SessionId
 from raftq.base.limits import FORMAT_VERSION, MAX_REASON_BYTES, TIMESTAMP_US_MAX
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import exactly, packed, unpacked
@@ -38,7 +38,7 @@ class Move(NamedTuple):
 
     action: int
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     move: int
     is_external: bool = False
     """The other side is another cluster."""
@@ -55,7 +55,7 @@ class Move(NamedTuple):
     """DEPART to another cluster: its name, for error messages."""
 
     @property
-    def key(self) -> tuple[QueueId, Partition]:
+    def key(self) -> tuple[QueueId, PartitionNumber]:
         """The partition's key in `QueueGroupState.partitions` and `QueueGroupState.transits`."""
         return self.queue, self.partition
 
@@ -89,7 +89,7 @@ def read_move(header: bytes) -> Move:
     text = header[layout.MOVE_STRUCT.size :]
     if action > CONFIRM or len(text) > MAX_REASON_BYTES or abs(shift) > TIMESTAMP_US_MAX:
         raise ProtocolError("a MOVE has an unknown action, or a value that is out of range")
-    where = (QueueId(queue), Partition(partition), move, bool(external))
+    where = (QueueId(queue), PartitionNumber(partition), move, bool(external))
     return Move(action, *where, origin, stream, position, shift, text.decode(errors="replace"))
 
 
@@ -97,7 +97,7 @@ class OpenGuest(NamedTuple):
     """Open the guest of another group's session in one partition, or raise its connection number."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     origin: int
     session: SessionId
     attachment: int

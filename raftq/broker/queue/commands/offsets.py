@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId, ranges_of_offsets
+from raftq.base.ids import PartitionNumber, QueueId, ranges_of_offsets
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.origin import CommandSender, encode_named, session_prefix
 from raftq.broker.queue.commands.packing import packed, packed_names, packed_ranges
@@ -15,7 +15,7 @@ class Cancel(NamedTuple):
 
     by: CommandSender
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     ranges: tuple[tuple[int, int], ...]
     ready: bool = False
     """Also discard those that are ready or wait for a retry, if they do so in every subscription."""
@@ -37,13 +37,13 @@ class SetCursor(NamedTuple):
 
     by: CommandSender
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     cursor: str
     offset: int | None
 
 
 def encode_cancel(
-    by: CommandSender, *, queue: QueueId, partition: Partition, offsets: Iterable[int], ready: bool = False
+    by: CommandSender, *, queue: QueueId, partition: PartitionNumber, offsets: Iterable[int], ready: bool = False
 ) -> bytes:
     ranges = ranges_of_offsets(offsets)
     where = packed(layout.WHERE_STRUCT, queue, partition)
@@ -56,7 +56,7 @@ def mask_bytes(names: int) -> int:
 
 
 def encode_cancel_filtered(
-    by: CommandSender, *, queue: QueueId, partition: Partition, names: Sequence[str], masks: Mapping[int, int]
+    by: CommandSender, *, queue: QueueId, partition: PartitionNumber, names: Sequence[str], masks: Mapping[int, int]
 ) -> bytes:
     """Encode a CANCEL_FILTERED. `masks` has a mask for each offset to cancel, as in `Cancel`."""
     starts = sorted(offset for offset, mask in masks.items() if masks.get(offset - 1) != mask)
@@ -72,7 +72,7 @@ def encode_cancel_filtered(
 
 
 def encode_set_cursor(
-    by: CommandSender, *, queue: QueueId, partition: Partition, cursor: str, offset: int | None
+    by: CommandSender, *, queue: QueueId, partition: PartitionNumber, cursor: str, offset: int | None
 ) -> bytes:
     if offset is not None and offset < 0:
         raise InvalidArgument(f"a cursor's offset must be 0 or more, not {offset}")

@@ -19,7 +19,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 from raftq.base.batch import STAMP_BYTES, read_stamp
-from raftq.base.ids import MAX_GENERATION, Partition, ProducerId, QueueId, SessionId
+from raftq.base.ids import MAX_GENERATION, PartitionNumber, ProducerId, QueueId, SessionId
 from raftq.base.limits import (
     DELAY_US_MAX,
     FORMAT_VERSION,
@@ -243,9 +243,9 @@ def _read_deliver(header: bytes) -> core.Deliver:
                 f"a taker of session {session} has no subscription, more than {MAX_PARTITIONS} "
                 "partitions, wants replies it has not asked for, or a negative visibility"
             )
-        partitions: tuple[Partition, ...] = ()
+        partitions: tuple[PartitionNumber, ...] = ()
         if count:
-            partitions = tuple(map(Partition, numbers[:count]))
+            partitions = tuple(map(PartitionNumber, numbers[:count]))
             numbers = numbers[count:]
         takers.append(
             DeliverRequest(
@@ -292,7 +292,7 @@ def _read_subscribe(header: bytes) -> core.Subscribe:
         raise InvalidArgument("a subscription starts at earliest, latest or an offset")
     start = (core.EARLIEST, core.LATEST, offset)[origin]
     name = check_subscription_name(name)
-    return core.Subscribe(by, QueueId(queue), Partition(partition), name, start, expires, text, matches=matches)
+    return core.Subscribe(by, QueueId(queue), PartitionNumber(partition), name, start, expires, text, matches=matches)
 
 
 def _read_subscribe_with_policy(header: bytes) -> core.Subscribe:
@@ -311,7 +311,7 @@ def _read_cancel(header: bytes) -> Cancel:
         raise ProtocolError(f"a cancel claims {values[3]} ranges in {len(header)} bytes")
     ranges = _ranges(header[begin:])
     ready = header[0] == layout.CANCEL_READY  # Not only scheduled messages.
-    return Cancel(_by(values), QueueId(queue), Partition(partition), ranges, ready=ready)
+    return Cancel(_by(values), QueueId(queue), PartitionNumber(partition), ranges, ready=ready)
 
 
 def _read_cancel_filtered(header: bytes) -> Cancel:
@@ -343,14 +343,14 @@ def _read_set_cursor(header: bytes) -> SetCursor:
     if gone > 1 or offset > OFFSET_MAX:
         raise InvalidArgument(f"a cursor must be deleted or set to at most {OFFSET_MAX}")
     name = check_subscription_name(name)
-    return SetCursor(by, QueueId(queue), Partition(partition), name, None if gone else offset)
+    return SetCursor(by, QueueId(queue), PartitionNumber(partition), name, None if gone else offset)
 
 
-def _on_one(kind: Callable[[CommandSender, QueueId, Partition, str], Command]) -> Callable[[bytes], Command]:
+def _on_one(kind: Callable[[CommandSender, QueueId, PartitionNumber, str], Command]) -> Callable[[bytes], Command]:
     def read(header: bytes) -> Command:
         by, (queue, partition), (name,), end = _where(header, layout.WHERE_STRUCT, 1)
         check_end(header, end)
-        return kind(by, QueueId(queue), Partition(partition), name)
+        return kind(by, QueueId(queue), PartitionNumber(partition), name)
 
     return read
 
@@ -368,7 +368,7 @@ def _read_redrive(header: bytes) -> core.Redrive:
     if odd or count > MAX_ACK_RANGES or flags > 1:
         raise ProtocolError(f"a redrive has {len(header) - end} bytes of ranges, or unknown flags")
     ranges = _ranges(header[end:])
-    return core.Redrive(by, QueueId(queue), Partition(partition), name, reason, ranges, limit, bool(flags))
+    return core.Redrive(by, QueueId(queue), PartitionNumber(partition), name, reason, ranges, limit, bool(flags))
 
 
 def _read_tick(header: bytes) -> core.Tick:
@@ -392,7 +392,7 @@ def _read_configure(header: bytes) -> core.Configure:
     config = shared_config(values)
     if partition >= config.partitions:
         raise InvalidArgument(f"queue {queue} has {config.partitions} partitions, there is no partition {partition}")
-    return core.Configure(QueueId(queue), Partition(partition), version, config, bool(sealed))
+    return core.Configure(QueueId(queue), PartitionNumber(partition), version, config, bool(sealed))
 
 
 class _Settings(NamedTuple):
@@ -451,7 +451,7 @@ def _read_open_at_floor(header: bytes) -> core.Configure | RestartPartition:
 
 def _read_drop(header: bytes) -> core.Drop:
     _, _, how, queue, partition = exactly(layout.DROP_STRUCT, header)
-    return core.Drop(QueueId(queue), Partition(partition), bool(how & 1), bool(how & 2))
+    return core.Drop(QueueId(queue), PartitionNumber(partition), bool(how & 1), bool(how & 2))
 
 
 def _read_attach(header: bytes) -> core.Attach:
@@ -475,7 +475,9 @@ def _read_open_producer(header: bytes) -> core.OpenProducer:
         raise InvalidArgument(f"min_sequence must be below 2**62, not {min_sequence}")
     if not producer or not opener:
         raise InvalidArgument("producer and opener must not be 0; use random ids")
-    return core.OpenProducer(QueueId(queue), Partition(partition), ProducerId(producer), epoch, opener, min_sequence)
+    return core.OpenProducer(
+        QueueId(queue), PartitionNumber(partition), ProducerId(producer), epoch, opener, min_sequence
+    )
 
 
 def _read_open_as(header: bytes) -> core.OpenSession | core.OpenProducer:
@@ -491,8 +493,8 @@ def _read_forward(header: bytes) -> Forward:
     if len(header) - end != count * layout.RANGE_STRUCT.size or count > MAX_ACK_RANGES:
         raise ProtocolError(f"a FORWARD claims {count} ranges in {len(header)} bytes")
     # This identifies the batch of dead letters that is forwarded next.
-    shipment = DeadLetterShipment(QueueId(to_queue), Partition(to_partition), sequence)
-    return Forward(QueueId(queue), Partition(partition), name, shipment, _ranges(header[end:]))
+    shipment = DeadLetterShipment(QueueId(to_queue), PartitionNumber(to_partition), sequence)
+    return Forward(QueueId(queue), PartitionNumber(partition), name, shipment, _ranges(header[end:]))
 
 
 _READERS: Final[dict[int, Callable[[bytes], Command]]] = {

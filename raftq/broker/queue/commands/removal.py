@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from raftq.base.endings import REMOVALS
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_ACK_RANGES
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import OFFSET_MAX, exactly, packed, packed_ranges, unpacked
@@ -19,7 +19,7 @@ class RemoveMessages(NamedTuple):
     """The partition no longer retains the messages in `ranges`."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     arrival: int
     """The partition's count of moves when the leader chose the messages. Another move makes the command stale."""
     reason: str
@@ -43,7 +43,7 @@ class ForgetKeys(NamedTuple):
     """The partition forgets each of these keys, unless its version has changed."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     arrival: int
     rows: tuple[KeyVersion, ...]
 
@@ -56,7 +56,7 @@ class SetErasure(NamedTuple):
 
 def encode_remove_messages(
     queue: QueueId,
-    partition: Partition,
+    partition: PartitionNumber,
     arrival: int,
     reason: str,
     keep_last: int = 0,
@@ -80,7 +80,9 @@ def encode_remove_messages(
     return head + packed_ranges(ranges)
 
 
-def encode_forget_keys(queue: QueueId, partition: Partition, arrival: int, rows: Iterable[Sequence[int]]) -> bytes:
+def encode_forget_keys(
+    queue: QueueId, partition: PartitionNumber, arrival: int, rows: Iterable[Sequence[int]]
+) -> bytes:
     """Encode a FORGET_KEYS. Each row is a key's hash and its version."""
     packed_rows = [packed(layout.KEY_VERSION_STRUCT, *row) for row in rows]
     head = packed(
@@ -107,7 +109,7 @@ def read_remove_messages(header: bytes) -> RemoveMessages:
         raise InvalidArgument(f"a removal's ranges must not be empty, or end above {OFFSET_MAX}")
     return RemoveMessages(
         queue=QueueId(queue),
-        partition=Partition(partition),
+        partition=PartitionNumber(partition),
         arrival=arrival,
         reason=REMOVALS[reason],
         keep_last=keep_last,
@@ -124,7 +126,7 @@ def read_forget_keys(header: bytes) -> ForgetKeys:
     if len(rows) != count * layout.KEY_VERSION_STRUCT.size or count > MAX_ACK_RANGES:
         raise ProtocolError(f"a FORGET_KEYS claims {count} keys in {len(header)} bytes")
     versions = tuple(map(KeyVersion._make, layout.KEY_VERSION_STRUCT.iter_unpack(rows)))
-    return ForgetKeys(QueueId(queue), Partition(partition), arrival, versions)
+    return ForgetKeys(QueueId(queue), PartitionNumber(partition), arrival, versions)
 
 
 def read_set_erasure(header: bytes) -> SetErasure:

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import OFFSET_MAX, check_end, exactly, packed, unpacked
@@ -13,7 +13,7 @@ class AnnounceDeath(NamedTuple):
     """The consumer of this message has reported its death ahead of the nack."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     offset: int
 
 
@@ -32,7 +32,7 @@ class ReportDeaths(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     source: QueueId
     start: int
     stop: int
@@ -48,7 +48,7 @@ def read_announce_death(header: bytes) -> AnnounceDeath:
     _, _, queue, partition, offset = exactly(layout.ANNOUNCE_STRUCT, header)
     if offset >= OFFSET_MAX:
         raise InvalidArgument(f"an offset must be below {OFFSET_MAX}")
-    return AnnounceDeath(QueueId(queue), Partition(partition), offset)
+    return AnnounceDeath(QueueId(queue), PartitionNumber(partition), offset)
 
 
 def encode_report_deaths(command: ReportDeaths) -> bytes:
@@ -68,4 +68,4 @@ def read_report_deaths(header: bytes) -> ReportDeaths:
     if not start < stop <= OFFSET_MAX or any(not start <= offset < stop or flag > 1 for offset, _, flag in rows):
         raise InvalidArgument("the deaths of a report must be within its range of offsets")
     deaths = tuple(ListedDeath(offset, died_at, bool(flag)) for offset, died_at, flag in rows)
-    return ReportDeaths(QueueId(queue), Partition(partition), QueueId(source), start, stop, deaths)
+    return ReportDeaths(QueueId(queue), PartitionNumber(partition), QueueId(source), start, stop, deaths)

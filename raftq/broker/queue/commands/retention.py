@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice, pairwise
 from typing import NamedTuple
 
-from raftq.base.ids import Index, Offset, Partition, QueueId
+from raftq.base.ids import Index, Offset, PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import OFFSET_MAX, NameTable, check_end, packed, read_names, unpacked
@@ -30,7 +30,7 @@ class ReleasedRange(NamedTuple):
     """The offsets [before, offset) that a truncation takes from one partition, and their outcomes."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     before: Offset
     offset: Offset
     outcomes: tuple[OutcomeCount, ...]
@@ -142,7 +142,7 @@ def read_release_history(header: bytes) -> ReleaseHistory:
         if any(subscription >= len(names) or name >= len(names) for subscription, name, _ in numbered):
             raise InvalidArgument("an outcome of a truncation has no name")
         outcomes = [OutcomeCount(names[row[0]], names[row[1]], row[2]) for row in numbered]
-        where = (QueueId(queue), Partition(partition), Offset(before), Offset(offset))
+        where = (QueueId(queue), PartitionNumber(partition), Offset(before), Offset(offset))
         ranges.append(ReleasedRange(*where, tuple(outcomes), *past))
     _ascending([(row.queue, row.partition, row.offset) for row in ranges])
     return ReleaseHistory(Index(after), chain_after, Index(through), chain, tuple(ranges), passes)
@@ -166,7 +166,7 @@ def _read_bounds(header: bytes) -> tuple[RetentionBound, ...]:
         raise ProtocolError(f"an expiry claims {count} bounds in {len(header)} bytes")
     rows = layout.BOUND_STRUCT.iter_unpack(header[layout.EXPIRE_STRUCT.size :])
     bounds = tuple(
-        RetentionBound(QueueId(queue), Partition(partition), Offset(offset)) for queue, partition, offset in rows
+        RetentionBound(QueueId(queue), PartitionNumber(partition), Offset(offset)) for queue, partition, offset in rows
     )
     _ascending(bounds)
     return bounds

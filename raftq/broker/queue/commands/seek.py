@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_PARTITIONS
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.core import UNCOUNTED, MatchCount
@@ -14,7 +14,7 @@ class OrderSeek(NamedTuple):
     """Record a seek. Without `targets`, record instead that every partition has begun the one of this `revision`."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     revision: int
     expected_start: int = 0
@@ -30,7 +30,7 @@ class Seek(NamedTuple):
     """Move a subscription to an offset, unless it has had the seek of this `revision` or a later one."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     revision: int
     expected_start: int
@@ -55,7 +55,7 @@ def read_order_seek(header: bytes) -> OrderSeek:
     if count > MAX_PARTITIONS or len(header) != end + count * layout.SEEK_TARGET_STRUCT.size:
         raise ProtocolError("an ORDER_SEEK has malformed targets")
     targets = tuple(layout.SEEK_TARGET_STRUCT.iter_unpack(header[end:]))
-    where = QueueId(queue), Partition(partition), name
+    where = QueueId(queue), PartitionNumber(partition), name
     return OrderSeek(*where, revision, start, request, (repeated, skipped, dead), targets)
 
 
@@ -77,4 +77,4 @@ def read_seek(header: bytes) -> Seek:
     check_end(header, end)
     if target > OFFSET_MAX:
         raise ProtocolError(f"a SEEK has a target above {OFFSET_MAX}")
-    return Seek(QueueId(queue), Partition(partition), name, revision, start, target, matches)
+    return Seek(QueueId(queue), PartitionNumber(partition), name, revision, start, target, matches)

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from raftq.base.filters import check_filter_text
 from raftq.base.filters.revisions import MAX_FORMER_FILTERS, filter_hash
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue.commands import layout
@@ -30,7 +30,7 @@ class SetFilter(NamedTuple):
     """Give a subscription the filter of `spec`, if it is still as `expected`."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     spec: SubscriptionSpec
     expected: FilterPrecondition
     checks_limits: bool = True
@@ -72,7 +72,7 @@ def read_set_filter(header: bytes) -> SetFilter:
     (_, name), end = read_names(header, head.size + hashes.size, 1)
     text = read_filter_text(str(header[end:], "latin-1"))
     spec = SubscriptionSpec(check_subscription_name(name), filter=text, revision=revision, former_filters=former)
-    return SetFilter(QueueId(queue), Partition(partition), spec, expected, bool(checks_limits))
+    return SetFilter(QueueId(queue), PartitionNumber(partition), spec, expected, bool(checks_limits))
 
 
 def read_filter_text(text: str) -> str:

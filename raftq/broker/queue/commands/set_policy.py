@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION
 from raftq.base.queue_options import SubscriptionPolicy
 from raftq.broker.queue.commands import layout
@@ -18,7 +18,7 @@ class SetPolicy(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     start: int
     expected: SubscriptionPolicy
@@ -41,7 +41,7 @@ def read_set_policy(header: bytes) -> SetPolicy:
         raise ProtocolError("a SET_POLICY has trailing bytes")
     if policy <= expected:
         raise InvalidArgument("a SET_POLICY must bring a newer policy")
-    return SetPolicy(QueueId(queue), Partition(partition), check_subscription_name(name), start, expected, policy)
+    return SetPolicy(QueueId(queue), PartitionNumber(partition), check_subscription_name(name), start, expected, policy)
 
 
 def with_policy(subscribe: bytes, policy: SubscriptionPolicy) -> bytes:

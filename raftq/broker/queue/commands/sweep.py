@@ -5,7 +5,7 @@ Such an operation is called a sweep. It runs in bounded steps (`administration.s
 
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_ACK_RANGES
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import OFFSET_MAX, packed, packed_names, packed_ranges, read_names, unpacked
@@ -23,7 +23,7 @@ class Sweep(NamedTuple):
     """Start, poll or close one sweep. `reason` and `ranges` select dead letters; an empty filter matches all."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     request: int
     """A random number that identifies the call, or one attempt of an anonymous call."""
@@ -50,5 +50,5 @@ def read_sweep(header: bytes) -> Sweep:
     ranges = tuple(layout.RANGE_STRUCT.iter_unpack(header[end:]))
     if not all(start < stop <= OFFSET_MAX for start, stop in ranges):
         raise ProtocolError(f"a SWEEP has a range that is empty or ends above {OFFSET_MAX}")
-    where = QueueId(queue), Partition(partition), name
+    where = QueueId(queue), PartitionNumber(partition), name
     return Sweep(*where, request, action, phase, reason, ranges)

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_WOKEN_MESSAGES
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.packing import OFFSET_MAX, packed, packed_names, packed_ranges, read_names, unpacked
@@ -17,7 +17,7 @@ class Wake(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
     delivery_count: int
     ranges: tuple[tuple[int, int], ...]
@@ -49,7 +49,7 @@ def read_wake(header: bytes) -> Wake:
     ranges = tuple(layout.RANGE_STRUCT.iter_unpack(header[ranges_start:]))
     if not all(start < stop <= OFFSET_MAX for start, stop in ranges):
         raise InvalidArgument(f"the ranges of a WAKE must not be empty, or end above {OFFSET_MAX}")
-    command = Wake(QueueId(queue), Partition(partition), subscription, delivery_count, ranges)
+    command = Wake(QueueId(queue), PartitionNumber(partition), subscription, delivery_count, ranges)
     if command.messages > MAX_WOKEN_MESSAGES:
         raise InvalidArgument(f"a WAKE has at most {MAX_WOKEN_MESSAGES} messages")
     return command

@@ -12,8 +12,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Partition as PartitionNumber
-from raftq.base.ids import QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import MAX_LEASES, MAX_RECEIVE_BYTES, SECOND
 from raftq.broker.queue.commands import NO_SESSION, DeliveryItem
 from raftq.broker.queue.commands.leases import PURGE, QUEUE_VISIBILITY, LeaseChange, SettleLeases, TakeLeases

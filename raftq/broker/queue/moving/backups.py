@@ -11,8 +11,7 @@ from weakref import ref
 from raftq.base import levels
 from raftq.base.endings import UNSUBSCRIBED
 from raftq.base.filters.revisions import newest_of_each
-from raftq.base.ids import Index, Micros, QueueId, SessionId, Term
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Index, Micros, PartitionNumber, QueueId, SessionId, Term
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.reserved_names import HOLD_PREFIX

@@ -8,8 +8,7 @@ from itertools import islice
 from typing import Any, Final
 
 from raftq.base.batch import Buffer
-from raftq.base.ids import Partition as PartitionNumber
-from raftq.base.ids import QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.broker.queue.commands import move
 from raftq.broker.queue.commands.chosen import Redeliver, Skip
 from raftq.broker.queue.commands.claim import Claim

@@ -10,8 +10,7 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import ClusterId, GroupId, QueueId, SessionId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import ClusterId, GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import MAX_SESSIONS, SESSION_EXPIRES_US
 from raftq.broker.queue.commands.move import OpenGuest
 from raftq.broker.queue.consuming.session_commands import evict_session

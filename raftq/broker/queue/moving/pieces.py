@@ -19,7 +19,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base import batch
 from raftq.base.batch import Buffer
-from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.base.limits import MAX_COMMANDS, TIMESTAMP_US_MAX
 from raftq.broker.queue.commands.packing import OFFSET_MAX
 from raftq.broker.queue.structures.ranges import RangeSet
@@ -78,7 +78,7 @@ def single_checksum(whole: BatchFields, offset: int, queue: int) -> int:
     return batch.read_header(batch.with_queue(single.data, queue)).checksum
 
 
-def decode(piece: Buffer, partition: Partition) -> list[tuple[CopiedBatch, batch.Header]]:
+def decode(piece: Buffer, partition: PartitionNumber) -> list[tuple[CopiedBatch, batch.Header]]:
     """Verify a piece, and return its batches with their headers.
 
     Raises: Corrupted, UnsupportedVersion.
@@ -106,7 +106,7 @@ def decode(piece: Buffer, partition: Partition) -> list[tuple[CopiedBatch, batch
     return found
 
 
-def ranges_of(piece: Buffer, partition: Partition) -> list[tuple[int, int]]:
+def ranges_of(piece: Buffer, partition: PartitionNumber) -> list[tuple[int, int]]:
     """Verify a piece as `decode` does, and return only the offsets of its batches."""
     found = RangeSet()
     for each, header in decode(piece, partition):

@@ -31,8 +31,7 @@ from raftq.base.batch import (
     read_header,
     read_stamp,
 )
-from raftq.base.ids import Offset, ProducerId, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Offset, PartitionNumber, ProducerId, QueueId
 from raftq.broker.queue.config import REJECT, QueueConfig
 from raftq.broker.queue.consuming import eviction, fairness
 from raftq.broker.queue.effects import Effect, Result

@@ -23,8 +23,7 @@ from functools import cache
 from typing import Any, Final
 
 from raftq.base import last_release, levels
-from raftq.base.ids import Index, QueueId, SessionId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Index, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue.commands.forward import DeadLetterShipment

@@ -18,8 +18,7 @@ from typing import Final, Protocol
 from weakref import ref
 
 from raftq.base import levels
-from raftq.base.ids import Index, QueueId, SessionId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Index, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_US
 from raftq.broker.queue.config import BY_KEY
 from raftq.broker.queue.journal import MessageChange

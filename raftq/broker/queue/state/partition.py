@@ -18,8 +18,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.batch import CODECS
 from raftq.base.endings import KEY_DELETED, SETTLED_BEFORE, SUPERSEDED
-from raftq.base.ids import GENERATION_OFFSETS, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import GENERATION_OFFSETS, PartitionNumber, QueueId
 from raftq.base.jumps import Jumps
 from raftq.base.queue_options import SubscriptionPolicy
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig

@@ -14,7 +14,7 @@ Rules:
 
 from typing import NamedTuple
 
-from raftq.base.ids import RECOVERY_TERMS, Index, Partition, QueueId, SessionId, Term
+from raftq.base.ids import RECOVERY_TERMS, Index, PartitionNumber, QueueId, SessionId, Term
 from raftq.base.limits import MAX_COMMANDS, SESSION_REPLIES
 from raftq.broker.queue.commands import CommandSender
 from raftq.broker.queue.replies import StoredReply
@@ -42,7 +42,7 @@ class GuestIdentity(NamedTuple):
     origin: int
     session: SessionId
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
 
 
 class Session:

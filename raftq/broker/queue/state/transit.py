@@ -7,8 +7,7 @@ The steps of a move in `raftq.broker.queue.moving` advance its phase. Such a par
 from collections.abc import Generator
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Index, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Index, PartitionNumber, QueueId
 from raftq.base.limits import MOVING_RETRY_SECONDS
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.state.export import DetachedPartition

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from raftq.base import batch
-from raftq.base.ids import GroupId, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.security.permissions import NODE_USER
 from raftq.base.wire import cbor, requests, transactions
 from raftq.base.wire.frames import FrameKind
@@ -93,7 +93,7 @@ class OwnershipChecks:
             if len(self._unopened) > _UNOPENED_MAX:
                 self._unopened.popitem(last=False)
 
-    def _check_producer(self, user: int, queue: QueueId, partition: Partition, producer: int) -> bool:
+    def _check_producer(self, user: int, queue: QueueId, partition: PartitionNumber, producer: int) -> bool:
         """Refuse another user's producer. Return whether this node could check that, which only the leader can."""
         owners = self._owners(self._context.metadata.group_of(queue, partition))
         if owners is not None:

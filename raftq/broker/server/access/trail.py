@@ -9,7 +9,7 @@ from collections import deque
 from typing import Any, Final
 
 from raftq.base import batch
-from raftq.base.ids import Partition, ProducerId
+from raftq.base.ids import PartitionNumber, ProducerId
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.redaction import redact_all
@@ -79,7 +79,7 @@ class SystemQueueWriter:
                 data = batch.encode(
                     bodies,
                     queue=self._context.metadata.queue(self._queue).queue,
-                    partition=Partition(0),
+                    partition=PartitionNumber(0),
                     producer=ProducerId(self._producer),
                     sequence=self._sequence,
                     times=time,

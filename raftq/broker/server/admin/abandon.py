@@ -8,7 +8,7 @@ all earlier ones.
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from raftq.base.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, Partition
+from raftq.base.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, PartitionNumber
 from raftq.base.placement.plan import plan_replicas
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Group, MetadataMachine, Queue
@@ -164,7 +164,7 @@ def _response(machine: MetadataMachine, commands: list[AbandonGroup], kept: dict
     }
     for queue in machine.queues():
         for number, host in enumerate(queue.groups):
-            group = returning.get((queue.queue, Partition(number)), host)
+            group = returning.get((queue.queue, PartitionNumber(number)), host)
             if group in partitions:
                 partitions[group].append({"queue": queue.name, "partition": number})
     return {

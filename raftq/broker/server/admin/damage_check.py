@@ -10,7 +10,7 @@ leader records them only after another replica has confirmed a good copy. Otherw
 from contextlib import suppress
 from typing import Final
 
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
@@ -126,7 +126,7 @@ async def _check_entries(call: ServerCall, fields: ops.CheckEntries) -> ops.Entr
 @serves(ops.CHECK_MESSAGE)
 async def _check_message(call: ServerCall, fields: ops.CheckMessage) -> ops.EntriesChecked:
     group, offset = call.context.host.groups.get(fields["group"]), Offset(fields["offset"])
-    where = QueueId(fields["queue"]), Partition(fields["partition"])
+    where = QueueId(fields["queue"]), PartitionNumber(fields["partition"])
     if group is None or group.stopped or group.log.below.key(*where).arrival != fields["arrival"]:
         return {"intact": False}
     try:

@@ -6,7 +6,7 @@ after a change of leader, two workers can report the same page.
 
 from typing import NamedTuple
 
-from raftq.base.ids import DEFAULT_SUBSCRIPTION, Partition, QueueId
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, PartitionNumber, QueueId
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
 from raftq.broker.queue.commands.reports import (
@@ -17,7 +17,7 @@ from raftq.broker.queue.commands.reports import (
     encode_report_deaths,
     read_report_deaths,
 )
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.admin.offsets import known_queue
 from raftq.broker.server.dead_letters.forwarder import DeadLetterForwarder
 from raftq.broker.server.dead_letters.unreported import FoundDeaths, forwarded_deaths, own_deaths
@@ -56,7 +56,7 @@ class DeathReports:
             raise QueueNotFound(f"the queue that had the dead letters of {fields['name']!r} was replaced")
         deaths = [ListedDeath(offset, died_at, is_reported=True) for offset, died_at in fields["reported"]]
         deaths += [ListedDeath(offset, died_at, is_reported=False) for offset, died_at in fields["left"]]
-        partition = Partition(where["partition"])
+        partition = PartitionNumber(where["partition"])
         report = ReportDeaths(where["queue"], partition, where["source"], fields["start"], fields["stop"], (*deaths,))
         command = encode_report_deaths(report)
         read_report_deaths(command)  # An invalid one must not reach the log.
@@ -80,7 +80,7 @@ class DeathReports:
             self._claim(call, fields)
         return {"id": partition.queue, "letters": found.letters, "stop": found.stop, "pending": False}
 
-    def _find(self, call: ServerCall, partition: PartitionState, fields: ops.GetDeaths) -> FoundDeaths | None:
+    def _find(self, call: ServerCall, partition: Partition, fields: ops.GetDeaths) -> FoundDeaths | None:
         """Return a page, or None if its dead letters are about to be in the dead-letter queue."""
         start = fields["start"]
         if fields["source"]:

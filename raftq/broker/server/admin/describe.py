@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from itertools import takewhile
 
-from raftq.base.ids import DEFAULT_SUBSCRIPTION, METADATA_GROUP, Partition
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, METADATA_GROUP, PartitionNumber
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
@@ -87,7 +87,7 @@ class DescribeOperation:
 def _empty_rows(call: ServerCall, queue: Queue) -> list[ops.PartitionStatus]:
     return [
         {
-            "partition": Partition(number),
+            "partition": PartitionNumber(number),
             "group": group,
             "leader": call.router.leader_node(group) or "",
             "first_offset": 0,

@@ -11,7 +11,7 @@ from typing import Final, cast
 
 import msgspec
 
-from raftq.base.ids import METADATA_GROUP, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, PartitionNumber, QueueId
 from raftq.base.placement.federation import QueueRecord
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import MetadataMachine
@@ -132,7 +132,9 @@ async def _undelivered(call: ServerCall, fields: ops.FromOffset) -> ops.Undelive
     return cast("ops.Undelivered", _inspect(call, fields, call.machine.undelivered))
 
 
-def _inspect(call: ServerCall, fields: ops.FromOffset, read: Callable[[QueueId, Partition, int], object]) -> object:
+def _inspect(
+    call: ServerCall, fields: ops.FromOffset, read: Callable[[QueueId, PartitionNumber, int], object]
+) -> object:
     queue, partition = call.partition
     check_available(call.machine, queue, [partition])
     if (found := read(queue, partition, fields["start"])) is None:
@@ -145,7 +147,7 @@ async def _set_hold(call: ServerCall, fields: ops.SetHold) -> ops.Empty:
     queue, offsets = call.queue(fields["name"]), {row[0]: row[1] for row in fields["offsets"]}
     check_partitions(queue, offsets)
 
-    def header(partition: Partition) -> bytes:
+    def header(partition: PartitionNumber) -> bytes:
         offset, target = offsets.get(partition, 0), fields["target"]
         return encode_set_hold(SetHold(queue.queue, partition, fields["hold"], offset, target))
 
@@ -157,7 +159,7 @@ async def _set_hold(call: ServerCall, fields: ops.SetHold) -> ops.Empty:
 async def _remove_hold(call: ServerCall, fields: ops.OfHold) -> ops.Empty:
     queue = call.queue(fields["name"])
 
-    def header(partition: Partition) -> bytes:
+    def header(partition: PartitionNumber) -> bytes:
         return encode_set_hold(SetHold(queue.queue, partition, fields["hold"], None, ""))
 
     await call.cluster.gather(each_partition(queue, header), writes=True)
@@ -171,7 +173,7 @@ async def _subscribe(call: ServerCall, fields: ops.SubscribePartition) -> ops.Em
     header = encode_subscribe(
         SESSIONLESS,
         queue=queue.queue,
-        partition=Partition(partition),
+        partition=PartitionNumber(partition),
         subscription=fields["subscription"],
         start="latest" if (start := fields.get("start")) is None else start,
         expires_us=fields["expires_after"],

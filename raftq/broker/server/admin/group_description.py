@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.wire import operations as ops
 from raftq.broker.presence.facts import CONSUMERS, key
 from raftq.broker.queue.administration.queries import PartitionStats, describe_partition
 from raftq.broker.queue.config import DROP_OLDEST
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.admin.consumer_list import consumers_in_group
 from raftq.broker.server.admin.holders import SubscriptionHolders
 from raftq.broker.server.admin.oldest_message import oldest_message
@@ -63,7 +63,7 @@ class GroupDescription:
         after, only = fields.get("after"), fields.get("subscription")
         numbers = (each for each in fields["partitions"] if after is None or each > after)
         found: Iterable[PartitionStats] = (
-            _stats_of(call.machine, fields["queue"], Partition(each)) for each in numbers
+            _stats_of(call.machine, fields["queue"], PartitionNumber(each)) for each in numbers
         )
         statuses = {}
         if after is None or after < 0:
@@ -89,7 +89,7 @@ class GroupDescription:
         names = {each for partition in states for each in partition.subscriptions}
         narrowed = [describe_partition(partition, only=name) for partition in states]
         for number in sorted(set(numbers) - {partition.number for partition in states}):
-            moving = _stats_of(call.machine, queue, Partition(number))
+            moving = _stats_of(call.machine, queue, PartitionNumber(number))
             names.update(each.name for each in moving.subscriptions)
             narrowed.append(_narrowed(moving, name))
         rows = self._rows(call, narrowed)
@@ -207,7 +207,7 @@ class GroupDescription:
         return row
 
 
-def _stats_of(machine: QueueMachine, queue: QueueId, number: Partition) -> PartitionStats:
+def _stats_of(machine: QueueMachine, queue: QueueId, number: PartitionNumber) -> PartitionStats:
     """Return a partition's counts, also while a move has frozen it. Raises: Busy, QueueNotFound."""
     if (stats := machine.describe(queue, number)) is not None:
         return stats
@@ -217,7 +217,7 @@ def _stats_of(machine: QueueMachine, queue: QueueId, number: Partition) -> Parti
     raise Busy(f"partition {number} is not open in its group yet", retry_after=0.1)
 
 
-def _add_free_capacity(row: ops.PartitionStatus, partition: PartitionState) -> None:
+def _add_free_capacity(row: ops.PartitionStatus, partition: Partition) -> None:
     if messages_max := partition.config.messages_share(partition.number):
         row["free_messages"] = max(messages_max - partition.backlog.messages, 0)
     if bytes_max := partition.config.bytes_share(partition.number):

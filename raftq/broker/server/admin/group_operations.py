@@ -11,7 +11,7 @@ move. A read of several is refused with Busy instead, so that the caller plans i
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-from raftq.base.ids import Micros, Partition, QueueId
+from raftq.base.ids import Micros, PartitionNumber, QueueId
 from raftq.base.limits import MAX_RECONFIGURED_MESSAGES
 from raftq.base.reserved_names import is_internal_cursor, node_only_prefix
 from raftq.base.wire import operations as ops
@@ -148,8 +148,8 @@ async def _group_offsets_at(call: ServerCall, fields: ops.AtTime) -> ops.GroupOf
     check_available(call.machine, queue, fields["partitions"])
     rows: list[ops.GroupOffset] = []
     for number in fields["partitions"]:
-        found = offset_at(call.group, queue, Partition(number), Micros(fields["time"]))
-        stats = call.machine.describe(queue, Partition(number))
+        found = offset_at(call.group, queue, PartitionNumber(number), Micros(fields["time"]))
+        stats = call.machine.describe(queue, PartitionNumber(number))
         assert stats is not None, "it has offsets"
         rows.append((number, *found, found[0] <= stats.first_offset))
     return {"offsets": rows}

@@ -13,7 +13,7 @@
 from contextlib import suppress
 
 from raftq.base.filters.revisions import newest_of_each
-from raftq.base.ids import METADATA_GROUP, Micros, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, Micros, PartitionNumber, QueueId
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS
@@ -74,14 +74,16 @@ async def _add_partitions(cluster: NodeCalls, queue: Queue, cursors: list[str], 
     positions = []
     # `adding` has the group of each new partition.
     for at, group in enumerate(queue.adding, len(queue.groups)):
-        new = (queue.queue, Partition(at))
+        new = (queue.queue, PartitionNumber(at))
         header = at_floor(floor, encode_add_partition(*new, queue.version, config, subscriptions))
         creations.append(ops.GROUP_PROPOSE(group=group, header=header))
         for name, target in targets.items():
             header = encode_set_hold(SetHold(*new, name, 0, target))
             positions.append(ops.GROUP_PROPOSE(group=group, header=header))
         for name in cursors:
-            header = encode_set_cursor(SESSIONLESS, queue=queue.queue, partition=Partition(at), cursor=name, offset=0)
+            header = encode_set_cursor(
+                SESSIONLESS, queue=queue.queue, partition=PartitionNumber(at), cursor=name, offset=0
+            )
             positions.append(ops.GROUP_PROPOSE(group=group, header=header))
     await cluster.gather(creations)
     await cluster.gather(positions)

@@ -9,7 +9,7 @@ import re
 from contextlib import closing
 from typing import Final
 
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
 from raftq.base.wire import operations as ops
 from raftq.broker.server.context import NodeContext
@@ -200,7 +200,7 @@ class LogExport:
     async def _find_entry(self, call: ServerCall, fields: ops.FindEntry) -> ops.FoundEntry:
         await self._budget.admit(call)
         await call.read()
-        queue, partition = fields["queue"], Partition(fields["partition"])
+        queue, partition = fields["queue"], PartitionNumber(fields["partition"])
         offset, entry = Offset(fields["offset"]), b""
         if offset < (call.machine.next_offset(queue, partition) or 0):
             try:
@@ -211,7 +211,7 @@ class LogExport:
         return {"entry": entry}
 
 
-def _entry_of(group: Group, queue: QueueId, partition: Partition, offset: Offset) -> bytes:
+def _entry_of(group: Group, queue: QueueId, partition: PartitionNumber, offset: Offset) -> bytes:
     batches = group.log.batches(queue, partition, offset, Offset(offset + 1), 1)
     if not batches:
         return b""

@@ -1,6 +1,6 @@
 """Checks that a request to export or import a partition belongs to a move that the metadata has started."""
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.commands.move import BEGIN, Move
 from raftq.broker.server.routing.server_call import ServerCall
@@ -13,7 +13,7 @@ def move_command(call: ServerCall, fields: ops.InMove, *, is_source: bool) -> Mo
     Stale metadata is harmless: the group knows which moves have ended.
     Raises: Busy, InvalidArgument.
     """
-    number, key = fields["move"], (fields["queue"], Partition(fields["partition"]))
+    number, key = fields["move"], (fields["queue"], PartitionNumber(fields["partition"]))
     metadata, group = call.metadata, call.group.group
     row = metadata.partition_move(number)
     if row is None and all(each.move < number for each in metadata.partition_moves()):

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from itertools import product
 from typing import NamedTuple
 
-from raftq.base.ids import METADATA_GROUP, GroupId, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, GroupId, PartitionNumber, QueueId
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.broker.metadata import MetadataMachine
@@ -23,13 +23,13 @@ from raftq.broker.server.routing.server_call import ServerCall
 
 class _GroupReport(NamedTuple):
     status: ops.ErasureStatus
-    away: Sequence[Partition] | None = None
+    away: Sequence[PartitionNumber] | None = None
     """The queue's partitions of which the group may have copies; None if it has not said so."""
 
 
 async def add_groups_of_moves(call: ServerCall, queue: QueueId, rows: Mapping[int, ops.PartitionStatus]) -> None:
     """Lower `erased_before` in each row that has erasure. A group that fails to respond makes it unknown."""
-    erasing = {Partition(number): row for number, row in rows.items() if "erasure" in row}
+    erasing = {PartitionNumber(number): row for number, row in rows.items() if "erasure" in row}
     if not erasing:
         return
     recorded = _groups_of_moves(call.metadata, queue)
@@ -43,7 +43,7 @@ async def add_groups_of_moves(call: ServerCall, queue: QueueId, rows: Mapping[in
             _lower(erasing[number]["erasure"], status, group)
 
 
-def _groups_of_moves(metadata: MetadataMachine, queue: QueueId) -> set[tuple[Partition, GroupId]]:
+def _groups_of_moves(metadata: MetadataMachine, queue: QueueId) -> set[tuple[PartitionNumber, GroupId]]:
     """The source and the target of each past or running move, as far as those groups still exist."""
     history = metadata.queue_history.get(queue)
     past = history.moves if history else ()
@@ -55,7 +55,7 @@ def _groups_of_moves(metadata: MetadataMachine, queue: QueueId) -> set[tuple[Par
     }
 
 
-def _groups_of_forgotten_moves(metadata: MetadataMachine, queue: QueueId) -> set[tuple[Partition, GroupId]]:
+def _groups_of_forgotten_moves(metadata: MetadataMachine, queue: QueueId) -> set[tuple[PartitionNumber, GroupId]]:
     """Every group, for each partition of which the metadata may not have all moves."""
     history = metadata.queue_history.get(queue)
     if history is None:

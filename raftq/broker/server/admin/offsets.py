@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Any
 
 from raftq.base import levels
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.jumps import Jumps
 from raftq.base.placement.federation import subscription_note_prefix
 from raftq.base.queue_options import SubscriptionSpec
@@ -198,9 +198,9 @@ async def _unsubscribe(call: ServerCall, fields: ops.Unsubscribe) -> ops.Empty:
 @serves(ops.CANCEL)
 async def _cancel(call: ServerCall, fields: ops.Cancel) -> ops.Cancelled:
     queue = known_queue(call, ops.KnownQueue(name=fields["name"], id=fields.get("id")))
-    chosen: dict[Partition, list[int]] = {}
+    chosen: dict[PartitionNumber, list[int]] = {}
     for partition, offset in fields["offsets"]:
-        chosen.setdefault(Partition(partition), []).append(offset)
+        chosen.setdefault(PartitionNumber(partition), []).append(offset)
     check_partitions(queue, chosen)
     ready = bool(fields.get("ready"))  # Without it, only scheduled messages are cancelled.
     encode = partial(encode_cancel, SESSIONLESS, queue=queue.queue, ready=ready)
@@ -243,7 +243,7 @@ async def _cursors(call: ServerCall, fields: ops.GetCursors) -> ops.Cursors:
 
 @serves(ops.COMMIT_CURSOR)
 async def _commit_cursor(call: ServerCall, fields: ops.CommitCursor) -> ops.Empty:
-    queue, number = known_queue(call, fields), Partition(fields["partition"])
+    queue, number = known_queue(call, fields), PartitionNumber(fields["partition"])
     check_partitions(queue, [number])
     header = _set_cursor(queue, fields["cursor"], fields["offset"], number)
     request = ops.GROUP_PROPOSE(group=queue.groups[number], header=header)
@@ -270,7 +270,7 @@ async def _begin_in_added(call: ServerCall, fields: ops.CommitCursor) -> None:
     header = partial(_set_cursor, queue, fields["cursor"], 0)
     await call.cluster.each(
         [
-            ops.GROUP_PROPOSE(group=queue.groups[number], header=header(Partition(number)))
+            ops.GROUP_PROPOSE(group=queue.groups[number], header=header(PartitionNumber(number)))
             for number in added
             if call.cluster.can_reach([queue.groups[number]])
         ]
@@ -285,7 +285,7 @@ async def _drop_cursor(call: ServerCall, fields: ops.DropCursor) -> ops.Empty:
     return {}
 
 
-def _set_cursor(queue: Queue, cursor: str, offset: int | None, partition: Partition) -> bytes:
+def _set_cursor(queue: Queue, cursor: str, offset: int | None, partition: PartitionNumber) -> bytes:
     if prefix := node_only_prefix(cursor):
         raise InvalidArgument(f"cursor names that begin with {prefix!r} are reserved")
     return encode_set_cursor(SESSIONLESS, queue=queue.queue, partition=partition, cursor=cursor, offset=offset)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
 
-from raftq.base.ids import GroupId, Micros, Offset, Partition, QueueId
+from raftq.base.ids import GroupId, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import KIB
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import FRAGMENT_BYTES
@@ -22,7 +22,7 @@ from raftq.broker.queue.moving import pieces, state_stream
 from raftq.broker.queue.moving.guests import origin_of
 from raftq.broker.queue.replies import no_partition
 from raftq.broker.queue.state.export import DetachedPartition
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.admin.damage_check import DamageCheck
 from raftq.broker.server.admin.move_steps import move_command
 from raftq.broker.server.context import NodeContext, machine_of
@@ -147,19 +147,19 @@ class PartitionExport:
 
 
 def _fenced(group: Group, fields: ops.InMove) -> DetachedPartition | None:
-    transit = machine_of(group).transit(fields["queue"], Partition(fields["partition"]))
+    transit = machine_of(group).transit(fields["queue"], PartitionNumber(fields["partition"]))
     return transit.export if transit is not None and transit.move == fields["move"] else None
 
 
-def find_partition(group: Group, queue: int, number: int) -> PartitionState | None:
+def find_partition(group: Group, queue: int, number: int) -> Partition | None:
     """Return a partition of the group, or None, also while it is fenced or being imported."""
     found = machine_of(group).partitions_of(QueueId(queue))
     return next((each for each in found if each.number == number), None)
 
 
-def _live(group: Group, fields: ops.InMove) -> PartitionState:
+def _live(group: Group, fields: ops.InMove) -> Partition:
     """Return the request's partition if it is in service. Raises: Busy, InvalidArgument, QueueNotFound."""
-    queue, number = fields["queue"], Partition(fields["partition"])
+    queue, number = fields["queue"], PartitionNumber(fields["partition"])
     if (partition := find_partition(group, queue, number)) is not None:
         return partition
     if machine_of(group).transit(queue, number) is not None:
@@ -169,7 +169,7 @@ def _live(group: Group, fields: ops.InMove) -> PartitionState:
 
 def read_piece(
     group: Group,
-    partition: PartitionState,
+    partition: Partition,
     offsets: range,
     *,
     copied: int,
@@ -210,7 +210,7 @@ def read_piece(
 
 
 def _read_batches(
-    group: Group, partition: PartitionState, offsets: range, max_bytes: int, check: DamageCheck
+    group: Group, partition: Partition, offsets: range, max_bytes: int, check: DamageCheck
 ) -> list[StoredBatch]:
     """Read batches without recording damage, which `check` decides about. Raises: Corrupted, ReplicaDamaged."""
     if offsets.start >= offsets.stop:
@@ -243,7 +243,7 @@ def _as_piece(found: list[StoredBatch], offsets: range) -> tuple[list[pieces.Bat
     return [(batch.base_offset, batch.log_time, batch.data) for batch in found], stop
 
 
-def excusing_gaps(group: Group, partition: PartitionState, state: Iterator[bytes]) -> Iterator[bytes]:
+def excusing_gaps(group: Group, partition: Partition, state: Iterator[bytes]) -> Iterator[bytes]:
     """Mark as lost, in an encoded state, the offsets that a promotion left out and that this replica lacks.
 
     A standby never gets the messages that its primary has expired. Imports and backups refuse a
@@ -253,7 +253,7 @@ def excusing_gaps(group: Group, partition: PartitionState, state: Iterator[bytes
     return state_stream.with_losses(state, gaps) if gaps else state
 
 
-def _gaps(group: Group, partition: PartitionState) -> list[tuple[int, int]]:
+def _gaps(group: Group, partition: Partition) -> list[tuple[int, int]]:
     """The skipped offsets that this replica lacks, although the state says that it has them."""
     return [
         gap

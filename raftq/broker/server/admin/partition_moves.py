@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from msgspec import UNSET
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Command, MetadataMachine, encode
 from raftq.broker.metadata.commands import EndMove, ExportQueue, ImportQueue, MovePartition
@@ -36,7 +36,7 @@ class PartitionMoveOperations:
 
     @serves(ops.MOVE_PARTITION)
     async def _move(self, call: ServerCall, fields: ops.MovePartition) -> ops.StartedMove:
-        queue, number = call.queue(fields["name"]), Partition(fields["partition"])
+        queue, number = call.queue(fields["name"]), PartitionNumber(fields["partition"])
         command = MovePartition(queue.queue, number, fields["group"], _lowest_id(call))
         metadata = call.metadata
         reply, is_new = metadata.draft().attempt(encode(command))  # A dry run on a copy.

@@ -11,7 +11,7 @@ from typing import Final, cast
 
 import msgspec
 
-from raftq.base.ids import METADATA_GROUP, GroupId, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, GroupId, PartitionNumber, QueueId
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
 from raftq.broker.presence.facts import CONSUMERS, key
@@ -126,7 +126,7 @@ class QueueStatsOperation:
             sample = sample_queue(group, queue, name, numbers, stats.lease_activity, stats.deaths, stats.counts)
             is_restoring = queue in call.context.metadata.restoring
             if numbers and sample.partitions < len(numbers) and not is_restoring:
-                errors = (machine.unavailable(queue, Partition(each)) for each in numbers)
+                errors = (machine.unavailable(queue, PartitionNumber(each)) for each in numbers)
                 is_outdated |= any(isinstance(each, Busy) for each in errors)
             samples.append(sample)
             cost += sample.cost

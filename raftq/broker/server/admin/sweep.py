@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from raftq.base.backoff import Backoff
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.limits import SECOND
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
@@ -60,7 +60,7 @@ class SweepCall:
         given, wait_us = fields.get("call"), fields.get("wait_us")
         number = given or call.context.environment.entropy.bits(64) or 1
         phase = START if given else START_ANONYMOUS
-        self._start = Sweep(queue.queue, Partition(0), subscription, number, action, phase, reason)
+        self._start = Sweep(queue.queue, PartitionNumber(0), subscription, number, action, phase, reason)
         wait_us = min(wait_us, _ATTEMPT_US) if given and wait_us is not None else _ATTEMPT_US
         self._until = call.context.now() + wait_us
         self._is_whole = selection is None
@@ -145,7 +145,7 @@ class SweepCall:
 
     def _part(self, number: int, phase: int) -> ops.Call[ops.Swept]:
         """Build the request for one partition. One that has not started yet gets the start instead of a poll."""
-        command, group = (self._start._replace(partition=Partition(number)), self._queue.groups[number])
+        command, group = (self._start._replace(partition=PartitionNumber(number)), self._queue.groups[number])
         if phase != POLL or number in self._counts or number in self._ended:
             return ops.GROUP_SWEEP(group=group, header=encode_sweep(command._replace(phase=phase)))
         header = encode_sweep(command._replace(ranges=self._selection[number]))

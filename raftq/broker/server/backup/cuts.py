@@ -10,14 +10,14 @@ import asyncio
 from typing import Final
 
 from raftq.base import batch
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import LOWEST_LIVE_LEVEL, SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.moving import pieces, state_stream
 from raftq.broker.queue.moving.backups import BackupCaptures
 from raftq.broker.queue.replies import no_partition
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.revisions import PartitionRevisions
 from raftq.broker.server.admin.damage_check import DamageCheck
 from raftq.broker.server.admin.partition_export import StateReader, excusing_gaps, find_partition, read_piece
@@ -53,7 +53,7 @@ _PASSING: Final = frozenset(
 class _CapturedPartition:
     """One partition at the cut."""
 
-    def __init__(self, group: Group, captures: BackupCaptures, partition: PartitionState, now: int) -> None:
+    def __init__(self, group: Group, captures: BackupCaptures, partition: Partition, now: int) -> None:
         captures.add(partition, now)
         self.partition = partition
         # The messages below `released` are truncated.
@@ -132,7 +132,7 @@ class BackupCuts:
         for cut in [each for each in self._cuts.values() if each.group is group]:
             cut.end()
 
-    def _revision(self, group: Group, partition: PartitionState) -> int:
+    def _revision(self, group: Group, partition: Partition) -> int:
         """Return a number for the partition's present state, by which a mirror skips unchanged partitions."""
         if group.group not in self._revisions:
             first = self._context.environment.entropy.bits(62)
@@ -258,9 +258,9 @@ def _captured(cut: _GroupCut, fields: ops.OfCutPartition) -> _CapturedPartition:
     return found
 
 
-def _live(call: ServerCall, queue: int, number: int) -> PartitionState:
+def _live(call: ServerCall, queue: int, number: int) -> Partition:
     """Return the partition, or fail the request with QueueNotFound, also if the partition is moving."""
     if (partition := find_partition(call.group, queue, number)) is None:
         # If it were raised, the router would ask the metadata leader and respond with Busy.
-        call.fail(no_partition(QueueId(queue), Partition(number)))
+        call.fail(no_partition(QueueId(queue), PartitionNumber(number)))
     return partition

@@ -8,7 +8,7 @@ In any other family, all its partitions that share a group stay together.
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.placement.partitions import Part
 from raftq.base.text.plurals import abridged
 from raftq.broker.metadata import MetadataMachine, Queue, transactions
@@ -69,7 +69,7 @@ class PartitionTies:
         for queue in queues:
             row, base = self._use.get(queue.queue), queue.config.get("colocate_with")
             for number, group in enumerate(queue.groups):
-                part = (queue.queue, Partition(number))
+                part = (queue.queue, PartitionNumber(number))
                 if row is None and queue.name not in self._colocated:
                     yield group, (part,)
                     continue

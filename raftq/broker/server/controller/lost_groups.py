@@ -13,7 +13,7 @@ Rules:
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from raftq.base.ids import GroupId, Partition
+from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.text.commands import quoted
 from raftq.broker.metadata import Group, MetadataMachine, Queue
 from raftq.broker.metadata.lost_moves import returns_to_source
@@ -47,7 +47,7 @@ def subscription_sources(machine: MetadataMachine, queues: Iterable[Queue]) -> I
     # A `founder` is the replica that has yet to start the log of a group that was abandoned.
     started = {group.group: group for group in machine.groups() if group.founder is None}
     for queue in queues:
-        hosts = {unopened.get((queue.queue, Partition(number)), host) for number, host in enumerate(queue.groups)}
+        hosts = {unopened.get((queue.queue, PartitionNumber(number)), host) for number, host in enumerate(queue.groups)}
         yield queue, [started[host] for host in sorted(hosts) if host in started]
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftq.base import levels
 from raftq.base.backoff import Backoff
-from raftq.base.ids import GENERATION_EPOCHS, MAX_GENERATION, GroupId, Micros, Partition, QueueId
+from raftq.base.ids import GENERATION_EPOCHS, MAX_GENERATION, GroupId, Micros, PartitionNumber, QueueId
 from raftq.base.jumps import LAST_FLOOR, floor_at
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.observability.logs import logger
@@ -27,7 +27,7 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving.totals import totals_digest
 from raftq.broker.queue.replies import MoveStep
 from raftq.broker.queue.state.export import DetachedPartition
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.transit import FENCED, GONE
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.routing.calls import NodeCalls
@@ -189,14 +189,14 @@ def _waits_for_target(row: PartitionMove, group: GroupId) -> bool:
     return row.phase == "switched" and group == source and target in row.pending
 
 
-def _totals(group: Group, queue: QueueId, partition: Partition) -> int:
+def _totals(group: Group, queue: QueueId, partition: PartitionNumber) -> int:
     """Return a digest of the moving partition's counts; 0 if its state is not decoded, as after a restart."""
     transit = machine_of(group).transit(queue, partition)
     export = transit and (transit.export or transit.loaded)
     return totals_digest(export.partition) if isinstance(export, DetachedPartition) else 0
 
 
-def _live(group: Group, queue: QueueId, number: Partition) -> list[PartitionState]:
+def _live(group: Group, queue: QueueId, number: PartitionNumber) -> list[Partition]:
     return [each for each in machine_of(group).partitions_of(queue) if each.number == number]
 
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftq.base.ids import METADATA_GROUP, GroupId, Micros, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, GroupId, Micros, PartitionNumber, QueueId
 from raftq.base.observability.logs import logger
 from raftq.base.placement.partitions import Part
 from raftq.base.wire import operations as ops
@@ -25,7 +25,7 @@ from raftq.broker.metadata.commands import EndRepair, RepairPartition
 from raftq.broker.metadata.records import OUTSIDE, RepairMarker
 from raftq.broker.queue.commands import move
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.transit import COPYING, FENCED, GONE, OPEN, VERIFIED
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.partition_moves import promoted_by
@@ -77,7 +77,7 @@ def differences(metadata: MetadataMachine, group: GroupId, machine: QueueMachine
     for queue in metadata.queues():
         live = {each.number: each for each in machine.partitions_of(queue.queue)}
         for number, host in enumerate(queue.groups):
-            key = (queue.queue, Partition(number))
+            key = (queue.queue, PartitionNumber(number))
             # A transit is a group's record of a partition that is moving, has left (GONE), or is a standby: a
             # copy of another cluster's. VERIFIED is a complete copy that is not in service yet.
             if (transit := machine.transit(*key)) is not None and transit.standby:
@@ -94,7 +94,7 @@ def differences(metadata: MetadataMachine, group: GroupId, machine: QueueMachine
                 yield *key, _UNUSED, 0
 
 
-def _is_unused(partition: PartitionState | None) -> bool:
+def _is_unused(partition: Partition | None) -> bool:
     if partition is None:
         return True
     return not partition.last_move and not partition.published
@@ -187,7 +187,7 @@ class PlacementRepair:
                 reply = await self._calls.call(ops.GROUP_HOLDINGS(group=group, version=version))
                 silent.remove(group)
                 for queue, number, phase, of_move in reply["partitions"]:
-                    part = (QueueId(queue), Partition(number))
+                    part = (QueueId(queue), PartitionNumber(number))
                     found.setdefault(part, {})[group] = PartitionPresence(phase, of_move)
         return {part: rest for part in found if (rest := _without_unused(found[part]))}, silent
 

@@ -15,7 +15,7 @@ queues only the last step below runs at once.
 from asyncio import TimerHandle
 from collections.abc import Callable
 
-from raftq.base.ids import METADATA_GROUP, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, PartitionNumber, QueueId
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.observability.logs import logger
 from raftq.base.placement.plan import hosts_matter
@@ -400,12 +400,12 @@ def _has_dead_letter_queue(machine: MetadataMachine, queue: QueueId) -> bool:
     return found is not None and bool(found.config.get("dead_letter_queue"))
 
 
-def _must_wait(group: Group, queue: QueueId, partition: Partition) -> bool:
+def _must_wait(group: Group, queue: QueueId, partition: PartitionNumber) -> bool:
     """Whether a partition that is being deleted still has dead letters, so that another drop would do nothing."""
     return machine_of(group).is_emptying(queue, partition)
 
 
-def _awaits_repair(machine: MetadataMachine, group: Group, queue: QueueId, partition: Partition) -> bool:
+def _awaits_repair(machine: MetadataMachine, group: Group, queue: QueueId, partition: PartitionNumber) -> bool:
     """Whether a log that was recovered after quorum loss may lack the move that brought the partition here.
 
     Configuring the partition would then create an empty one.

@@ -9,7 +9,7 @@ from typing import Final
 
 from raftq.base import levels
 from raftq.base.filters.revisions import newest_of_each
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.jumps import LAST_FLOOR, floor_at, stop_after
 from raftq.base.limits import LOWEST_LIVE_LEVEL, SECOND
 from raftq.base.observability.logs import logger
@@ -64,7 +64,7 @@ class GroupRestarts:
         for queue in queues:
             subscriptions = found.subscriptions.get(queue.queue)
             headers += [
-                restart_command(queue, Partition(number), work.generation, subscriptions, floor=work.floor)
+                restart_command(queue, PartitionNumber(number), work.generation, subscriptions, floor=work.floor)
                 for number, group in enumerate(queue.groups)
                 if group == work.group
             ]
@@ -113,7 +113,7 @@ def _must_wait(machine: MetadataMachine, sources: list[Group], found: ReplicaFin
 
 
 def restart_command(
-    queue: Queue, number: Partition, generation: int, subscriptions: list[SubscriptionSpec] | None, *, floor: int
+    queue: Queue, number: PartitionNumber, generation: int, subscriptions: list[SubscriptionSpec] | None, *, floor: int
 ) -> bytes:
     """The command that opens one partition empty: at the floor, or if that is 0, at the generation's first offset."""
     config = QueueConfig.from_map(queue.config)

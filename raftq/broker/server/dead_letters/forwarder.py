@@ -40,7 +40,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.base import batch
 from raftq.base.backoff import Backoff
 from raftq.base.batch.returned import addressee_of
-from raftq.base.ids import GroupId, Partition, ProducerId, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, ProducerId, QueueId
 from raftq.base.limits import KIB, MAX_HEADERS_BYTES
 from raftq.base.observability.logs import logger
 from raftq.base.placement.partitioner import partition_for
@@ -72,7 +72,7 @@ from raftq.log.host import Group
 
 _log = logger("raftq.server")
 
-Source = tuple[QueueId, Partition, str]
+Source = tuple[QueueId, PartitionNumber, str]
 """A subscription in one partition."""
 
 Letter = dict[str, Any]
@@ -118,7 +118,7 @@ class DeadLetterForwarder:
         self._calls = calls
         self._forwarders: dict[GroupId, dict[Source, _SubscriptionForwarder]] = {}
         self._slots = asyncio.Semaphore(_BATCHES_MAX)
-        self._reporting: set[tuple[GroupId, QueueId, Partition]] = set()
+        self._reporting: set[tuple[GroupId, QueueId, PartitionNumber]] = set()
         self._rescan: asyncio.TimerHandle | None = None
         self._to_rescan: dict[QueueId, None] = {}
         context.events.led.listen(self._scan_group)
@@ -153,7 +153,7 @@ class DeadLetterForwarder:
             for source in group.machine.with_outgoing(queues):
                 self.wake(group, source)
 
-    def _report_missing_targets(self, group: Group, targets: list[tuple[QueueId, Partition, str, str]]) -> None:
+    def _report_missing_targets(self, group: Group, targets: list[tuple[QueueId, PartitionNumber, str, str]]) -> None:
         metadata = self._context.metadata.machine
         if metadata is None:
             return
@@ -166,7 +166,7 @@ class DeadLetterForwarder:
                 header = encode_missing_target(SetMissingTarget(queue, partition, missing))
                 group.propose(header, b"", partial(self._reported, key), reserve=True)
 
-    def _reported(self, key: tuple[GroupId, QueueId, Partition], reply: object, _: object) -> None:
+    def _reported(self, key: tuple[GroupId, QueueId, PartitionNumber], reply: object, _: object) -> None:
         """Check again, because the metadata may have changed meanwhile."""
         self._reporting.discard(key)
         self._to_rescan[key[1]] = None
@@ -191,7 +191,7 @@ class DeadLetterForwarder:
             )
             forwarder.task = self._calls.spawn(forwarder.run(self._slots))
 
-    def problems(self, group: Group, queue: QueueId, partition: Partition) -> dict[str, str]:
+    def problems(self, group: Group, queue: QueueId, partition: PartitionNumber) -> dict[str, str]:
         """Why forwarding is stalled, by subscription."""
         return {
             source[2]: forwarder.problem
@@ -199,7 +199,7 @@ class DeadLetterForwarder:
             if source[:2] == (queue, partition) and forwarder.problem is not None
         }
 
-    def fenced(self, group: Group, queue: QueueId, partition: Partition) -> None:
+    def fenced(self, group: Group, queue: QueueId, partition: PartitionNumber) -> None:
         """Stop a moving partition's tasks. Their producers will be outdated if it returns."""
         forwarders = self._forwarders.get(group.group, {})
         for source in [each for each in forwarders if each[:2] == (queue, partition)]:
@@ -224,7 +224,7 @@ class _TargetProducer(NamedTuple):
     """The state of the forwarding producer on the target partition."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     epoch: int
     next_sequence: int
 
@@ -295,7 +295,7 @@ class _SubscriptionForwarder:
             return
         self._access.check(self._source_queue(), found.to)
         target = self._context.metadata.queue(found.to)
-        usual = Partition(self._source[1] % len(target.groups))
+        usual = PartitionNumber(self._source[1] % len(target.groups))
         places_by_key = target.config.get("index_keys") or target.config.get("ordering") == "key"
         by_key = len(target.groups) if places_by_key else 1
         if by_key > 1:  # A key's order and its version hold only within the partition of the key.
@@ -360,10 +360,10 @@ class _SubscriptionForwarder:
             raise QueueNotFound(f"queue {self._source[0]} is not in this node's metadata")
         return own
 
-    def _available(self, target: Queue, usual: Partition) -> Partition:
+    def _available(self, target: Queue, usual: PartitionNumber) -> PartitionNumber:
         """The next partition whose group has a quorum, or `usual` if none has."""
         count = len(target.groups)
-        others = (Partition((usual + step) % count) for step in range(1, count))
+        others = (PartitionNumber((usual + step) % count) for step in range(1, count))
         return next((each for each in others if not self._health.dead(target.groups[each])), usual)
 
     @property
@@ -374,7 +374,7 @@ class _SubscriptionForwarder:
 
     # --- The four steps -----------------------------------------------------------------------
 
-    async def _open(self, queue: QueueId, partition: Partition) -> _TargetProducer:
+    async def _open(self, queue: QueueId, partition: PartitionNumber) -> _TargetProducer:
         """The producer on the target. It is reopened unless every publish has a known outcome."""
         if self._producer is not None and self._producer[:2] == (queue, partition):
             return self._producer

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftq.base.batch import KEEPS_AGE, Batch, HeaderValue, read_header
-from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.base.limits import MIB
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.state.dead_letters import DeadLetter
@@ -21,7 +21,7 @@ _PAGE_READ_BYTES: Final = 16 * MIB
 class LetterReader:
     """Makes one page of a partition's dead letters for a client. Adjacent ones share the read of their batch."""
 
-    def __init__(self, group: Group, queue: QueueId, partition: Partition) -> None:
+    def __init__(self, group: Group, queue: QueueId, partition: PartitionNumber) -> None:
         self._group = group
         self._queue = queue
         self._partition = partition
@@ -58,7 +58,7 @@ class LetterReader:
         return stored
 
 
-def _fields(partition: Partition, letter: DeadLetter) -> ops.LetterFacts:
+def _fields(partition: PartitionNumber, letter: DeadLetter) -> ops.LetterFacts:
     return {
         "partition": partition,
         "offset": letter.offset,
@@ -71,7 +71,7 @@ def _fields(partition: Partition, letter: DeadLetter) -> ops.LetterFacts:
 
 
 def read_letters(
-    group: Group, queue: QueueId, partition: Partition, letters: Sequence[DeadLetter]
+    group: Group, queue: QueueId, partition: PartitionNumber, letters: Sequence[DeadLetter]
 ) -> Iterator[dict[str, Any]]:
     """Decode the messages of `letters`, which must be in ascending order.
 

@@ -12,8 +12,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftq.base.batch import Batch, read_header
-from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, PartitionNumber, QueueId
 from raftq.base.limits import KIB
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX, FOREIGN_HEADER, REPORTED_HEADER
 from raftq.base.wire import operations as ops

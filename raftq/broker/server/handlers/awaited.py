@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire.requests import Settle
 from raftq.broker.queue.administration.statuses import finished_among
@@ -39,7 +39,7 @@ class SubscriptionKey(NamedTuple):
     """One subscription of one partition."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     subscription: str
 
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol, cast
 
 from raftq.base import batch
-from raftq.base.ids import NEVER, GroupId, Index, Micros, Partition, ProducerId, QueueId
+from raftq.base.ids import NEVER, GroupId, Index, Micros, PartitionNumber, ProducerId, QueueId
 from raftq.base.limits import TARGET_ENTRY_BYTES
 from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
@@ -38,7 +38,7 @@ _SMALL_BYTES: Final = 4 * 1024
 _COALESCED_BYTES_MAX: Final = TARGET_ENTRY_BYTES // 2
 """Half of an entry; the rest is left for ordinary proposals."""
 
-_Route = tuple[QueueId, Partition, int]
+_Route = tuple[QueueId, PartitionNumber, int]
 """Queue, partition and requested acks."""
 
 
@@ -256,7 +256,7 @@ class CoalescedPublishes:
         if not self._is_answered:
             for connection, frames in self._encode(replies, position).items():
                 connection.answer(frames, at_once=not self.has_trailer)
-        accepted: dict[tuple[QueueId, Partition], list[int]] = {}
+        accepted: dict[tuple[QueueId, PartitionNumber], list[int]] = {}
         for member in self._members:
             header = member.header
             counts = accepted.setdefault((header.queue, header.partition), [0, 0])

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, cast
 
 from raftq.base import batch
 from raftq.base.batch import Buffer, LoggedBatch
-from raftq.base.ids import Micros, Offset, Partition
+from raftq.base.ids import Micros, Offset, PartitionNumber
 from raftq.base.limits import MAX_RECEIVE_BYTES
 from raftq.base.wire import reading, requests
 from raftq.broker.queue.replies import Delivery, Range
@@ -51,7 +51,7 @@ _OPEN_BATCHES_MAX: Final = 32
 _OPEN_BYTES_MAX: Final = 512 * 1024
 
 _Open = tuple[StoredBatch, batch.Batch]
-_ByPartition = dict[Partition, list[LoggedBatch]]
+_ByPartition = dict[PartitionNumber, list[LoggedBatch]]
 
 
 class OpenBatches:
@@ -258,7 +258,7 @@ def _batches_of(
 
 
 def _excerpt_row(
-    partition: Partition, found: StoredBatch, whole: batch.Batch, ranges: list[Positions]
+    partition: PartitionNumber, found: StoredBatch, whole: batch.Batch, ranges: list[Positions]
 ) -> reading.StoredBatch:
     first = Offset(found.base_offset + ranges[0][0])
     return reading.StoredBatch(partition, first, found.log_time, whole.excerpt(ranges))
@@ -325,7 +325,7 @@ def _excerpt(found: StoredBatch, start: int, stop: int, whole: batch.Batch | Non
 def _excerpts(group: Group, deliveries: tuple[Delivery, ...]) -> _ByPartition:
     """Partial batches with only the delivered messages, as many as fit in a response."""
     batches: _ByPartition = {}
-    included: set[tuple[Partition, Offset]] = set()
+    included: set[tuple[PartitionNumber, Offset]] = set()
     size = 0
     for delivery in deliveries:
         read: list[tuple[StoredBatch, batch.Batch | None]] = []

@@ -9,7 +9,7 @@ from hashlib import blake2b
 from typing import TypeVar
 
 from raftq.base.endings import ACKED_LATE
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import MAX_RECEIVE_BYTES
 from raftq.base.wire import leases, requests
 from raftq.base.wire import operations as ops
@@ -135,7 +135,7 @@ class LeaseOperations:
         group = call.group
         queue, name, machine = command.queue, command.subscription, machine_of(group)
         rows, deliveries = [], []
-        runs: dict[Partition, list[Range]] = {}
+        runs: dict[PartitionNumber, list[Range]] = {}
         for partition, delivery, offset, count, deadline, first in reply.leases:
             key = machine.signing_key(queue, partition)
             handle = leases.sign(leases.LeaseHandle(queue, partition, delivery, offset), name, key)
@@ -184,7 +184,7 @@ class LeaseOperations:
             results[position] = OK if result == ACKED_LATE else result
             if results[position] == OK and change.action == leases.ACK:
                 self._stats.lease_activity.note_ended(queue, change.partition, change.delivery)
-                self._stats.counts.settled(queue, Partition(change.partition), name, 1)
+                self._stats.counts.settled(queue, PartitionNumber(change.partition), name, 1)
         return {"results": results}
 
 
@@ -236,5 +236,5 @@ def _verified(machine: QueueMachine, data: bytes, queue: QueueId, name: str) -> 
     """The handle, if this group signed it, or one that its partition was in before."""
     if handle := leases.verify(data, queue, name, machine.lease_key):
         return handle
-    keys = machine.lease_keys(queue, Partition(leases.read(data).partition))
+    keys = machine.lease_keys(queue, PartitionNumber(leases.read(data).partition))
     return next(filter(None, (leases.verify(data, queue, name, key) for key in keys)), None)

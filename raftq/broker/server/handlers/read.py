@@ -11,12 +11,12 @@ from asyncio import TimerHandle
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_WAIT_US
 from raftq.base.wire import reading
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue.administration.withholding import skip_withheld
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.handlers.forwarded import forward_read
 from raftq.broker.server.handlers.removed import before_removed, retained_batches, with_removed
@@ -29,7 +29,7 @@ from raftq.errors import QueueNotFound, RaftqError, ReplicaDamaged
 from raftq.log.host import Group
 from raftq.log.storage.reading import StoredBatch
 
-PartitionKey = tuple[QueueId, Partition]
+PartitionKey = tuple[QueueId, PartitionNumber]
 Readers = dict[Request, tuple[reading.ReadRequest, TimerHandle]]
 
 
@@ -44,7 +44,7 @@ class ReadHandler:
         context: NodeContext,
         router: Router,
         queue_use: QueueUse,
-        has_nothing_skipped: Callable[[Group, QueueId, Partition], bool],
+        has_nothing_skipped: Callable[[Group, QueueId, PartitionNumber], bool],
     ) -> None:
         self._has_nothing_skipped = has_nothing_skipped
         self._context = context
@@ -203,7 +203,7 @@ class ReadHandler:
         request.answer(FrameKind.BATCHES, *reading.encode_batches((first, end, batches, ranges, jumps)))
 
 
-def first_readable(group: Group, partition: PartitionState) -> Offset:
+def first_readable(group: Group, partition: Partition) -> Offset:
     """The first offset at which a reader meets no gap; the end if the log holds no message.
 
     It does not rise when removed messages are compacted, or a reader among them would report a gap.
@@ -216,7 +216,7 @@ def first_readable(group: Group, partition: PartitionState) -> Offset:
     return _surviving(partition, max(first, machine_of(group).readable_from(partition.queue, partition.number)))
 
 
-def _has_removals(partition: PartitionState) -> bool:
+def _has_removals(partition: Partition) -> bool:
     """Whether it has removed offsets besides those of jumps. Clients then keep nothing that they have fetched."""
     removed = partition.bounds.removed
     if not (removed and partition.jumps):
@@ -225,13 +225,13 @@ def _has_removals(partition: PartitionState) -> bool:
     return removed.count() > partition.jumps.skipped_between(start, partition.next_offset)
 
 
-def _surviving(partition: PartitionState, position: int) -> Offset:
+def _surviving(partition: Partition, position: int) -> Offset:
     """Move a position that is inside a jump after it. A reader that began there would report lost history."""
     jumps = partition.jumps
     return Offset(jumps.skip(position) if jumps and jumps.has_lost(position) else position)
 
 
-def offset_at(group: Group, queue: QueueId, partition: Partition, time: Micros) -> tuple[Offset, bool]:
+def offset_at(group: Group, queue: QueueId, partition: PartitionNumber, time: Micros) -> tuple[Offset, bool]:
     """The first offset published at or after `time` (or the end), and whether the log still holds
     every message since then.
 
@@ -266,7 +266,7 @@ def offset_at(group: Group, queue: QueueId, partition: Partition, time: Micros) 
     return offset, _follows_older(group, queue, partition, preceding_end, since.entry)
 
 
-def _follows_older(group: Group, queue: QueueId, partition: Partition, offset: Offset, entry: Index) -> bool:
+def _follows_older(group: Group, queue: QueueId, partition: PartitionNumber, offset: Offset, entry: Index) -> bool:
     """Whether no message is missing between a time, which begins at `entry`, and `offset`."""
     log, kept = group.log, machine_of(group).kept_of(queue, partition)
     # The entries up to `gone_through` were compacted. `arrival` is 0 unless the partition moved here.

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 from raftq.base import last_release
-from raftq.base.ids import GroupId, Partition, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, MAX_WAIT_US, VISIBILITY_US_MAX
 from raftq.base.observability.histogram import Histogram
 from raftq.base.wire import control, requests
@@ -112,7 +112,7 @@ class ReceiveHandler:
         metadata = self._context.metadata.machine
         if metadata is not None and metadata.was_deleted(receive.queue):
             request.fail(QueueNotFound(f"queue {receive.queue} was deleted"))
-        elif metadata is not None and metadata.group_of(receive.queue, Partition(0)) is not None:
+        elif metadata is not None and metadata.group_of(receive.queue, PartitionNumber(0)) is not None:
             request.fail(Busy(f"queue {receive.queue} is being created"))
         else:
             problem = f"group {receive.group} hosts no partition of queue {receive.queue}"
@@ -210,7 +210,7 @@ class ReceiveHandler:
         """Whether a watch states a partition count, and the queue has grown beyond it."""
         if not (receive.notify_only and receive.prefetch):
             return False
-        return self._context.metadata.group_of(receive.queue, Partition(receive.wanted)) is not None
+        return self._context.metadata.group_of(receive.queue, PartitionNumber(receive.wanted)) is not None
 
     # --- Events -------------------------------------------------------------------------------
 

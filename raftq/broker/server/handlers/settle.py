@@ -6,7 +6,7 @@ entry (`lazy_acks.py`), and items in partitions that have moved are relayed (`re
 
 from functools import partial
 
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.limits import MAX_ACK_RANGES
 from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
@@ -78,7 +78,7 @@ class SettleHandler:
         request: Request,
         settle: requests.Settle,
         stale: tuple[requests.SettleItem, ...],
-        away: list[Partition],
+        away: list[PartitionNumber],
     ) -> None:
         stale = tuple(item for item in stale if item.partition not in away)
         here = tuple(item for item in settle.items if item.partition not in away)
@@ -95,7 +95,7 @@ class SettleHandler:
         """Count the acknowledged messages, excluding stale ones."""
         if settle.action != requests.ACK:
             return
-        settled: dict[Partition, int] = {}
+        settled: dict[PartitionNumber, int] = {}
         for partition, _, start, stop in settle.items:
             settled[partition] = settled.get(partition, 0) + stop - start
         for partition, _, start, stop in stale:

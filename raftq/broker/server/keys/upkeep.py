@@ -18,8 +18,7 @@ Rules:
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
-from raftq.base.ids import Micros, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Micros, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.wire.errors import WIRE_ERRORS

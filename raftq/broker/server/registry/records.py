@@ -11,7 +11,7 @@ from typing import cast
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.placement.federation import note_cursors
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Command, MetadataMachine, commands, encode
@@ -62,7 +62,7 @@ async def _note_own_part(call: ServerCall, put: commands.PutFederationQueue) -> 
         if own.name in layout.parts and (part := call.queue(put.name)).queue == layout.parts[own.name]:
             for cursor in note_cursors(role.map.home, own, layout):
                 header = encode_set_cursor(
-                    SESSIONLESS, queue=part.queue, partition=Partition(0), cursor=cursor, offset=0
+                    SESSIONLESS, queue=part.queue, partition=PartitionNumber(0), cursor=cursor, offset=0
                 )
                 await call.cluster.gather([ops.GROUP_PROPOSE(group=part.groups[0], header=header)])
 

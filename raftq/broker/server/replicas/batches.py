@@ -1,12 +1,12 @@
 """Reads the stored batch of one message that a replica must still have, such as a dead letter."""
 
-from raftq.base.ids import Offset, Partition, QueueId
+from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted, ReplicaDamaged
 from raftq.log.host import Group
 from raftq.log.storage.reading import StoredBatch
 
 
-def batch_at(group: Group, queue: QueueId, partition: Partition, offset: Offset) -> StoredBatch:
+def batch_at(group: Group, queue: QueueId, partition: PartitionNumber, offset: Offset) -> StoredBatch:
     """Return the batch that has `offset`. Raises: ReplicaDamaged, which clients retry on the next leader."""
     problem = f"offset {offset} of partition {partition} cannot be read here"
     try:

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftq.base import batch
 from raftq.base.env import Disk
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.jumps import NO_JUMPS
 from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.broker.queue.commands.activate import encode_activate_level
@@ -157,7 +157,7 @@ class SalvagedBodies:
 
     def dropped(self) -> tuple[LostRange, ...]:
         """The offsets that the entries after the end of the log had assigned, as far as they are readable."""
-        stops: dict[tuple[QueueId, Partition], int] = {}
+        stops: dict[tuple[QueueId, PartitionNumber], int] = {}
         for key, stop in self._stops_after_the_end():
             stops[key[:2]] = max(stops.get(key[:2], 0), stop)
         ranges = []
@@ -320,7 +320,7 @@ def _partitions_of(machine: QueueMachine) -> Iterator[tuple[PlacementKey, Partit
     """Every partition that is in service or moving. `machine.kept` leaves out idle ones."""
     in_service = [(queue, partition) for queue, partition, _ in machine.partitions()]
     for queue, partition in (*in_service, *machine.transits):
-        needs = machine.kept_of(QueueId(queue), Partition(partition))
+        needs = machine.kept_of(QueueId(queue), PartitionNumber(partition))
         if needs is not None:
             yield PlacementKey(needs.queue, needs.partition, needs.arrival), needs
 

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.limits import MIB
 from raftq.broker.queue.state.transit import FENCED
 from raftq.broker.server.context import NodeContext, machine_of
@@ -28,7 +28,7 @@ from raftq.log.host import Group
 WAIT_SECONDS: Final = 1.0
 WAITING_BYTES_MAX: Final = 32 * MIB
 
-_Key = tuple[QueueId, Partition]
+_Key = tuple[QueueId, PartitionNumber]
 
 
 @dataclass(slots=True)
@@ -54,7 +54,7 @@ class AwaitingMove:
         context.events.deposed.listen(self._review)
         context.events.closed.listen(self.stop)
 
-    def has(self, queue: QueueId, partition: Partition) -> bool:
+    def has(self, queue: QueueId, partition: PartitionNumber) -> bool:
         return (queue, partition) in self._parked
 
     def intercept(self, request: Request, group: Group | None, key: _Key) -> bool:

@@ -7,7 +7,7 @@ calls `route` before each handler. It also refuses an operation that needs a hig
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NoReturn
 
-from raftq.base.ids import METADATA_GROUP, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, PartitionNumber, QueueId
 from raftq.base.text.plurals import counted
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
@@ -80,7 +80,7 @@ def _lead_partition(call: ServerCall, fields: Mapping[str, Any]) -> None:
         _refuse_unknown(call, *key)
 
 
-def _refuse_unknown(call: ServerCall, queue: QueueId, partition: Partition) -> NoReturn:
+def _refuse_unknown(call: ServerCall, queue: QueueId, partition: PartitionNumber) -> NoReturn:
     """Fail a request for an unknown partition; the error is retriable only if the partition may yet appear.
 
     A producer would otherwise try for ever to open an epoch, and never find the next queue of that name.
@@ -93,14 +93,14 @@ def _refuse_unknown(call: ServerCall, queue: QueueId, partition: Partition) -> N
     call.fail(QueueNotFound(f"queue {queue} was deleted"))
 
 
-def _partition_of(call: ServerCall, fields: Mapping[str, Any]) -> tuple[QueueId, Partition] | None:
+def _partition_of(call: ServerCall, fields: Mapping[str, Any]) -> tuple[QueueId, PartitionNumber] | None:
     """Return the partition that a request names: with a queue's `name` or id, or in a command's `header`."""
     if "name" in fields:
         queue = call.queue(fields["name"])
         check_partitions(queue, [fields["partition"]])
-        return queue.queue, Partition(fields["partition"])
+        return queue.queue, PartitionNumber(fields["partition"])
     if "header" not in fields:
-        return fields["queue"], Partition(fields["partition"])
+        return fields["queue"], PartitionNumber(fields["partition"])
     if type(fields["header"]) is not bytes:
         raise ProtocolError("the header of a command must be bytes")
     command = decode(fields["header"])

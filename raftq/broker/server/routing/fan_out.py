@@ -5,7 +5,7 @@ The first failure fails the whole operation, which is safe to retry.
 
 from collections.abc import Callable
 
-from raftq.base.ids import GroupId, Partition
+from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
 
@@ -18,10 +18,10 @@ def by_group(queue: Queue) -> list[ops.InGroup]:
     return [{"group": group, "queue": queue.queue, "partitions": numbers[group]} for group in numbers]
 
 
-def each_partition(queue: Queue, header: Callable[[Partition], bytes]) -> list[ops.Call[ops.Count]]:
+def each_partition(queue: Queue, header: Callable[[PartitionNumber], bytes]) -> list[ops.Call[ops.Count]]:
     """A command for every partition. A group refuses it if the queue has grown meanwhile."""
     whole = (queue.queue, len(queue.groups))
     return [
-        ops.GROUP_PROPOSE(group=group, header=header(Partition(number)), whole=whole)
+        ops.GROUP_PROPOSE(group=group, header=header(PartitionNumber(number)), whole=whole)
         for number, group in enumerate(queue.groups)
     ]

@@ -10,7 +10,7 @@ from collections.abc import Callable, Hashable
 from functools import partial
 
 from raftq.base import last_release
-from raftq.base.ids import METADATA_GROUP, GroupId, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, GroupId, PartitionNumber, QueueId
 from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import NODE_USER
 from raftq.base.wire import forwarding, reading, requests
@@ -148,7 +148,9 @@ class Router:
             request.user_id = NODE_USER
         self.handle(request)
 
-    def lead_partition(self, request: Request, group: GroupId, queue: QueueId, partition: Partition) -> Group | None:
+    def lead_partition(
+        self, request: Request, group: GroupId, queue: QueueId, partition: PartitionNumber
+    ) -> Group | None:
         """Return this node's replica if it leads, or else forward the request. Park it if its partition moves."""
         request.group, replica = group, self.leading(group)
         if self.awaiting_move.intercept(request, replica, (queue, partition)):

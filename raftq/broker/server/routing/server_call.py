@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from raftq.base.ids import METADATA_GROUP, GroupId, Partition, QueueId
+from raftq.base.ids import METADATA_GROUP, GroupId, PartitionNumber, QueueId
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
@@ -61,7 +61,7 @@ class ServerCall:
 
     group: Group
     """The group that this node leads, as the operation's executor or after `lead`."""
-    partition = (QueueId(0), Partition(0))
+    partition = (QueueId(0), PartitionNumber(0))
     """The partition of an operation that runs on a partition's leader. The default names no queue."""
 
     def __init__(self, shared: CallDependencies, request: Request) -> None:
@@ -142,7 +142,7 @@ class ServerCall:
         self.group = group
         return group
 
-    def lead_partition(self, number: GroupId, queue: QueueId, partition: Partition) -> Group:
+    def lead_partition(self, number: GroupId, queue: QueueId, partition: PartitionNumber) -> Group:
         """Like `lead`. While the partition is moving, the request waits and then starts over."""
         if (group := self.router.lead_partition(self.request, number, queue, partition)) is None:
             raise HandedOver

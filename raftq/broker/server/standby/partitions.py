@@ -9,7 +9,7 @@ fencing token (`run`) in its field `move`, so a newer mirror locks out an older 
 from functools import partial
 from typing import Final
 
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import KIB, SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.commands import move
@@ -77,7 +77,7 @@ class StandbyPartitions:
         are_pairs = all(len(each) == 2 and each[0] < each[1] <= OFFSET_MAX for each in ranges)
         if not are_pairs or len(ranges) > ops.MEASURED_RANGES_MAX:
             raise InvalidArgument(f"ranges are at most {ops.MEASURED_RANGES_MAX:,} ascending pairs of offsets")
-        queue, partition = QueueId(fields["queue"]), Partition(fields["partition"])
+        queue, partition = QueueId(fields["queue"]), PartitionNumber(fields["partition"])
         transit = call.machine.transit(queue, partition)
         if transit is None or transit.standby is None:
             raise InvalidArgument(f"queue {queue} has no standby partition in this group")
@@ -152,7 +152,7 @@ def _run_command(call: ServerCall, fields: ops.InMove) -> move.Move:
     Raises: Busy, InvalidArgument, ProducerFenced.
     """
     metadata, group = call.metadata, call.group.group
-    queue, partition = fields["queue"], Partition(fields["partition"])
+    queue, partition = fields["queue"], PartitionNumber(fields["partition"])
     row, host = metadata.standbys.get(queue), metadata.group_of(queue, partition)
     if metadata.was_deleted(queue):
         call.fail(QueueNotFound(f"standby queue {queue} was deleted"))

@@ -9,8 +9,7 @@ from functools import partial
 from typing import Final
 
 from raftq.base.batch import Header, read_header
-from raftq.base.ids import Micros, Offset, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.skipped import marker, markers, revealed_by_batches, skipped

@@ -12,7 +12,7 @@ balance and never loses a message.
 from collections.abc import Callable
 from typing import Final
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.broker.metadata import Queue
 from raftq.broker.presence.facts import BACKLOG, DEMAND, key, rounded
 from raftq.broker.queue.machine import QueueMachine
@@ -44,7 +44,7 @@ class ElasticPartitions:
     def published(self, queue: QueueId, messages: int, size: int) -> None:
         """Count accepted messages of `size` bytes in total."""
         if self._context.metadata.is_elastic(queue):
-            self._accepted.published(queue, Partition(0), size + messages * MESSAGE_BYTES)
+            self._accepted.published(queue, PartitionNumber(0), size + messages * MESSAGE_BYTES)
 
     def facts(self) -> dict[str, float]:
         """The publish rates in bytes per second, and the backlogs of the partitions led here."""

@@ -6,8 +6,7 @@ and the target has not opened it. A report must count it once, so the metadata d
 
 from collections.abc import Iterable, Sequence
 
-from raftq.base.ids import GroupId, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.broker.metadata import Queue
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition

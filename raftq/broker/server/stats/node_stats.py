@@ -12,7 +12,7 @@ from collections.abc import Callable, Container, Sized
 from itertools import islice
 from typing import Any, Final, Protocol, cast
 
-from raftq.base.ids import GroupId, Micros, Partition, QueueId
+from raftq.base.ids import GroupId, Micros, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.observability.repeats import LogRateLimiter
@@ -123,7 +123,7 @@ class NodeStats:
         if self._replica is not None and not self._context.stopped:
             self._replica.receive(node, body)
 
-    def published(self, queue: QueueId, partition: Partition, messages: int, payload_bytes: int) -> None:
+    def published(self, queue: QueueId, partition: PartitionNumber, messages: int, payload_bytes: int) -> None:
         """Count messages that this node accepted as leader."""
         self.counts.published(queue, partition, messages)
         self.elastic.published(queue, messages, payload_bytes)

@@ -7,12 +7,12 @@ another leader. So a move does not change what the next plan sees.
 from collections import Counter
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Micros, Partition, QueueId
+from raftq.base.ids import Micros, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.placement.partitions import Part
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
@@ -37,7 +37,7 @@ class MeasuredLoads(NamedTuple):
     free_bytes: dict[str, int]
 
 
-def stored_bytes(partition: PartitionState) -> int:
+def stored_bytes(partition: Partition) -> int:
     """About what a move copies. Settled messages that are still retained count at the average size."""
     sizes, end = partition.sizes, partition.next_offset
     count = partition.published or 1
@@ -78,7 +78,7 @@ class PartitionLoads:
                 request = ops.PARTITION_LOADS(start=start, stop=queues.stop if queues else None)
                 page = await (self._calls.call(request) if node == own else self._calls.peer(node, request))
                 for queue, number, size, traffic in page["partitions"]:
-                    key = (QueueId(queue), Partition(number))
+                    key = (QueueId(queue), PartitionNumber(number))
                     loads.stored_bytes[key] = max(loads.stored_bytes[key], size)
                     loads.traffic[key] += traffic
                 loads.free_bytes[node], start = page["free_bytes"], page["next"]
@@ -105,7 +105,7 @@ class PartitionLoads:
                 if isinstance(machine, QueueMachine)
                 for partition in machine.partitions_of(queue.queue)
             }
-            for number in map(Partition, range(len(queue.groups))):
+            for number in map(PartitionNumber, range(len(queue.groups))):
                 row = (sizes.get(number, 0), round(traffic.get((queue.queue, number), 0)))
                 if any(row):
                     page["partitions"].append((queue.queue, number, *row))

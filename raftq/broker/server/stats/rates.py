@@ -8,13 +8,13 @@ from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final
 
-from raftq.base.ids import Micros, Partition, QueueId
+from raftq.base.ids import Micros, PartitionNumber, QueueId
 from raftq.broker.presence.facts import PartitionRates
 
 WINDOW_SECONDS: Final = 5
 """Long enough to show a slow queue's traffic, short enough to show that a queue has stopped."""
 
-_Key = tuple[QueueId, Partition, str]
+_Key = tuple[QueueId, PartitionNumber, str]
 PUBLISHED, DELIVERED, SETTLED = 0, 1, 2
 _NOTHING: Final = (0, 0, 0)
 
@@ -50,13 +50,13 @@ class RateCounters:
         self._seconds.appendleft({})
         self._second_began = self._now()
 
-    def published(self, queue: QueueId, partition: Partition, messages: int) -> None:
+    def published(self, queue: QueueId, partition: PartitionNumber, messages: int) -> None:
         self._count((queue, partition, ""), PUBLISHED, messages)
 
-    def delivered(self, queue: QueueId, partition: Partition, subscription: str, messages: int) -> None:
+    def delivered(self, queue: QueueId, partition: PartitionNumber, subscription: str, messages: int) -> None:
         self._count((queue, partition, subscription), DELIVERED, messages)
 
-    def settled(self, queue: QueueId, partition: Partition, subscription: str, messages: int) -> None:
+    def settled(self, queue: QueueId, partition: PartitionNumber, subscription: str, messages: int) -> None:
         self._count((queue, partition, subscription), SETTLED, messages)
 
     def _count(self, key: _Key, column: int, messages: int) -> None:
@@ -73,7 +73,7 @@ class RateCounters:
                 total = self._totals.setdefault(queue, {})[subscription] = [0, 0, 0]
                 total[column] = messages
 
-    def rates(self, queue: QueueId, partition: Partition, subscription: str) -> PartitionRates:
+    def rates(self, queue: QueueId, partition: PartitionNumber, subscription: str) -> PartitionRates:
         """The rates of one subscription, with its partition's publish rate."""
         keys = ((queue, partition, ""), (queue, partition, subscription))
         return _rates(
@@ -86,9 +86,9 @@ class RateCounters:
         """The queues with traffic in the window."""
         return {key[0] for second in self._seconds for key in second}
 
-    def by_partition(self) -> dict[tuple[QueueId, Partition], PartitionRates]:
+    def by_partition(self) -> dict[tuple[QueueId, PartitionNumber], PartitionRates]:
         """The rates of each active partition, summed over its subscriptions."""
-        found: dict[tuple[QueueId, Partition], list[Iterable[float]]] = {}
+        found: dict[tuple[QueueId, PartitionNumber], list[Iterable[float]]] = {}
         for weight, second in self._weighted():
             for (queue, partition, _), counts in second.items():
                 found.setdefault((queue, partition), []).append([weight * each for each in counts])

@@ -26,7 +26,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.base.filters.revisions import newest
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS, NotLeader, WireError
@@ -252,7 +252,7 @@ class _SubscriptionChange:
 
     def _check_room(self) -> None:
         """Refuse a filter past the queue's limits before it changes the label for good."""
-        first = self._call.machine.partition_state(self._queue.queue, Partition(0))
+        first = self._call.machine.partition_state(self._queue.queue, PartitionNumber(0))
         if first is None or self.spec.name in first.subscriptions:
             return
         if refusal := no_room_to_subscribe(first, self.spec.filter):

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from raftq.base.filters.revisions import newest, with_filter
-from raftq.base.ids import GroupId, Partition
+from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS
@@ -35,7 +35,7 @@ from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, NoQuorum
 class _PartitionFilter(NamedTuple):
     """One partition's copy of the subscription, with its filter."""
 
-    partition: Partition
+    partition: PartitionNumber
     start: int
     """The subscription's first offset."""
     spec: SubscriptionSpec
@@ -115,7 +115,7 @@ async def _query_copies(cluster: NodeCalls, queue: Queue, name: str, wanted: str
     for report in await cluster.gather(requests):
         specs = [SubscriptionSpec.of_row(row) for row in report["specs"]]
         copies += [
-            _PartitionFilter(Partition(number), start, specs[index], queue.groups[number])
+            _PartitionFilter(PartitionNumber(number), start, specs[index], queue.groups[number])
             for number, start, index in report["copies"]
         ]
     return sorted(copies)

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from raftq.base import levels
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, SubscriptionSpec
 from raftq.base.subscription_policy import changed, check_policy_names, own_options
 from raftq.base.wire import operations as ops
@@ -30,7 +30,7 @@ from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, NoQuorum, Un
 class _PartitionPolicy(NamedTuple):
     """One partition's copy of the subscription, with its policy."""
 
-    partition: Partition
+    partition: PartitionNumber
     start: int
     policy: SubscriptionPolicy
 
@@ -126,7 +126,7 @@ async def _query_copies(cluster: NodeCalls, queue: Queue, name: str) -> list[_Pa
         )
     requests = [ops.SURVEY_POLICY(**part, count=len(queue.groups), subscription=name) for part in by_group(queue)]
     return sorted(
-        _PartitionPolicy(Partition(number), start, SubscriptionPolicy(revision, text))
+        _PartitionPolicy(PartitionNumber(number), start, SubscriptionPolicy(revision, text))
         for report in await cluster.gather(requests)
         for number, start, revision, text in report["copies"]
     )

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.backoff import Backoff
 from raftq.base.bare_offsets import only_partition
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS
@@ -80,7 +80,7 @@ async def _seek(call: ServerCall, fields: ops.SeekSubscription) -> ops.SeekOutco
             return _outcome(survey.targets, survey.counts, fits=survey.fits)
         order = _checked_order(queue, fields, survey)
         command = OrderSeek(
-            queue.queue, Partition(0), name, order.revision, survey.copies[0].start, order.request, order.counts
+            queue.queue, PartitionNumber(0), name, order.revision, survey.copies[0].start, order.request, order.counts
         )
         await _propose_first(call.cluster, queue, command._replace(targets=order.targets))
     try:
@@ -175,10 +175,10 @@ async def _finish(cluster: NodeCalls, queue: Queue, name: str, survey: _Survey) 
         copy = survey.copies.get(number)
         if copy is not None and copy.revision < order.revision:
             matches = survey.matches.get(number, UNCOUNTED)
-            command = Seek(queue.queue, Partition(number), name, order.revision, copy.start, target, matches)
+            command = Seek(queue.queue, PartitionNumber(number), name, order.revision, copy.start, target, matches)
             requests.append(ops.GROUP_PROPOSE(group=queue.groups[number], header=encode_seek(command)))
     await cluster.gather(requests)
-    await _propose_first(cluster, queue, OrderSeek(queue.queue, Partition(0), name, order.revision))
+    await _propose_first(cluster, queue, OrderSeek(queue.queue, PartitionNumber(0), name, order.revision))
 
 
 async def _propose_first(cluster: NodeCalls, queue: Queue, command: OrderSeek) -> None:

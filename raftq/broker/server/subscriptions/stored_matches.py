@@ -18,8 +18,7 @@ from typing import Final, NamedTuple
 from raftq.base.backoff import Backoff
 from raftq.base.batch import HEADERS, Batch, read_header
 from raftq.base.batch.returned import markers_in, may_have_markers
-from raftq.base.ids import Micros, Offset, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import KIB, SECOND
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS, WireError

@@ -7,7 +7,7 @@ during the change leaves it half done until the call is repeated.
 
 from collections.abc import Container
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
@@ -23,7 +23,7 @@ async def change_directly(
     """Make the change in these partitions. Raises: WireError."""
     spec, goal = SubscriptionSpec.of_row(change["spec"]), change["goal"]
 
-    def header(partition: Partition) -> bytes:
+    def header(partition: PartitionNumber) -> bytes:
         if goal in {"create", "complete"}:
             subscribe = encode_subscribe(
                 SESSIONLESS, queue=queue.queue, partition=partition, subscription=spec.name,

@@ -24,7 +24,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from raftq.base.env import Disk
-from raftq.base.ids import NEVER, Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import NEVER, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.log.host.erasure.reports import ErasureReport
 from raftq.log.host.erasure.rounds import ErasureRounds, LogState, RoundStart, log_needs
 from raftq.log.host.group import Group
@@ -58,7 +58,7 @@ class Eraser:
         self._steps: Iterator[_RoundWait] | None = None
         self._waiting = _RoundWait()
         self._is_blocked_by_move = False
-        self._obsolete: Collection[tuple[QueueId, Partition]] = ()
+        self._obsolete: Collection[tuple[QueueId, PartitionNumber]] = ()
 
     @property
     def is_busy(self) -> bool:
@@ -68,7 +68,9 @@ class Eraser:
         within_us = self._machine.erase_within_us
         return within_us > 0 and self.rounds.is_due(now, within_us)
 
-    def begin(self, start: RoundStart, *, asked_at: Micros, obsolete: Collection[tuple[QueueId, Partition]]) -> None:
+    def begin(
+        self, start: RoundStart, *, asked_at: Micros, obsolete: Collection[tuple[QueueId, PartitionNumber]]
+    ) -> None:
         """Begin a round. `obsolete` has the partitions of rule 5, as of the cutoff or later."""
         self._restart_if_old_data_arrived()
         self._obsolete = obsolete
@@ -158,7 +160,7 @@ class Eraser:
 
     def _audit_retentions(self) -> AuditRetentions:
         @cache
-        def of_partition(queue: QueueId, partition: Partition) -> int:
+        def of_partition(queue: QueueId, partition: PartitionNumber) -> int:
             if (queue, partition) in self._obsolete:
                 return 0
             kept = self._machine.kept_of(queue, partition)

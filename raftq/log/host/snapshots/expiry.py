@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import KIB
 from raftq.base.observability.logs import logger
 from raftq.errors import RaftqError
@@ -37,7 +37,7 @@ _STEP_BYTES: Final = 512 * KIB
 _HURRY_MAX: Final = 8
 """Steps grow by up to this factor while measurements outlast their rounds, so that writers do not outrun them."""
 
-_PartitionKey = tuple[QueueId, Partition]
+_PartitionKey = tuple[QueueId, PartitionNumber]
 
 
 class LogQueueExpiry:

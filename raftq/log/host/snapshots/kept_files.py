@@ -20,7 +20,7 @@ from collections.abc import Collection, Generator, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from raftq.base.ids import NEVER, NOBODY, Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import NEVER, NOBODY, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import SECOND, UNREADABLE_EXIT_US
 from raftq.base.observability.logs import logger
 from raftq.log.host.history import AuditHistory, complement
@@ -73,7 +73,7 @@ class KeptErasure:
 
     cutoff: Micros
     """A log time that the leader has reached."""
-    obsolete: Collection[tuple[QueueId, Partition]]
+    obsolete: Collection[tuple[QueueId, PartitionNumber]]
     """Partitions that have left the group, and whose audit retention no longer counts."""
     is_done: bool = False
     """No kept file has a message that was dead at the time of the request."""

@@ -12,7 +12,7 @@ free, because its followers may be a few rounds behind.
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.log.host.snapshots.reclaim import SpaceReclaimer
 from raftq.log.host.tuning import Tuning
 from raftq.log.host.view import ReplicaView
@@ -68,7 +68,7 @@ class MovedPartitionCleanup:
         departed = {(move.queue, move.partition) for move in self.moved if move.has_left}
 
         def find_left_behind(
-            queue: QueueId, partition: Partition, start: Offset, stop: Offset, last_entry: Index, /
+            queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset, last_entry: Index, /
         ) -> Sequence[tuple[int, int]]:
             if (queue, partition) not in departed:
                 return []

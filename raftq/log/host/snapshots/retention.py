@@ -40,7 +40,7 @@ from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
 from raftq.base.env import Clock
-from raftq.base.ids import NEVER, Index, Micros, Offset, Partition, QueueId, Term
+from raftq.base.ids import NEVER, Index, Micros, Offset, PartitionNumber, QueueId, Term
 from raftq.base.limits import COMPACTION_BYTES_PER_SECOND, SECOND
 from raftq.log.host.history import AuditHistory
 from raftq.log.host.proposals.acks import Propose
@@ -72,7 +72,7 @@ class _ListedPartition(NamedTuple):
     """Its batches below this offset are beyond the audit retention by bytes, however young they are."""
 
 
-_PartitionListing = dict[tuple[QueueId, Partition], _ListedPartition]
+_PartitionListing = dict[tuple[QueueId, PartitionNumber], _ListedPartition]
 
 
 class ReplicaRetention:
@@ -172,7 +172,9 @@ class ReplicaRetention:
             del self.paused_by[owner]
             self._deadline = Micros(0)
 
-    def erase_kept_files(self, cutoff: Micros, obsolete: Collection[tuple[QueueId, Partition]] = ()) -> KeptErasure:
+    def erase_kept_files(
+        self, cutoff: Micros, obsolete: Collection[tuple[QueueId, PartitionNumber]] = ()
+    ) -> KeptErasure:
         """Have every kept file rewritten that holds a dead message, and return the progress to poll.
 
         The leader's log time has reached `cutoff`, so audit retentions that end by then are over.
@@ -384,7 +386,7 @@ class ReplicaRetention:
         assert machine is not None
 
         def find_dead(
-            queue: QueueId, partition: Partition, start: Offset, stop: Offset, last_entry: Index, /
+            queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset, last_entry: Index, /
         ) -> list[tuple[int, int]]:
             if not is_pressed:  # Rule 4.
                 listed = listing.get((queue, partition))

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, ReplicaId, Term
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, ReplicaId, Term
 from raftq.errors import ProtocolError
 from raftq.log.host.transport.raft_messages import NUMBER_MAX, Fields
 from raftq.log.raft.entry import ENTRY_HEADER_BYTES, Buffer, Entry, parse
@@ -112,7 +112,7 @@ class BatchesRequest(NamedTuple):
     to: ReplicaId
     number: int
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     arrival: int
     ranges: tuple[tuple[int, int], ...]
 
@@ -130,7 +130,7 @@ class BatchesResponse(NamedTuple):
     to: ReplicaId
     number: int
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     arrival: int
     stop: int
     batches: tuple[_Batch, ...]

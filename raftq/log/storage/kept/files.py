@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted
 from raftq.log.storage import small_file
 from raftq.log.storage.batch_index import CoveredRanges
@@ -151,7 +151,7 @@ class KeptFiles:
         """The damage that was found while opening."""
         self.manifest: KeptManifest | None = None
         """The manifest as it was when opening. Later changes do not update it."""
-        self._arrivals: dict[tuple[QueueId, Partition], dict[int, _PartitionPieces]] = {}
+        self._arrivals: dict[tuple[QueueId, PartitionNumber], dict[int, _PartitionPieces]] = {}
         self._tables: dict[KeptPiece, PieceTable] = {}
         """A cache, in which the least recently used table comes first."""
         numbers = [number for number in map(formats.number_of, names) if number is not None]
@@ -325,10 +325,10 @@ class KeptFiles:
     def _pieces_of(self, key: PlacementKey) -> _PartitionPieces:
         return self._arrivals.get((key.queue, key.partition), {}).get(key.arrival, _NO_PIECES)
 
-    def has_partition(self, queue: QueueId, partition: Partition) -> bool:
+    def has_partition(self, queue: QueueId, partition: PartitionNumber) -> bool:
         return (queue, partition) in self._arrivals
 
-    def arrival(self, queue: QueueId, partition: Partition) -> int:
+    def arrival(self, queue: QueueId, partition: PartitionNumber) -> int:
         """The partition's highest placement number, which rises with each move into the group, or 0."""
         return max(self._arrivals.get((queue, partition), ()), default=0)
 

@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted
 from raftq.log.storage.reading import StoredBatch
 from raftq.log.storage.segment import ReadableFile
@@ -56,7 +56,7 @@ class PlacementKey(NamedTuple):
     """
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     arrival: int
 
 
@@ -76,7 +76,7 @@ class KeptPiece(NamedTuple):
     start: Offset
     stop: Offset
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     arrival: int
     batches: int
     messages: int

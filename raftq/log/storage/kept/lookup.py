@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted
 from raftq.log.storage.batch_index import CoveredRanges
 from raftq.log.storage.kept.files import DamagedBatches
@@ -81,13 +81,13 @@ class KeptLookup:
         """Whether the kept files have every needed batch, as far as is known."""
         return self._store.is_complete
 
-    def key(self, queue: QueueId, partition: Partition) -> PlacementKey:
+    def key(self, queue: QueueId, partition: PartitionNumber) -> PlacementKey:
         """The key of the partition's highest arrival, in the log or in the kept files (rule 4)."""
         in_log = self._contents.batches.arrival(queue, partition)
         in_files = self._files.arrival(queue, partition)
         return PlacementKey(queue, partition, max(in_log, in_files))
 
-    def _log_start(self, queue: QueueId, partition: Partition) -> Offset:
+    def _log_start(self, queue: QueueId, partition: PartitionNumber) -> Offset:
         """The partition's first offset in the log, or `NO_END` if the log has none of its batches."""
         bounds = self._contents.batches.bounds(queue, partition)
         if bounds is None:
@@ -95,7 +95,7 @@ class KeptLookup:
         start, _ = bounds
         return start
 
-    def concerns(self, queue: QueueId, partition: Partition, offset: int) -> bool:
+    def concerns(self, queue: QueueId, partition: PartitionNumber, offset: int) -> bool:
         """Whether a read from `offset` must consult the kept files before the log."""
         return self._store.is_used and offset < self._log_start(queue, partition)
 
@@ -144,7 +144,7 @@ class KeptLookup:
             offset = damage.bases[0] if damage.bases else max(start, damage.piece.start)
             raise UnrecordedLossError(key, offset, damage) from damage
 
-    def first_needed(self, queue: QueueId, partition: Partition, start: int, stop: int) -> Offset | None:
+    def first_needed(self, queue: QueueId, partition: PartitionNumber, start: int, stop: int) -> Offset | None:
         """The first offset in [start, stop) that must be in a kept file, or None."""
         machine = self._store.machine
         # `passing` records the group's first truncation that went past needed messages. While it is
@@ -249,7 +249,7 @@ class KeptLookup:
         except Corrupted:
             return  # One loss is enough, because the repair examines all partitions.
 
-    def bounds(self, queue: QueueId, partition: Partition) -> tuple[Offset, Offset] | None:
+    def bounds(self, queue: QueueId, partition: PartitionNumber) -> tuple[Offset, Offset] | None:
         """The first offset and the one after the last, over the kept files and the log together.
 
         If a needed message is lost below the first stored batch, the bounds start at that message.
@@ -265,7 +265,7 @@ class KeptLookup:
         lost = self.first_needed(queue, partition, 0, start)
         return bounds if lost is None else (lost, stop)
 
-    def first_since(self, queue: QueueId, partition: Partition, timestamp: Micros) -> Offset | None:
+    def first_since(self, queue: QueueId, partition: PartitionNumber, timestamp: Micros) -> Offset | None:
         """The first offset below the log that was published at or after `timestamp`, or None."""
         key = self.key(queue, partition)
         offset = self._recording_damage(lambda: self._files.first_since(key, timestamp))
@@ -273,7 +273,7 @@ class KeptLookup:
             return None
         return offset
 
-    def published_at(self, queue: QueueId, partition: Partition, offset: Offset) -> Micros | None:
+    def published_at(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Micros | None:
         """The publish time of the batch that holds `offset`, or of the next one below the log."""
         if not self._files.has_partition(queue, partition):
             return None
@@ -285,14 +285,14 @@ class KeptLookup:
         first_row = part.low
         return Micros(part.table.times[first_row])
 
-    def bytes_among(self, queue: QueueId, partition: Partition, covered: CoveredRanges) -> int:
+    def bytes_among(self, queue: QueueId, partition: PartitionNumber, covered: CoveredRanges) -> int:
         """The size of the kept batches that lie entirely within the `covered` ranges."""
         if not self._files.has_partition(queue, partition):
             return 0
         key = self.key(queue, partition)
         return self._recording_damage(lambda: self._files.bytes_among(key, covered))
 
-    def begin_of_newest(self, queue: QueueId, partition: Partition, size: int) -> Offset:
+    def begin_of_newest(self, queue: QueueId, partition: PartitionNumber, size: int) -> Offset:
         """The offset at which the partition's newest `size` bytes of batches begin, or 0 if it has no more.
 
         The caller has already found that the batches in the log fit.

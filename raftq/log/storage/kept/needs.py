@@ -8,7 +8,7 @@ state machine knows whether a missing batch is a loss. `raftq.log.machine.Retain
 from collections.abc import Iterator
 from typing import Protocol
 
-from raftq.base.ids import Index, Offset, Partition, QueueId
+from raftq.base.ids import Index, Offset, PartitionNumber, QueueId
 
 
 class PartitionBounds(Protocol):
@@ -23,7 +23,7 @@ class PartitionBounds(Protocol):
     @property
     def queue(self) -> QueueId: ...
     @property
-    def partition(self) -> Partition: ...
+    def partition(self) -> PartitionNumber: ...
     @property
     def arrival(self) -> int: ...
     @property
@@ -57,10 +57,10 @@ class MessageNeeds(Protocol):
         """The group's partitions."""
         ...
 
-    def kept_of(self, queue: QueueId, partition: Partition) -> PartitionBounds | None:
+    def kept_of(self, queue: QueueId, partition: PartitionNumber) -> PartitionBounds | None:
         """One partition, or None if it is deleted or unknown."""
         ...
 
-    def first_needed(self, queue: QueueId, partition: Partition, start: Offset, stop: Offset) -> Offset | None:
+    def first_needed(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> Offset | None:
         """The first offset in [start, stop) whose loss would be the loss of a message."""
         ...

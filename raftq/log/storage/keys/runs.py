@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_digest, xxh3_64_intdigest
 
 from raftq.base.env import Clock, Disk, File
-from raftq.base.ids import Micros, Partition, QueueId
+from raftq.base.ids import Micros, PartitionNumber, QueueId
 from raftq.base.limits import READ_RETRY_US, SECOND
 from raftq.log.storage.kept.format import PlacementKey
 from raftq.log.storage.small_file import TEMPORARY
@@ -60,7 +60,7 @@ class KeyRun(NamedTuple):
     """Identifies a run, which has a row for every retained, keyed message in offsets [start, stop)."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     arrival: int
     """Rises each time that the partition moves into the group."""
     start: int
@@ -105,7 +105,7 @@ def _run_named(name: str) -> KeyRun | None:
     queue, partition, arrival, start, stop, checksum, rows = map(int, match.groups())
     return KeyRun(
         queue=QueueId(queue),
-        partition=Partition(partition),
+        partition=PartitionNumber(partition),
         arrival=arrival,
         start=start,
         stop=stop,

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import NamedTuple
 
-from raftq.base.ids import Micros, Partition
+from raftq.base.ids import Micros, PartitionNumber
 from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.copies.backup.manifest import SavedPiece
 from raftq.errors import Corrupted
@@ -44,7 +44,7 @@ class _BackupSplit(NamedTuple):
     async def read(
         self, _client: PartitionClient | None, resume: Mapping[QueuePartition, int]
     ) -> AsyncGenerator[Window]:
-        repository, number = self.location.open(), Partition(self.place.partition)
+        repository, number = self.location.open(), PartitionNumber(self.place.partition)
         for piece in self.pieces:
             if piece.stop <= resume.get(self.key, 0):
                 continue

@@ -11,7 +11,7 @@ from asyncio import Handle
 from collections.abc import Callable
 from typing import Final
 
-from raftq.base.ids import NEVER, GroupId, Partition
+from raftq.base.ids import NEVER, GroupId, PartitionNumber
 from raftq.base.wire import cbor, errors, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
@@ -112,7 +112,7 @@ class WriteAdmission:
 
     @serves(ops.WAIT_FOR_ROOM)
     async def wait_for_room(self, call: ServerCall, fields: ops.WaitForRoom) -> ops.RoomGrant:
-        number = self._context.metadata.group_of(fields["queue"], Partition(fields["partition"]))
+        number = self._context.metadata.group_of(fields["queue"], PartitionNumber(fields["partition"]))
         if number is None:
             raise QueueNotFound(f"partition {fields['partition']} of queue {fields['queue']} was not found")
         if call.request.is_for_own_client and self._router.leading(number) is None:

@@ -6,7 +6,7 @@ this after it has requeued the messages of the session itself.
 
 from functools import partial
 
-from raftq.base.ids import GroupId, Partition
+from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.task_groups import finish_all
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.consuming.session_commands import CLOSED
@@ -32,8 +32,8 @@ def _partitions(relay: RequestRelay, group: Group, fields: ops.Release) -> list[
     metadata = relay.context.metadata
     for queue, homes in metadata.homes.items():
         for partition, home in enumerate(homes):
-            if home == group.group != metadata.group_of(queue, Partition(partition)):
-                found.append((queue, Partition(partition)))
+            if home == group.group != metadata.group_of(queue, PartitionNumber(partition)):
+                found.append((queue, PartitionNumber(partition)))
     return found
 
 

@@ -7,7 +7,7 @@ transaction and requeue its messages.
 
 from typing import Final
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.wire import operations as ops
 from raftq.base.wire import requests
 from raftq.broker.queue import commands
@@ -115,5 +115,5 @@ class GuestOperations:
 def _check_not_moving(machine: QueueMachine, fields: ops.ReleaseGuests) -> None:
     """Refuse with Busy if one of the partitions is moving on, and has taken its guests along."""
     for queue, partition in fields["partitions"]:
-        if isinstance(error := machine.unavailable(queue, Partition(partition)), Busy):
+        if isinstance(error := machine.unavailable(queue, PartitionNumber(partition)), Busy):
             raise error

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import GroupId, Partition
+from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.limits import MAX_LEASES
 from raftq.base.wire import leases
 from raftq.base.wire import operations as ops
@@ -80,7 +80,7 @@ class RelayedLeases:
             by_group: dict[GroupId, list[int]] = {}
             for position, row in left.items():
                 handle = leases.read(row)
-                found = self._relay.locate(self._group, queue.queue, Partition(handle.partition))
+                found = self._relay.locate(self._group, queue.queue, PartitionNumber(handle.partition))
                 if found is not None and handle.queue == queue.queue:
                     by_group.setdefault(found, []).append(position)
             if fields.get("placement") and by_group.keys() - {self._group.group}:

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base.ids import GroupId, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import MAX_PARTITIONS, SECOND
 from raftq.base.task_groups import finish_all
 from raftq.base.wire import operations as ops
@@ -54,7 +54,7 @@ _PREFERENCE_US: Final = SECOND // 4
 
 _LEFT_OUT_US: Final = 5 * SECOND
 _FENCED_WATCH_US: Final = SECOND // 4
-_NO_PARTITION: Final = Partition(MAX_PARTITIONS)
+_NO_PARTITION: Final = PartitionNumber(MAX_PARTITIONS)
 _ORDER: Final = Struct("<qQI")
 
 Serve = Callable[[Group, Request, Receive], None]
@@ -123,7 +123,7 @@ class RelayedReceives:
         else:
             self._serve_here(group, request, receive)
 
-    def _wanted(self, group: Group, receive: Receive, queue: Queue) -> list[Partition]:
+    def _wanted(self, group: Group, receive: Receive, queue: Queue) -> list[PartitionNumber]:
         if _follows_partitions(receive):
             return list(receive.partitions)
         own = self._relay.own_partitions(group, queue)
@@ -188,7 +188,7 @@ class RelayedReceives:
         return None
 
     async def _query_groups(
-        self, group: Group, receive: Receive, caller: RelayCaller, partitions: list[Partition]
+        self, group: Group, receive: Receive, caller: RelayCaller, partitions: list[PartitionNumber]
     ) -> tuple[GuestStates, Exception | None]:
         """Query this group and those of the partitions for ready and already delivered messages.
 
@@ -198,7 +198,7 @@ class RelayedReceives:
         problems: list[Exception] = [fenced] if fenced else []
         states: GuestStates = {}
 
-        async def query(target: GroupId, asked: list[Partition]) -> None:
+        async def query(target: GroupId, asked: list[PartitionNumber]) -> None:
             fields = ops.SURVEY_GUESTS(
                 group=target, queue=receive.queue, partitions=asked, origin=caller.origin,
                 subscription=receive.subscription, session=caller.session, number=receive.number,
@@ -223,7 +223,7 @@ class RelayedReceives:
 
     def _candidates(
         self, group: Group, receive: Receive, states: GuestStates
-    ) -> list[tuple[GroupId, tuple[Partition, ...]]]:
+    ) -> list[tuple[GroupId, tuple[PartitionNumber, ...]]]:
         """Where messages are ready, in the order to try. A guest takes from one partition only."""
         period = self._relay.context.now() // _PREFERENCE_US
         ready = [(each, target) for target, state in states.items() for each in state["ready"]]
@@ -316,7 +316,7 @@ def _is_guest(group: Group, receive: Receive) -> bool:
     return session is None or session.guest is not None
 
 
-def _as_watch(receive: Receive, target: GroupId, partitions: list[Partition], queue: Queue) -> Receive:
+def _as_watch(receive: Receive, target: GroupId, partitions: list[PartitionNumber], queue: Queue) -> Receive:
     # In a watch, `prefetch` and `wanted` ask for Moved when the queue grows.
     return receive._replace(
         group=target, partitions=tuple(partitions), placement=queue.placement, notify_only=True,

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.base.backoff import Backoff
-from raftq.base.ids import GroupId, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import SECOND, SESSION_EXPIRES_US
 from raftq.base.observability.logs import logger
 from raftq.base.wire import errors
@@ -45,8 +45,8 @@ _UNREACHABLE: Final = "a partition has moved to a group that is not serving it y
 
 FAILURES: Final = (RaftqError, Moved)
 
-Key = tuple[QueueId, Partition]
-PartitionsByGroup = dict[GroupId, list[Partition]]
+Key = tuple[QueueId, PartitionNumber]
+PartitionsByGroup = dict[GroupId, list[PartitionNumber]]
 Result = TypeVar("Result")
 
 
@@ -124,9 +124,9 @@ class RequestRelay:
             return True
         # A transit is the group's record of a partition that is moving in or out, or has left.
         is_away = machine.transits and machine.away(queue)
-        return bool(is_away) and metadata.group_of(queue, Partition(0)) is not None
+        return bool(is_away) and metadata.group_of(queue, PartitionNumber(0)) is not None
 
-    def locate(self, group: Group, queue: QueueId, partition: Partition) -> GroupId | None:
+    def locate(self, group: Group, queue: QueueId, partition: PartitionNumber) -> GroupId | None:
         """The group that serves a partition, as far as `group` knows; None if it was deleted.
 
         Raises: Busy while it is changing groups; QueueNotFound if it is in another cluster.
@@ -145,14 +145,14 @@ class RequestRelay:
             raise transit.error()
         return found
 
-    def is_from(self, group: Group, queue: QueueId, partition: Partition) -> bool:
+    def is_from(self, group: Group, queue: QueueId, partition: PartitionNumber) -> bool:
         """Whether a session of this group may use the partition because of a move."""
         homes = self.context.metadata.homes.get(queue, ())
         is_home = partition < len(homes) and homes[partition] == group.group
         return is_home or machine_of(group).transit(queue, partition) is not None
 
     def places(
-        self, group: Group, queue: QueueId, partitions: Iterable[Partition]
+        self, group: Group, queue: QueueId, partitions: Iterable[PartitionNumber]
     ) -> tuple[PartitionsByGroup, Busy | None]:
         """The partitions by group, and the error for those that are changing groups."""
         places: PartitionsByGroup = {}
@@ -165,7 +165,7 @@ class RequestRelay:
                 fenced = error
         return places, fenced
 
-    def own_partitions(self, group: Group, queue: Queue) -> list[Partition]:
+    def own_partitions(self, group: Group, queue: Queue) -> list[PartitionNumber]:
         """The partitions that the group has, or will have when the present step of a move ends."""
         machine = machine_of(group)
         found = {each.number for each in machine.partitions_of(queue.queue)}
@@ -176,9 +176,9 @@ class RequestRelay:
                 found.add(number)
         return sorted(found)
 
-    def former_partitions(self, group: Group, queue: Queue) -> list[Partition]:
+    def former_partitions(self, group: Group, queue: Queue) -> list[PartitionNumber]:
         """The partitions that a client may expect in the group because of a move."""
-        numbers = map(Partition, range(len(queue.groups)))
+        numbers = map(PartitionNumber, range(len(queue.groups)))
         return [each for each in numbers if machine_of(group).transit(queue.queue, each) is not None]
 
     def queue(self, queue: QueueId) -> Queue:

@@ -6,7 +6,7 @@ partition's present group, under the guest session that stands in for the client
 
 from functools import partial
 
-from raftq.base.ids import Partition, SessionId
+from raftq.base.ids import PartitionNumber, SessionId
 from raftq.base.task_groups import finish_all
 from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
@@ -21,7 +21,7 @@ from raftq.log.host import Group
 
 def away_partitions(
     relay: RequestRelay, group: Group, settle: Settle, reply: Settled | PartlySettled
-) -> list[Partition]:
+) -> list[PartitionNumber]:
     """The partitions whose items the group could not settle itself."""
     away = [partition for _, partition in reply.away] if isinstance(reply, PartlySettled) else []
     # Stale ranges are no longer in their delivery. `homes` has the queues whose partitions have moved.
@@ -36,17 +36,17 @@ def away_partitions(
 
 
 async def settle_away(
-    relay: RequestRelay, group: Group, request: Request, settle: Settle, away: list[Partition]
+    relay: RequestRelay, group: Group, request: Request, settle: Settle, away: list[PartitionNumber]
 ) -> list[SettleItem]:
     """Settle the items in the partitions `away`, and return their stale ranges."""
-    by_partition: dict[Partition, list[SettleItem]] = {partition: [] for partition in away}
+    by_partition: dict[PartitionNumber, list[SettleItem]] = {partition: [] for partition in away}
     for item in settle.items:
         if item.partition in by_partition:
             by_partition[item.partition].append(item)
     if settle.action == requests.ACK:
         settle = settle._replace(time_us=0)  # A CANCEL could not end the wait for another entry.
     parts = [settle._replace(items=tuple(items)) for items in by_partition.values()]
-    gone: dict[Partition, QueueNotFound] = {}
+    gone: dict[PartitionNumber, QueueNotFound] = {}
 
     async def send(part: Settle) -> tuple[SettleItem, ...]:
         try:
