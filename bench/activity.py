@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftq.base.env.background_io import DiskThreads
 from raftq.base.env.disk import RealFile
-from raftq.base.env.disk_threads import DiskThreads
-from raftq.broker.server.events import NodeEvent
+from raftq.broker.server.context import NodeEvent
 from raftq.broker.server.listener import ClientConnection
 from raftq.client.transport.connection import Connection
 from raftq.log.host.group import Group
 from raftq.log.host.snapshots.kept_files import KeptFileMaintainer
 from raftq.log.host.snapshots.retention import ReplicaRetention
-from raftq.log.host.transport.connection import PeerConnection
+from raftq.log.host.transport.peer_connection import PeerConnection
 
 IDLE: Final = "idle"
 NO_CORE: Final = "waiting for a core"

@@ -18,11 +18,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import cast
 
-from raftq.archive.format import CatalogUpdated, GroupListing
+from raftq.archive.chain import read_chain
+from raftq.archive.group_writer import GroupWriter, IntervalSizes
 from raftq.archive.journal import Journal, JournalPace
-from raftq.archive.reader import read_chain
+from raftq.archive.record_format import CatalogUpdated, GroupListing
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.writer import GroupWriter, IntervalSizes
 from raftq.base import batch
 from raftq.base.env.clock import RealClock
 from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, SessionId
@@ -32,8 +32,8 @@ from raftq.broker.queue.state.sessions import session_id
 from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.log.raft.entry import COMMANDS, Command, Entry, build
 from raftq.past.cluster import LiveLog
-from raftq.past.record import BEGINNING, ReplayableRange, Start
-from raftq.sim.backups.store import MemoryStore
+from raftq.past.recorded_log import BEGINNING, ReplayableRange, Start
+from raftq.sim.backups.copy_sites import MemoryStore
 
 ROOT = Path(__file__).resolve().parent.parent
 GROUP = GroupId(1)

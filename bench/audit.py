@@ -22,7 +22,7 @@ from typing import Any, TextIO
 import psutil
 
 from raftq.base.limits import SEGMENT_BYTES_MAX, SNAPSHOT_EVERY_ENTRIES
-from raftq.bench.brokers.processes import has_ended, processes_in
+from raftq.bench.brokers.broker_processes import has_ended, processes_in
 from raftq.client.ledger import digest_of, header_line
 from raftq.log.log_replay import Replay
 from raftq.log.raft.entry import COMMANDS, Command, Entry, build

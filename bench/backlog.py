@@ -18,11 +18,11 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from raftq.bench.brokers.driver import cluster
 from raftq.bench.brokers.job_queue import BATCHES_IN_FLIGHT
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.clusters import cluster
-from raftq.bench.results import Stopwatch, append_rows
-from raftq.bench.tasks import in_batches, receive_and_ack
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.client_tasks import in_batches, receive_and_ack
+from raftq.bench.result_rows import Stopwatch, append_rows
 from raftq.client.client import AsyncClient
 
 DEEP, BESIDE, ALONE = "deep", "beside", "alone"

@@ -24,12 +24,12 @@ import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftq.bench.brokers.broker_processes import costs_of
+from raftq.bench.brokers.driver import cluster
 from raftq.bench.brokers.job_queue import BATCHES_IN_FLIGHT
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import costs_of
-from raftq.bench.clusters import cluster
-from raftq.bench.results import append_rows, percentile
-from raftq.bench.tasks import background
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.client_tasks import background
+from raftq.bench.result_rows import append_rows, percentile
 from raftq.client.client import AsyncClient
 from raftq.embedded.launcher.processes import Processes
 from raftq.errors import RaftqError

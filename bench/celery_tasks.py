@@ -27,11 +27,11 @@ from celery import Celery
 from kombu import Exchange, Queue
 
 import raftq.contrib.kombu  # noqa: F401
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import BrokerProcesses, costs_of
+from raftq.bench.brokers.broker_processes import BrokerProcesses, costs_of
+from raftq.bench.brokers.driver import blocking_cluster
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ
-from raftq.bench.clusters import blocking_cluster
-from raftq.bench.results import Row
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.result_rows import Row
 from raftq.worker.watchdog import descendants
 
 Started = tuple[str, Sequence[int]]

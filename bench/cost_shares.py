@@ -20,7 +20,7 @@ from typing import Any
 from bench.audit import BODY, ROOT, run_sampled
 from bench.machines import Machines
 from raftq import AsyncClient
-from raftq.bench.brokers.processes import costs_of
+from raftq.bench.brokers.broker_processes import costs_of
 
 KEYS = 1_000
 

@@ -18,7 +18,7 @@ from raftq.base.env.loop import SERVER_GC_THRESHOLDS
 from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId, Term
 from raftq.base.limits import SECOND
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Delivery

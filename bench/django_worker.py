@@ -21,10 +21,10 @@ import django
 from bench import celery_tasks
 from bench.celery_tasks import Started
 from bench.task_rounds import compare, measure_worker, read_options
-from raftq.bench.brokers.ours import Raftq
+from raftq.bench.brokers.driver import blocking_cluster
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ
-from raftq.bench.clusters import blocking_cluster
-from raftq.bench.results import Row
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.result_rows import Row
 
 SETTINGS = "bench.django_project.settings"
 

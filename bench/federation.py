@@ -11,8 +11,8 @@ from statistics import median
 
 from raftq import AsyncClient, AsyncFederatedClient
 from raftq.base.env import loop
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.clusters import cluster
+from raftq.bench.brokers.driver import cluster
+from raftq.bench.brokers.raftq_client import Raftq
 
 BODIES = [bytes(100)] * 5_000
 ROUNDS = 9

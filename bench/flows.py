@@ -26,11 +26,10 @@ from bench.flow_systems.on_raftq import OnRaftq
 from bench.redis_server import redis_server
 from bench.task_rounds import libraries
 from raftq.base.limits import MIB
-from raftq.bench.brokers.driver import find_program
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import BrokerProcesses, costs_of
-from raftq.bench.clusters import blocking_cluster
-from raftq.bench.results import Row, provenance
+from raftq.bench.brokers.broker_processes import BrokerProcesses, costs_of
+from raftq.bench.brokers.driver import blocking_cluster, find_program
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.result_rows import Row, provenance
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 
 _CHAIN_STEPS: Final = 20

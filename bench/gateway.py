@@ -18,13 +18,12 @@ from contextlib import asynccontextmanager, closing, suppress
 
 from raftq import AsyncClient
 from raftq.base.env import loop
-from raftq.base.env.descriptors import raise_open_file_limit
-from raftq.bench.brokers.links import HOST
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import memory_of
-from raftq.bench.brokers.sqs_client import SqsConnection
-from raftq.bench.clusters import cluster
-from raftq.bench.results import percentile
+from raftq.base.env.process import raise_open_file_limit
+from raftq.bench.brokers.broker_processes import memory_of
+from raftq.bench.brokers.driver import HOST, cluster
+from raftq.bench.brokers.elasticmq import SqsConnection
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.result_rows import percentile
 
 BODY = "x" * 100
 POLLS = 1000

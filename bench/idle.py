@@ -8,9 +8,9 @@ Three local nodes are measured without a client: first with no queues, then with
 import argparse
 import asyncio
 
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import ResourceUsage, costs_of
-from raftq.bench.clusters import cluster
+from raftq.bench.brokers.broker_processes import ResourceUsage, costs_of
+from raftq.bench.brokers.driver import cluster
+from raftq.bench.brokers.raftq_client import Raftq
 
 SETTLE_SECONDS = 5.0
 AT_A_TIME = 20

@@ -20,10 +20,10 @@ from bench import celery_tasks
 from bench.celery_tasks import Started
 from bench.redis_server import redis_server
 from bench.task_rounds import compare, measure_worker, read_options
-from raftq.bench.brokers.ours import Raftq
+from raftq.bench.brokers.driver import blocking_cluster
 from raftq.bench.brokers.rabbitmq import NewRabbitMQ
-from raftq.bench.clusters import blocking_cluster
-from raftq.bench.results import Row
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.result_rows import Row
 
 _MULTIPLIERS = {"celery-defaults": 4, "celery-prefetch-250": 250}
 

@@ -20,10 +20,9 @@ from bench.task_systems.on_raftq import OnRaftq
 from bench.task_systems.on_taskiq import OnTaskiq
 from bench.task_systems.rounds import run_rounds
 from bench.task_systems.shared_cases import System
-from raftq.bench.brokers.driver import find_program
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.clusters import blocking_cluster
-from raftq.bench.results import provenance
+from raftq.bench.brokers.driver import blocking_cluster, find_program
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.result_rows import provenance
 
 
 def _redis_version(url: str) -> str:

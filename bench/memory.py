@@ -23,7 +23,7 @@ from pathlib import Path
 from raftq import AsyncClient
 from raftq.base.env.entropy import RealEntropy
 from raftq.base.env.network import RealNetwork
-from raftq.bench.brokers.processes import memory_of
+from raftq.bench.brokers.broker_processes import memory_of
 from raftq.embedded.address import free_addresses
 
 NAMES = ("n1", "n2", "n3")

@@ -26,8 +26,8 @@ from raftq.broker.server.listener import ClientConnection
 from raftq.cli import main as command_line
 from raftq.embedded.launcher.processes import Processes
 from raftq.log.host.group import Group
-from raftq.log.host.transport.connection import PeerConnection
 from raftq.log.host.transport.link import Link
+from raftq.log.host.transport.peer_connection import PeerConnection
 from raftq.log.storage.group_log import GroupLog
 
 STEPS: Final = (

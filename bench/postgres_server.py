@@ -15,9 +15,8 @@ from typing import Final, NamedTuple
 
 import psycopg
 
-from raftq.bench.brokers.driver import find_program, program
-from raftq.bench.brokers.links import HOST
-from raftq.bench.brokers.processes import BrokerProcesses, free_ports
+from raftq.bench.brokers.broker_processes import BrokerProcesses, free_ports
+from raftq.bench.brokers.driver import HOST, find_program, program
 
 _DURABLE: Final = ("--fsync=on", "--synchronous_commit=on")
 """These are the defaults, but the comparison depends on them."""

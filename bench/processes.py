@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from bench.machines import Machines
 from raftq import AsyncClient, Consumer, __version__
-from raftq.bench.brokers.processes import costs_of
+from raftq.bench.brokers.broker_processes import costs_of
 
 SETTLE_SECONDS = 12.0
 """Longer than the cluster waits before it balances its leaders."""

@@ -18,13 +18,11 @@ from typing import Final, NamedTuple
 
 from bench.interfaces.features import BASELINE as PLAIN_SEND
 from bench.task_systems.figures import BESIDE_PEERS, OWN_RATIOS, PEERS, TaskFigure
-from raftq.bench.applications.turns import FIGURE, OURS, summarise_variants
-from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FLOODS, JOBS
-from raftq.bench.features import BASELINE
-from raftq.bench.isolation.measuring import COLUMNS, describe_work
-from raftq.bench.plots import draw
-from raftq.bench.results import Row
-from raftq.bench.summary import TOTALS, CaseSummary, Ratio, paired, summarise
+from raftq.bench.application_costs import FIGURE, OURS, summarise_variants
+from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FEATURE_BASELINE, FLOODS, JOBS
+from raftq.bench.comparison_charts import draw
+from raftq.bench.isolation import COLUMNS, describe_work
+from raftq.bench.result_rows import TOTALS, CaseSummary, Ratio, Row, paired, summarise
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 PAGES: Final = ("README.md", "docs/benchmarks.md")
@@ -122,7 +120,7 @@ _STRESS: Final = (
             ("flood_per_second", "flood in messages/s"),
         )
     ),
-    Figure("priorities", _CPU, "node CPU of draining, relative to `fifo`", BASELINE),
+    Figure("priorities", _CPU, "node CPU of draining, relative to `fifo`", FEATURE_BASELINE),
 )
 _HEADLINE: Final = {
     "send 100-byte messages in bulk": Figure("publish-100"),
@@ -269,9 +267,9 @@ def _features(run: SavedRun) -> str:
     def cell(case: str, field: str) -> str:
         if not field.endswith("_seconds"):
             return figure(run.value(Figure(case, field), "raftq"))
-        if case == BASELINE:
+        if case == FEATURE_BASELINE:
             return f"{figure(run.value(Figure(case, field), 'raftq'))} s"
-        return f"{figure(run.value(Figure(case, field, baseline=BASELINE), 'raftq'))}x"
+        return f"{figure(run.value(Figure(case, field, baseline=FEATURE_BASELINE), 'raftq'))}x"
 
     columns = {
         "messages": "messages",

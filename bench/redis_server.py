@@ -8,9 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from raftq.bench.brokers.driver import program
-from raftq.bench.brokers.links import HOST
-from raftq.bench.brokers.processes import BrokerProcesses, free_ports
+from raftq.bench.brokers.broker_processes import BrokerProcesses, free_ports
+from raftq.bench.brokers.driver import HOST, program
 
 
 class RedisServer(NamedTuple):

@@ -26,12 +26,12 @@ from statistics import fmean
 from typing import Any, NamedTuple
 
 import raftq
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.clusters import blocking_cluster
-from raftq.bench.results import percentile
-from raftq.spark.pipeline.measurements import ReplayReport
+from raftq.bench.brokers.driver import blocking_cluster
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.result_rows import percentile
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.tasks import own_session
+from raftq.spark.pipeline.replay_report import ReplayReport
+from raftq.spark.task_runner import own_session
 from raftq.worker import Worker
 
 PROCESSES = 2

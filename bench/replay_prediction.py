@@ -27,12 +27,12 @@ from pyspark.sql import SparkSession
 
 import raftq
 from bench.replay_consumers import summary
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.clusters import blocking_cluster
+from raftq.bench.brokers.driver import blocking_cluster
+from raftq.bench.brokers.raftq_client import Raftq
 from raftq.jobs import Jobs
 from raftq.spark.analysis.analyze import analyze
 from raftq.spark.replay_names import TARGET_PLACEHOLDER
-from raftq.spark.tasks import own_session
+from raftq.spark.task_runner import own_session
 
 SLOTS = 2
 SLO_SECONDS = 3

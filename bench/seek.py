@@ -15,9 +15,9 @@ from itertools import cycle
 from typing import Final
 
 from raftq.base.env.loop import loop_factory
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.clusters import cluster
-from raftq.bench.results import percentile
+from raftq.bench.brokers.driver import cluster
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.result_rows import percentile
 from raftq.client.client import AsyncClient
 
 _QUEUE: Final = "orders"

@@ -33,13 +33,13 @@ import psutil
 
 from raftq.base.env import loop
 from raftq.base.task_groups import together
+from raftq.bench.brokers.broker_processes import costs_of, memory_of
+from raftq.bench.brokers.driver import blocking_cluster
 from raftq.bench.brokers.kafka import Kafka
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import costs_of, memory_of
-from raftq.bench.clusters import blocking_cluster
-from raftq.bench.warm_up import warm_up
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.comparison import warm_up
 from raftq.client.partitions import Columns, PartitionClient
-from raftq.spark.connection import Connection
+from raftq.spark.cluster_connection import Connection
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.live import SCHEMA, LiveReader
 from raftq.spark.pipeline.replay import replay

@@ -26,14 +26,12 @@ from typing import Any, Final, NamedTuple
 from bench.activity import Recorder, Span
 from raftq.base.env.loop import run
 from raftq.bench.brokers.job_queue import QueueFeatures, job_body, job_numbers
-from raftq.bench.brokers.ours_jobs import RaftqQueue
-from raftq.bench.child import ParentHandle, child
-from raftq.bench.isolation.kinds import NEIGHBOURS, Neighbour
-from raftq.bench.isolation.measuring import beside
-from raftq.bench.jobs import JOBS_PER_SECOND
+from raftq.bench.brokers.raftq_client import RaftqQueue
+from raftq.bench.client_tasks import ParentHandle, background, child
+from raftq.bench.isolation import NEIGHBOURS, Neighbour, beside
+from raftq.bench.latency_workloads import JOBS_PER_SECOND
 from raftq.bench.many_queues import CREATORS
-from raftq.bench.results import percentile
-from raftq.bench.tasks import background
+from raftq.bench.result_rows import percentile
 from raftq.broker.server.node import Node
 from raftq.cli import main as command_line
 from raftq.embedded.launcher.processes import Processes

@@ -12,9 +12,8 @@ from statistics import median
 
 from bench import celery_tasks
 from bench.celery_tasks import Started
-from raftq.bench.disk import flush
-from raftq.bench.results import Row, provenance
-from raftq.bench.summary import paired
+from raftq.bench.comparison import flush
+from raftq.bench.result_rows import Row, paired, provenance
 
 
 def read_options(description: str) -> argparse.Namespace:

@@ -23,10 +23,9 @@ from typing import Final, NamedTuple
 
 from raftq.base.env import loop
 from raftq.bench.brokers.driver import ConsumerLink, WorkloadParameters, queue_name
-from raftq.bench.brokers.load import publishing
-from raftq.bench.brokers.ours import Raftq, RaftqConsumer, RaftqPublisher
-from raftq.bench.brokers.rabbitmq import NewRabbitMQ
-from raftq.bench.brokers.rabbitmq_client import QUORUM, RabbitLink
+from raftq.bench.brokers.load_generation import publishing
+from raftq.bench.brokers.rabbitmq import QUORUM, NewRabbitMQ, RabbitLink
+from raftq.bench.brokers.raftq_client import Raftq, RaftqConsumer, RaftqPublisher
 from raftq.client.client import AsyncClient
 
 TOPICS: Final = range(10)

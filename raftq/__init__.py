@@ -10,8 +10,8 @@ from raftq.version import VERSION as __version__  # noqa: N811 - the name that P
 
 if TYPE_CHECKING:
     from raftq.base.security.permissions import Grant, User
-    from raftq.client.administration.stats import QueueStats, SubscriptionStats
-    from raftq.client.administration.users import AccessKey, Quota, SigningKey, Token
+    from raftq.client.administration.queue_listings import QueueStats, SubscriptionStats
+    from raftq.client.administration.user_admin import AccessKey, Quota, SigningKey, Token
     from raftq.client.api import QueueClient, QueueConsumer, QueueProducer
     from raftq.client.blocking import (
         BlockingConsumer,
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     )
     from raftq.client.client import AsyncClient
     from raftq.client.consuming.consumer import Consumer
-    from raftq.client.consuming.leases import Lease
-    from raftq.client.consuming.reader import Reader
+    from raftq.client.consuming.delivery_leases import Lease
     from raftq.client.message import DeliveryReceipt, Message
     from raftq.client.producing.producer import Producer
     from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts
     from raftq.client.reading.by_key import KeyHistory
+    from raftq.client.reading.reader import Reader
     from raftq.client.results import (
         Attempt,
         ChangedMessages,
@@ -94,10 +94,10 @@ if TYPE_CHECKING:
     )
     from raftq.federation.blocking import BlockingFederatedConsumer, BlockingFederatedProducer, FederatedClient
     from raftq.federation.client import AsyncFederatedClient
-    from raftq.federation.consumer import FederatedConsumer
+    from raftq.federation.federated_consumer import FederatedConsumer
+    from raftq.federation.federated_producer import FederatedProducer
+    from raftq.federation.federated_queues import FederatedDeadLetter, FederatedDescription, FederatedQueue
     from raftq.federation.message import BlockingFederatedMessage, FederatedMessage
-    from raftq.federation.producer import FederatedProducer
-    from raftq.federation.queues import FederatedDeadLetter, FederatedDescription, FederatedQueue
     from raftq.federation.sending import FederatedReceipt, FederatedReceipts
     from raftq.worker import Schedule, Worker
 
@@ -209,8 +209,8 @@ __all__ = [
 ]
 
 _MODULES = {
-    "client.administration.stats": "QueueStats SubscriptionStats",
-    "client.administration.users": "AccessKey Quota SigningKey Token",
+    "client.administration.queue_listings": "QueueStats SubscriptionStats",
+    "client.administration.user_admin": "AccessKey Quota SigningKey Token",
     "client.api": "QueueClient QueueConsumer QueueProducer",
     "client.blocking": (
         "BlockingConsumer BlockingMessage BlockingPendingReceipt BlockingProducer BlockingReader "
@@ -218,8 +218,8 @@ _MODULES = {
     ),
     "client.client": "AsyncClient",
     "client.consuming.consumer": "Consumer",
-    "client.consuming.leases": "Lease",
-    "client.consuming.reader": "Reader",
+    "client.consuming.delivery_leases": "Lease",
+    "client.reading.reader": "Reader",
     "client.message": "DeliveryReceipt Message",
     "client.producing.producer": "Producer",
     "client.producing.receipts": "PendingReceipt Receipt Receipts",
@@ -233,10 +233,10 @@ _MODULES = {
     "client.transactions.transaction": "Transaction",
     "federation.blocking": "BlockingFederatedConsumer BlockingFederatedProducer FederatedClient",
     "federation.client": "AsyncFederatedClient",
-    "federation.consumer": "FederatedConsumer",
+    "federation.federated_consumer": "FederatedConsumer",
     "federation.message": "BlockingFederatedMessage FederatedMessage",
-    "federation.producer": "FederatedProducer",
-    "federation.queues": "FederatedDeadLetter FederatedDescription FederatedQueue",
+    "federation.federated_producer": "FederatedProducer",
+    "federation.federated_queues": "FederatedDeadLetter FederatedDescription FederatedQueue",
     "federation.sending": "FederatedReceipt FederatedReceipts",
     "base.security.permissions": "Grant User",
     "worker": "Schedule Worker",

@@ -18,7 +18,7 @@ from support import clean_start, collecting, default_run, scenarios, seeds, spar
 from support.affected.plugin import AffectedOnly
 
 from raftq.base.env.loop import loop_factory
-from raftq.client.internal.state import outside_of
+from raftq.client.internal.client_state import outside_of
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.session import session
 

@@ -20,8 +20,8 @@ from typing import Any, Final
 from bench.days.plans import Incident, Job, QueuePlan
 from raftq.base.backoff import Backoff
 from raftq.base.limits import SECOND
-from raftq.broker.queue.journal import WAITING
-from raftq.past.events import LogEvent
+from raftq.broker.queue.effects import WAITING
+from raftq.past.log_events import LogEvent
 
 EPOCH: Final = 1_700_000_000
 """When the first day starts, in seconds since 1970."""

@@ -22,14 +22,13 @@ import pyarrow as pa
 from bench.days.fleet import EPOCH, Fleet, micros
 from bench.days.plans import DAY, INCIDENTS, MAIN_QUEUE, SLO, Incident, QueuePlan, plan
 from raftq.base.limits import SECOND
-from raftq.past.events import LogEvent
+from raftq.past.log_events import LogEvent
 from raftq.spark.analysis import event_tables, pairing, queries
-from raftq.spark.analysis.aggregates import Aggregates, Stretch
-from raftq.spark.analysis.causes import kinds as causes
+from raftq.spark.analysis.aggregates import Aggregates, LimitsChange, QueueLimits, Stretch
+from raftq.spark.analysis.analysis_report import make_report
+from raftq.spark.analysis.causes import episode_evidence as causes
 from raftq.spark.analysis.problems import Problem
-from raftq.spark.analysis.queue_limits import LimitsChange, QueueLimits
-from raftq.spark.analysis.report import make_report
-from raftq.spark.analysis.waits import AnalysisScope
+from raftq.spark.analysis.wait_table import AnalysisScope
 from raftq.spark.datasets import dataset_of
 from raftq.spark.session import session
 

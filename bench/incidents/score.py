@@ -12,24 +12,24 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from raftq.spark.analysis.analysis_report import AnalysisReport
 from raftq.spark.analysis.analyze import analyze
-from raftq.spark.analysis.causes import kinds
-from raftq.spark.analysis.report import AnalysisReport
+from raftq.spark.analysis.causes import episode_evidence
 from raftq.spark.session import session
 
 CAUSES: Final = {
-    "activepieces": kinds.JOBS_POSTPONED,
-    "docs-rs": kinds.JOBS_FAILED,
-    "drake": kinds.KEY_BLOCKED,
-    "github-actions": kinds.WORKERS_CRASHED,
-    "github-webhooks": kinds.ARRIVALS_ROSE,
-    "gitlab": kinds.JOBS_SLOWED,
-    "keboola": kinds.CONSUMERS_GONE,
-    "nextqs": kinds.ARRIVALS_ROSE,
-    "onfido": kinds.JOBS_FAILED,
-    "wellcome": kinds.CONSUMERS_GONE,
-    "wikimedia": kinds.JOBS_FAILED,
-    "work-queue": kinds.JOBS_FAILED,
+    "activepieces": episode_evidence.JOBS_POSTPONED,
+    "docs-rs": episode_evidence.JOBS_FAILED,
+    "drake": episode_evidence.KEY_BLOCKED,
+    "github-actions": episode_evidence.WORKERS_CRASHED,
+    "github-webhooks": episode_evidence.ARRIVALS_ROSE,
+    "gitlab": episode_evidence.JOBS_SLOWED,
+    "keboola": episode_evidence.CONSUMERS_GONE,
+    "nextqs": episode_evidence.ARRIVALS_ROSE,
+    "onfido": episode_evidence.JOBS_FAILED,
+    "wellcome": episode_evidence.CONSUMERS_GONE,
+    "wikimedia": episode_evidence.JOBS_FAILED,
+    "work-queue": episode_evidence.JOBS_FAILED,
 }
 """The cause that each incident's own description amounts to. They are model-labelled."""
 

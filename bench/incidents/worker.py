@@ -18,7 +18,7 @@ from bench.incidents.sqs import sqs_client
 from bench.incidents.stage import FAULT_FILE
 from raftq import Worker
 from raftq.cli.framework.parent import exit_with_parent
-from raftq.client.blocking.message import BlockingMessage
+from raftq.client.blocking import BlockingMessage
 from raftq.jobs import Jobs, Retry, current
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 from bench.interfaces import tasks
 from raftq import Client
-from raftq.bench.brokers.sqs_client import SqsConnection
+from raftq.bench.brokers.elasticmq import SqsConnection
 from raftq.jobs import Batch
 
 if TYPE_CHECKING:

@@ -33,12 +33,11 @@ from bench.interfaces.features import BASELINE, ENCRYPTION_KEY, ENCRYPTION_KEYS,
 from raftq import AsyncClient, Client
 from raftq.base.connection_variables import KEYS_VARIABLE
 from raftq.base.env.loop import loop_factory
-from raftq.bench.brokers.links import HOST
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import cpu_seconds_of
-from raftq.bench.brokers.sqs_client import SqsConnection
-from raftq.bench.clusters import blocking_cluster
-from raftq.bench.results import Row
+from raftq.bench.brokers.broker_processes import cpu_seconds_of
+from raftq.bench.brokers.driver import HOST, blocking_cluster
+from raftq.bench.brokers.elasticmq import SqsConnection
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.result_rows import Row
 
 _BODY_BYTES: Final = 120
 _KEYS: Final = {"*": ENCRYPTION_KEY}

@@ -13,7 +13,7 @@ from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq.base import batch
 from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, SessionId, Term
-from raftq.base.wire import reading, requests
+from raftq.base.wire import read_requests, requests
 from raftq.base.wire.frames import Frame, FrameReader, encode_frame
 from raftq.client.client import AsyncClient
 from raftq.client.consuming.settle import runs_of
@@ -21,7 +21,7 @@ from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import Message, Target, delivered_messages
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.client.producing.producer import Producer
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 
 QUEUE, PARTITION = QueueId(1), PartitionNumber(0)
 BODY = bytes(100)
@@ -123,7 +123,7 @@ RANGE = requests.DeliveredRange(Offset(0), Offset(PER_BATCH), 1)
 STORED = batch.encode(OUTGOING.bodies, queue=QUEUE, partition=PARTITION)
 DELIVERED = requests.Delivered(
     (requests.Delivery(PARTITION, 7, Micros(9), (RANGE,)),),
-    (reading.StoredBatch(PARTITION, Offset(0), Micros(5), STORED),),
+    (read_requests.StoredBatch(PARTITION, Offset(0), Micros(5), STORED),),
 )
 ANSWER = memoryview(b"".join(requests.encode_delivered(DELIVERED)))
 TARGET = Target("q", QUEUE, "default", GroupId(1), SessionId(1))

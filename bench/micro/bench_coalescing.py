@@ -12,7 +12,7 @@ from raftq.base.wire import requests
 from raftq.broker.queue import commands
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.server.handlers.coalesce import CoalescedPublishes, PublishCoalescer
+from raftq.broker.server.handlers.publish import CoalescedPublishes, PublishCoalescer
 from raftq.log.host import LogPosition
 from raftq.log.machine import Meta
 

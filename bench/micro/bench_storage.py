@@ -18,13 +18,13 @@ from raftq.base.env import Buffer
 from raftq.base.env.clock import RealClock
 from raftq.base.env.disk import RealDisk
 from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId, ReplicaId, Term, WriteSeq
-from raftq.bench.results import percentile
+from raftq.bench.result_rows import percentile
 from raftq.log.raft.entry import COMMANDS, GENESIS, Command, Entry, build
 from raftq.log.raft.membership import Membership
 from raftq.log.raft.ready import Write
-from raftq.log.storage.append import Appender
 from raftq.log.storage.group_log import GroupLog
-from raftq.log.storage.spare import SpareSegment
+from raftq.log.storage.log_writer import SpareSegment
+from raftq.log.storage.segment import Appender
 
 MEMBERS = Membership((ReplicaId(1), ReplicaId(2), ReplicaId(3)))
 QUEUE, PARTITION = QueueId(1), PartitionNumber(0)

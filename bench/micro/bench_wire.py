@@ -11,7 +11,7 @@ from pytest_benchmark.fixture import BenchmarkFixture
 
 from raftq.base import batch
 from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, ReplicaId, SessionId, Term
-from raftq.base.wire import reading, requests
+from raftq.base.wire import read_requests, requests
 from raftq.base.wire.frames import FrameKind, FrameReader, encode_frame
 from raftq.log.host.transport import raft_messages
 from raftq.log.raft.entry import COMMANDS, GENESIS, Command, build
@@ -54,7 +54,7 @@ PUBLISHED = requests.Published(
 RECEIVE = requests.Receive(GROUP, SessionId(1), 1, 1, 1, QUEUE, "default", 100, 1 << 20, 0, 0)
 DELIVERED = requests.Delivered(
     (requests.Delivery(PARTITION, 7, Micros(9), (requests.DeliveredRange(Offset(0), Offset(9), 1),)),),
-    (reading.StoredBatch(PARTITION, Offset(0), Micros(5), BATCH[:1_000]),),
+    (read_requests.StoredBatch(PARTITION, Offset(0), Micros(5), BATCH[:1_000]),),
 )
 SETTLE = requests.Settle(GROUP, SessionId(1), 1, 2, 2, QUEUE, "default", requests.ACK, tuple(DELIVERED.items()))
 ENTRY = build(

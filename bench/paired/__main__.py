@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bench.paired.side import WORKLOADS
-from raftq.bench.brokers.processes import costs_of
-from raftq.bench.summary import Ratio, paired
+from raftq.bench.brokers.broker_processes import costs_of
+from raftq.bench.result_rows import Ratio, paired
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 RELEASE_WORKLOADS: Final = ("single-calls", "batches", "tasks")

@@ -8,7 +8,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from raftq.sim.ageing.sizes import reachable
+from raftq.sim.ageing import reachable
 
 GARBAGE: Final = "garbage"
 """Unreachable cycles that the collector has not found yet."""

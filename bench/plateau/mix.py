@@ -6,7 +6,7 @@ from typing import Final
 
 from bench.plateau.tasks import quote, remind
 from raftq import AsyncClient
-from raftq.bench.brokers.sqs_client import SqsConnection
+from raftq.bench.brokers.elasticmq import SqsConnection
 
 _BODY: Final = "x" * 200
 _WAIT_SECONDS: Final = 20

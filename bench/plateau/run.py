@@ -26,8 +26,8 @@ from bench.plateau.clock import SharedClock
 from bench.plateau.mix import Mix
 from bench.plateau.observed import ACCOUNT_SIGNAL, account_path
 from bench.plateau.tasks import jobs
-from raftq.bench.brokers.processes import BrokerProcesses, free_ports
-from raftq.bench.brokers.sqs_client import serves_sqs
+from raftq.bench.brokers.broker_processes import BrokerProcesses, free_ports
+from raftq.bench.brokers.elasticmq import serves_sqs
 from raftq.embedded.launcher.processes import Processes
 
 MINUTE: Final = 60

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from raftq.bench.results import Row
+from raftq.bench.result_rows import Row
 
 PEERS: Final = {
     "against peers that sync": ("Procrastinate", "Dramatiq, synced"),

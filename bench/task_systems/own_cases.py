@@ -10,7 +10,7 @@ from typing import Final
 import raftq
 from bench.task_systems.on_raftq import OnRaftq
 from bench.task_systems.shared_cases import Meter, System, done_file
-from raftq.bench.results import Row
+from raftq.bench.result_rows import Row
 from raftq.client.options import MessageOptions
 
 _OPTIONS: Final[dict[str, Callable[[float], MessageOptions]]] = {

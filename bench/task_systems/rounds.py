@@ -8,7 +8,7 @@ from bench.task_systems import own_cases
 from bench.task_systems.application import ASYNC_AT_ONCE
 from bench.task_systems.on_raftq import OnPlainHandler
 from bench.task_systems.shared_cases import System, drain, enqueue, result_delay
-from raftq.bench.results import Row
+from raftq.bench.result_rows import Row
 
 _DRAINED = ("no-op", "result", "async")
 

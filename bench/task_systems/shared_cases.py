@@ -13,8 +13,8 @@ from typing import NamedTuple
 import psutil
 
 from bench.task_systems.application import TIMEOUT_SECONDS, Application
-from raftq.bench.brokers.processes import BrokerProcesses, costs_of
-from raftq.bench.results import Row
+from raftq.bench.brokers.broker_processes import BrokerProcesses, costs_of
+from raftq.bench.result_rows import Row
 from raftq.worker.watchdog import descendants
 
 

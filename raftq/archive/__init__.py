@@ -12,25 +12,17 @@ Invariants:
 3. A file is deleted only because a record says so, never because no record names it. Otherwise a lost
    record, or a volume that is mounted late, would destroy history.
 
-    format      the records, the intervals, and the names of their files
-    contents    applies the records in order, to compute what the archive holds
-    repository  writes the files of intervals, and reads and verifies them
-    damage      what is wrong with a record
-    legacy      reads an archive of format 1, which has no hash chain
-    chain       an archive as it was read, and whether its store has changed since
-    reader      reads the records, and reports where they are damaged
-    source      an archive as the source for `queue_at` and `history`
-    ownership   which cluster may continue an archive
-    pruning     which intervals `--keep-for` deletes
-    strays      the files that no record names
-    journal     appends records, and between them temporary drafts
-    merging     joins the drafts' changes for the next record
-    metadata    follows the metadata group, for the groups, the catalog and whether there are users
-    hashes      compares entries of the cluster with the archived ones
-    writer      extends the archive of one group
-    retries     which failures end a run with `--follow`
-    rounds      copies all groups, and commits
-    archiver    `raftq archive`: the connection, the lock, and the lease that delays log compaction
-    stats       its progress
-    metrics     its Prometheus metrics
+    record_format      the records, the intervals, and the names of their files
+    contents           applies the records in order, to compute what the archive holds
+    repository         writes the files of intervals, and reads and verifies them
+    legacy             reads an archive of format 1, which has no hash chain
+    chain              reads the records, and reports where they are damaged
+    source             an archive as the source for `queue_at` and `history`
+    pruning            what `--keep-for` deletes
+    journal            appends records, and between them temporary drafts
+    metadata_follower  follows the metadata group, for the groups, the catalog and whether there are users
+    group_writer       extends the archive of one group
+    rounds             copies all groups, and commits
+    archiver           `raftq archive`: the connection, the lock, and the log lease that delays compaction
+    progress_metrics   its progress and Prometheus metrics
 """

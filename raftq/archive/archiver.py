@@ -8,7 +8,7 @@ Rules:
 1. The archive is read before the lock is written, so a cluster that may not continue it leaves no trace.
 2. The lock is written only once, and the holder's commits show that it still runs. The lock is thus only
    advisory: the conditional writes of `journal.py` stop an archiver that has lost it without noticing.
-3. The log lease is renewed while the store or a leader is away, and outlasts a run with `follow` (`leases.py`).
+3. The log lease is renewed while the store or a leader is away, and outlasts a run with `follow` (`ArchiverLeases`).
    Otherwise an outage or a restart would leave a gap.
 4. Once a run has opened an archive, it never begins a new one. An empty store is then a missing mount.
 """
@@ -16,38 +16,174 @@ Rules:
 import asyncio
 import math
 import re
-from collections.abc import Callable
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import Final, NamedTuple
 
-from raftq.archive import ownership
-from raftq.archive.chain import RecordChain, is_unchanged, later_prunes
+from msgspec.structs import replace
+from xxhash import xxh3_64_intdigest
+
+from raftq.archive.chain import RecordChain, is_unchanged, later_prunes, read_chain
 from raftq.archive.contents import ArchiveContents
-from raftq.archive.format import ArchiveOrigin, IntervalsPruned
 from raftq.archive.journal import Journal
-from raftq.archive.leases import ArchiverLeases
-from raftq.archive.reader import read_chain
+from raftq.archive.progress_metrics import ArchiveStats
+from raftq.archive.pruning import describe_strays, find_strays
+from raftq.archive.record_format import ArchiveOrigin, IntervalsPruned
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.retries import ArchiverRetries, FinalRefusal, refusals_are_final
-from raftq.archive.rounds import ArchiverOptions, ArchiverRounds
-from raftq.archive.stats import ArchiveStats
-from raftq.archive.strays import describe_strays, find_strays
+from raftq.archive.rounds import (
+    ArchiverOptions,
+    ArchiverRetries,
+    ArchiverRounds,
+    FinalRefusal,
+    describe_refusal,
+    refusals_are_final,
+)
 from raftq.base.env import Clock
-from raftq.base.env.offload import offload
 from raftq.base.env.process import is_alive
+from raftq.base.env.threads import offload
 from raftq.base.limits import SECOND
-from raftq.copies.backup.locks import StoreLock
+from raftq.base.wire.operations import ARCHIVER_HOLDER
 from raftq.copies.backup.repository import BackupRepository
-from raftq.copies.backup.store import Store, delete_or_replace
+from raftq.copies.backup.store import Store, StoreLock, delete_or_replace
 from raftq.errors import AuthenticationFailed, Busy, Corrupted, CredentialsExpired, InvalidArgument, RaftqError
 from raftq.past.cluster import Cluster, Identity
-from raftq.past.record import utc
+from raftq.past.reader_log_lease import LogLease
+from raftq.past.recorded_log import utc
 
 ROUND_SECONDS: Final = 5
 LEASE_SECONDS: Final = 600
 """Nodes keep what is not archived for this long after the archiver stops."""
 LOCK_SECONDS: Final = 120
 """A lock is held while it, or its holder's newest commit, is younger than this."""
+
+
+class ArchiverLeases:
+    """The log leases of one run.
+
+    The log lease of an archive has a key that its records give, so every run takes over its predecessor's. A run that
+    has not read those yet takes a *provisional* log lease, which keeps all entries.
+
+    Rules:
+
+    1. An attempt holds a log lease before it waits for a leader or for the store. Either can be away for longer than
+       a log lease lasts, and the archiver can be restarted meanwhile.
+    2. A run that is refused, or finds another archiver, ends its provisional log lease. A service that is restarted
+       for ever would otherwise keep all entries for ever.
+    3. Only a new run that has opened the archive takes back a log lease that an administrator has ended. An archiver
+       that keeps failing is the usual reason to end one.
+
+    Args:
+        destination: Names the archive's store.
+        seconds: How long a log lease lasts without a renewal.
+        follows: Whether the run has `follow`. Only then does a log lease outlast it.
+        warn: Is told of the nodes on which an administrator has ended the log lease.
+    """
+
+    def __init__(self, destination: str, *, seconds: float, follows: bool, warn: Callable[[str], None]) -> None:
+        self._destination = destination
+        self._follows = follows
+        self._warn = warn
+        # `hold_others` keeps all entries of the groups that `after` does not name.
+        self._new_lease = partial(
+            Cluster.lease, holder=ARCHIVER_HOLDER, hold_others=True, seconds=seconds, release=not follows
+        )
+        self._last_lease: Callable[[Cluster], LogLease] | None = None
+        """Makes the previous attempt's log lease again, on a new connection."""
+        self._has_taken_lease = False
+
+    @asynccontextmanager
+    async def while_opening(self, cluster: Cluster) -> AsyncIterator[None]:
+        """Keep the entries during a block that opens the archive and calls `take`."""
+        if self._last_lease is not None:
+            async with self._last_lease(cluster) as lease:
+                for address in lease.ended_on:
+                    self._warn(describe_refusal(address, lease.problems[address]))
+                yield
+        elif self._follows and not self._has_taken_lease:
+            async with self._provisional(cluster):
+                yield
+        else:
+            yield
+
+    @asynccontextmanager
+    async def _provisional(self, cluster: Cluster) -> AsyncIterator[None]:
+        lease = self._new_lease(cluster, key=_key_of(self._destination))
+        async with lease:
+            try:
+                yield
+            except Busy, FinalRefusal:
+                lease.ends_on_exit = True
+                raise
+            lease.ends_on_exit = True
+
+    async def take(self, cluster: Cluster, contents: ArchiveContents, stack: AsyncExitStack) -> LogLease:
+        """Make the nodes keep every entry that is not archived. The log lease is renewed until `stack` ends."""
+        new_lease = partial(self._new_lease, key=_key_of(str(contents.origin.created_at)))
+        ends = {group: log.current.end.index for group, log in contents.logs.items()}
+        lease = new_lease(cluster, after=ends, retake=not self._has_taken_lease)
+        await stack.enter_async_context(lease)
+        self._has_taken_lease = True
+        # The rounds advance `lease.after` in place, so a retry renews from the last commit.
+        self._last_lease = partial(new_lease, after=lease.after)
+        return lease
+
+    def leave_to_other_archiver(self) -> None:
+        """Stop renewing the log lease, which another archiver advances. A renewal would move it back."""
+        self._last_lease = None
+
+
+def _key_of(name: str) -> int:
+    """A log lease's key, which has 63 bits."""
+    return xxh3_64_intdigest(name.encode(errors="backslashreplace")) >> 1
+
+
+def new_origin(identity: Identity, now: int) -> ArchiveOrigin:
+    original = _hexadecimal(identity.first_cluster)
+    origin = ArchiveOrigin(clusters=(original,), founders=identity.first_members(), created_at=now)
+    return _owned_by(origin, identity)
+
+
+def continued_origin(
+    origin: ArchiveOrigin, identity: Identity, destination: str, *, accepts_relocation: bool
+) -> ArchiveOrigin:
+    """The origin of the records that this cluster adds. Raises: InvalidArgument if it may add none.
+
+    A cluster gets a new id in two ways. A forced recovery ends the old cluster, so its successor continues the
+    archive without asking. A relocation starts a copy at other addresses, and the original may still run, as in a
+    recovery drill. If both wrote to one archive, each would mark the other's entries as lost. So the archive has
+    one owner, and passes to or from a relocated copy only with the user's consent.
+    """
+    cluster = _hexadecimal(identity.cluster)
+    refusal = f"{destination} is the log archive of cluster {origin.owner}, not of {cluster}"
+    if origin.original_cluster != _hexadecimal(identity.first_cluster):
+        raise InvalidArgument(f"{refusal}; give each cluster its own DEST")
+    if origin.owner not in _ids_since_relocation(identity) and not accepts_relocation:
+        raise InvalidArgument(
+            f"{refusal}. One is a relocated copy of the other. If this cluster replaces that one "
+            "for good, run the command once with --accept-relocation. A drill needs its own DEST"
+        )
+    return _owned_by(origin, identity)
+
+
+def _ids_since_relocation(identity: Identity) -> list[str]:
+    """The cluster's id, and those of the predecessors that it has replaced by forced recoveries alone."""
+    ids = [*identity.former, identity.cluster]
+    if identity.relocation and identity.relocation.cluster in ids:
+        relocated_at = ids.index(identity.relocation.cluster)
+        ids = ids[relocated_at:]
+    return [_hexadecimal(cluster) for cluster in ids]
+
+
+def _owned_by(origin: ArchiveOrigin, identity: Identity) -> ArchiveOrigin:
+    owner = _hexadecimal(identity.cluster)
+    all_ids = (*origin.clusters, *map(_hexadecimal, identity.earlier_clusters), owner)
+    # Duplicates are dropped in order, because the first id identifies the archive.
+    return replace(origin, clusters=tuple(dict.fromkeys(all_ids)), owner=owner)
+
+
+def _hexadecimal(cluster: int) -> str:
+    return f"{cluster:032x}"
 
 
 class ArchiverProcess(NamedTuple):
@@ -216,7 +352,7 @@ class Archiver:
             # The user's consent counts only at the start. After a reconnect, the URL may lead to another
             # relocated copy, such as one for a recovery drill, which must not take the archive over.
             accepts = options.accept_relocation and not self._retries.has_opened_archive
-            origin = ownership.continued_origin(origin, identity, str(store), accepts_relocation=accepts)
+            origin = continued_origin(origin, identity, str(store), accepts_relocation=accepts)
         elif chain.damage:
             raise Corrupted(
                 f"{store} cannot be continued: {chain.damage[0].text}. Put back any earlier version "
@@ -228,7 +364,7 @@ class Archiver:
                 "to begin a new archive there"
             )
         else:
-            origin = ownership.new_origin(identity, self._clock.wall())
+            origin = new_origin(identity, self._clock.wall())
         # An encrypted archive can be continued without its passphrase only if the users are left out.
         is_encrypted = bool(origin.salt)
         if is_encrypted and (options.passphrase or options.with_users):

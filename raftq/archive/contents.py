@@ -24,7 +24,7 @@ from typing import Self
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from raftq.archive.format import (
+from raftq.archive.record_format import (
     ArchivedInterval,
     ArchiveOrigin,
     ArchiveRecord,
@@ -39,8 +39,8 @@ from raftq.archive.format import (
     draft_name,
 )
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros, QueueId
-from raftq.broker.metadata.history import KnownQueue
-from raftq.broker.metadata.records import Group
+from raftq.broker.metadata.queue_history import KnownQueue
+from raftq.broker.metadata.table_rows import Group
 from raftq.errors import Corrupted
 
 

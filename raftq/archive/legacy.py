@@ -18,9 +18,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from raftq.archive import format as formats
-from raftq.archive.damage import RecordDamage
-from raftq.archive.format import (
+from raftq.archive import record_format as formats
+from raftq.archive.record_format import (
     HEAD,
     ArchivedInterval,
     ArchiveFile,
@@ -32,10 +31,10 @@ from raftq.archive.format import (
     IntervalBegun,
     IntervalsPruned,
 )
-from raftq.archive.repository import VERSION_1_CATALOG, read_file
+from raftq.archive.repository import VERSION_1_CATALOG, RecordDamage, read_file
 from raftq.base.ids import GroupId, Micros, QueueId
-from raftq.broker.metadata.history import KnownQueue
-from raftq.broker.metadata.records import Group
+from raftq.broker.metadata.queue_history import KnownQueue
+from raftq.broker.metadata.table_rows import Group
 from raftq.copies.backup.store import Store
 from raftq.errors import Corrupted
 

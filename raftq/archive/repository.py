@@ -17,12 +17,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple, Self
 
 from msgspec.structs import replace
 
-from raftq.archive import format as formats
-from raftq.archive.format import ArchivedInterval, ArchiveFile, ArchiveOrigin, FileKind, IntervalOffsets
+from raftq.archive import record_format as formats
+from raftq.archive.record_format import ArchivedInterval, ArchiveFile, ArchiveOrigin, FileKind, IntervalOffsets
 from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.copies.backup import credentials
 from raftq.copies.backup.store import Store, read_checked
@@ -207,3 +207,17 @@ def find_archive(paths: Sequence[str | Path]) -> ArchiveRepository | None:
                     raise InvalidArgument("a log archive is read by itself; give no other path")
                 return repository
     return None
+
+
+class RecordDamage(NamedTuple):
+    """A record that is missing or altered, so that it is unknown which entries it named."""
+
+    text: str
+    is_missing: bool = False
+    """A missing record makes an audit incomplete, and an altered one makes it fail."""
+    until: int | None = None
+    """The record named nothing after this time, so an audit of a later span can pass. None if unknown."""
+
+    @classmethod
+    def of(cls, error: Corrupted, *, until: int | None = None) -> Self:
+        return cls(text=str(error), is_missing=is_missing(error), until=until)

@@ -13,38 +13,107 @@ Rules:
 5. The first round also prunes before it copies. On a full store the copying fails, and only a prune makes room.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from raftq.archive.format import CatalogUpdated, EntriesAdded, GroupListing, IntervalBegun
+from raftq.archive.group_writer import GroupWriter, IntervalSizes, describe_break
 from raftq.archive.journal import REFUSALS, Journal, JournalPace
-from raftq.archive.metadata import MetadataFollower, metadata_machine
-from raftq.archive.pruning import next_prune
+from raftq.archive.metadata_follower import MetadataFollower, metadata_machine
+from raftq.archive.progress_metrics import ArchiveStats
+from raftq.archive.pruning import describe_strays, find_pruned_strays, next_prune
+from raftq.archive.record_format import CatalogUpdated, EntriesAdded, GroupListing, IntervalBegun
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.retries import REFUSED, UNSUPPORTED, refusals_are_final
-from raftq.archive.stats import ArchiveStats
-from raftq.archive.strays import describe_strays, find_pruned_strays
-from raftq.archive.writer import GroupWriter, IntervalSizes, describe_break
 from raftq.base.env import Clock
-from raftq.base.env.offload import offload
+from raftq.base.env.threads import offload
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import at_most
-from raftq.broker.metadata.records import Group
+from raftq.broker.metadata.table_rows import Group
 from raftq.broker.queue.machine import QueueMachine
 from raftq.copies.backup.credentials import CredentialProtector
-from raftq.errors import MomentOutOfRange, RaftqError
+from raftq.errors import (
+    AccessDenied,
+    AuthenticationFailed,
+    ConnectionFailed,
+    CredentialsExpired,
+    InvalidArgument,
+    MomentOutOfRange,
+    NotInstalled,
+    RaftqError,
+    Timeout,
+    UnsupportedVersion,
+)
 from raftq.past.cluster import Cluster
-from raftq.past.lease import LogLease
-from raftq.past.record import ReplayableRange
+from raftq.past.reader_log_lease import LogLease
+from raftq.past.recorded_log import ReplayableRange
+
+REFUSED: Final = (AccessDenied, AuthenticationFailed, InvalidArgument)
+"""From the cluster these are final, and from a store they are retried for a while."""
+UNSUPPORTED: Final = (NotInstalled, UnsupportedVersion)
+_RETRY_REFUSALS_US: Final = 300 * SECOND
 
 _GROUPS_AT_ONCE: Final = 8
 _ATTEMPTS: Final = 3
 """How often a round tries to copy a group whose entries are compacted during the copy."""
 _SIZES: Final = IntervalSizes()
 _PACE: Final = JournalPace()
+
+
+class FinalRefusal(Exception):
+    """Carries an error that no retry can change."""
+
+    def __init__(self, error: RaftqError) -> None:
+        self.error = error
+
+
+@contextmanager
+def refusals_are_final() -> Iterator[None]:
+    """Wrap the decisions of the cluster or the archiver, whose errors have the same types as the store's."""
+    try:
+        yield
+    except CredentialsExpired:
+        raise
+    except REFUSED as error:
+        raise FinalRefusal(error) from error
+
+
+@dataclass
+class ArchiverRetries:
+    """Decides whether to retry, from how far the run has come.
+
+    The archiver sets the flags, and clears `refused_since` after each round.
+
+    An archiver that has stopped leaves a gap once the nodes compact, so it retries nearly everything. It ends
+    only where the operator must act:
+
+    1. A library or a newer release is needed.
+    2. The cluster, or the archiver itself, refuses: the login, the passphrase or the archive's owner is wrong.
+       A token file that has worked is the exception, because a new token needs no restart.
+    3. The run has not opened the archive yet. Most failures then come from a wrong URL, path or key, which the
+       user should see at once. Only timeouts and failed connections are retried, once the cluster has responded.
+    4. The store has refused every attempt for five minutes. A refusal can be temporary, while a policy is
+       replaced. But a process cannot see new keys in its environment, so in the end it needs a restart.
+    """
+
+    has_reached_cluster: bool = False
+    has_opened_archive: bool = False
+    refused_since: int | None = None
+    """Since when every attempt has ended with a refusal by the store."""
+
+    def allows(self, error: Exception, now: int) -> bool:
+        if isinstance(error, UNSUPPORTED):
+            return False
+        if not self.has_opened_archive:
+            return self.has_reached_cluster and isinstance(error, (ConnectionFailed, Timeout))
+        if isinstance(error, CredentialsExpired) or not isinstance(error, REFUSED):
+            self.refused_since = None
+            return True
+        if self.refused_since is None:
+            self.refused_since = now
+        return now - self.refused_since < _RETRY_REFUSALS_US
 
 
 @dataclass(frozen=True)

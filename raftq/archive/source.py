@@ -18,18 +18,18 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 
-from raftq.archive.format import ArchivedInterval, IntervalOffsets, LogBreak
-from raftq.archive.reader import read_chain
+from raftq.archive.chain import read_chain
+from raftq.archive.record_format import ArchivedInterval, IntervalOffsets, LogBreak
 from raftq.archive.repository import ArchiveRepository
 from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId
-from raftq.broker.metadata.records import PastMove
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.broker.metadata.table_rows import PastMove
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.copies.backup.store import Store
 from raftq.copies.stores.opening import open_store
 from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange
 from raftq.log.raft.entry import Entry
 from raftq.past.files import find_batch, named_queue
-from raftq.past.record import RecordedLog, ReplayableRange, Start, utc
+from raftq.past.recorded_log import RecordedLog, ReplayableRange, Start, utc
 
 
 class Archive:

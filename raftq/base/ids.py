@@ -7,6 +7,8 @@ an index is expected. At run time they are plain ints, at no cost.
 from collections.abc import Iterable
 from typing import Final, NewType
 
+from raftq.errors import InvalidArgument
+
 ClusterId = NewType("ClusterId", int)
 """128-bit random identity of a cluster, generated at bootstrap."""
 
@@ -80,3 +82,15 @@ def ranges_of_offsets(offsets: Iterable[int]) -> list[tuple[int, int]]:
     starts = sorted(offset for offset in members if offset - 1 not in members)
     stops = sorted(offset + 1 for offset in members if offset + 1 not in members)
     return list(zip(starts, stops, strict=True))
+
+
+def only_partition(
+    queue: str, partitions: int, remedy: str = "name the offset's partition (partition=N, or --partition N)"
+) -> PartitionNumber:
+    """Return the partition of a bare offset in a queue with this many. Raises: InvalidArgument if it has several.
+
+    Each partition counts its own offsets, so a guess among several would read, skip or delete the wrong messages.
+    """
+    if partitions > 1:
+        raise InvalidArgument(f"queue {queue!r} has {partitions} partitions, each with its own offsets; {remedy}")
+    return PartitionNumber(0)

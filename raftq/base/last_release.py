@@ -50,7 +50,7 @@ Only that needs `subscribe_partition`, `close_queue` with a destination, and the
 
 PROVES_BY_UPTIME: Final = True
 """A checkpoint has no mark if either cluster is at 0.9.0's level, or 0.9.0's mirror has made it. The nodes' uptime
-then proves that the primary has not gone back. Both modules `backup/uptime.py` serve only that."""
+then proves that the primary has not gone back. Both modules `server/backup_operations.py` serve only that."""
 
 NO_FILTERED_START: Final = "with a filter must start at 'latest'"
 """The words with which 0.9.0 refuses any other start."""

@@ -20,9 +20,8 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from raftq.base import levels, limits
-from raftq.base.labels import OwnLabels
 from raftq.base.limits import SECOND
-from raftq.base.reserved_names import FILTERS_LABEL, SQS_LABEL_PREFIX
+from raftq.base.reserved_names import FILTERS_LABEL, SQS_LABEL_PREFIX, OwnLabels
 
 LABEL_PREFIX: Final = "label:"
 FILTERS_KEY: Final = LABEL_PREFIX + FILTERS_LABEL

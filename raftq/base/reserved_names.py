@@ -10,10 +10,20 @@ Rules:
 1. The names are stored, so none may change.
 2. New replicated state gets a typed field behind a feature level, and no name here. Users notice hidden state:
    it takes their cursors and labels, of which a queue has a limited number.
+
+Reserved labels, in which raftq stores settings of a queue, are kept apart from the labels of its users:
+
+1. Only raftq's own code writes a reserved label. One of them says that an SQS queue's bodies are encrypted.
+2. A user's update merges. To replace all labels would remove those that the user never saw.
+3. A user may give the label of a `Jobs` application to a queue that has none, but not change it.
+   The queue's jobs would pass to another application.
 """
 
+from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
-from typing import Final, Literal, get_args
+from typing import Any, Final, Literal, get_args
+
+from raftq.errors import InvalidArgument
 
 Kind = Literal["cursor", "subscription", "label", "header", "queue", "error"]
 
@@ -60,7 +70,7 @@ def _declare(name: ReservedName) -> str:
 # --- Cursors that nodes write ------------------------------------------------------------------
 
 READY_CANCELS_CURSOR: Final = _declare(ReservedName(
-    "cursor", "raftq-cancels-ready", is_prefix=True, owner="queue.administration.cancelling",
+    "cursor", "raftq-cancels-ready", is_prefix=True, owner="queue.administration.chosen_messages",
     meaning="A ready message of this partition has been cancelled. Without it, a mirror looks only for "
             "cancellations of scheduled messages, and would deliver the copy.",
     is_node_only=True,
@@ -72,17 +82,17 @@ PENDING_CURSOR_PREFIX: Final = _declare(ReservedName(
     is_node_only=True,
 ))
 READS_ALL_CURSOR_PREFIX: Final = _declare(ReservedName(
-    "cursor", "raftq-pending-all-", is_prefix=True, owner="server.admin.all_readers",
+    "cursor", "raftq-pending-all-", is_prefix=True, owner="server.admin.queue_growth",
     meaning="The reader of the cursor whose hashed name follows reads all partitions.",
     is_node_only=True,
 ))
 SKIPPED_CURSOR_PREFIX: Final = _declare(ReservedName(
-    "cursor", "raftq-skipped-", is_prefix=True, owner="server.standby.skipped",
+    "cursor", "raftq-skipped-", is_prefix=True, owner="server.standby_partitions",
     meaning="The promotion of a standby has left out the range of offsets that follows.",
     is_node_only=True,
 ))
 WITHHELD_CURSOR: Final = _declare(ReservedName(
-    "cursor", "raftq-skipped-settled", owner="queue.administration.withholding",
+    "cursor", "raftq-skipped-settled", owner="queue.administration.removal",
     meaning="Below its offset, readers get no settled message, because `delete_key` could not reach them all. "
             "It shares the prefix of promotions, so that released nodes do not take it for a reader.",
     is_node_only=True,
@@ -97,31 +107,31 @@ UNFOLDED_UNTIL_CURSOR: Final = _UNFOLDED_CURSOR_PREFIX + "until"
 # --- Cursors and subscriptions that mirrors and federations write ------------------------------
 
 FIRST_PASS_CURSOR: Final = _declare(ReservedName(
-    "cursor", "raftq-first-pass", is_prefix=True, owner="federation.mirrors.first_pass",
+    "cursor", "raftq-first-pass", is_prefix=True, owner="federation.mirrors.queue_mirror",
     meaning="The mirror into this queue has not yet finished copying the backlog that it began with.",
 ))
 MIRRORED_FROM_CURSOR: Final = _declare(ReservedName(
-    "cursor", "raftq-mirrored-from", is_prefix=True, owner="federation.mirrors.first_pass",
+    "cursor", "raftq-mirrored-from", is_prefix=True, owner="federation.mirrors.queue_mirror",
     meaning="The source offset from which the mirror into this queue has copied every message. Audits read it.",
 ))
 UPSTREAM_CURSOR_PREFIX: Final = _declare(ReservedName(
-    "cursor", "raftq-mirror-", is_prefix=True, owner="federation.mirrors.lineage",
+    "cursor", "raftq-mirror-", is_prefix=True, owner="federation.mirrors.queue_mirror",
     meaning="The ids of a mirror's source and of one queue upstream of it follow. They reveal a loop of mirrors.",
 ))
 ORIGIN_CURSOR_PREFIX: Final = _declare(ReservedName(
-    "cursor", "raftq-origin-", is_prefix=True, owner="federation.copying.origin",
+    "cursor", "raftq-origin-", is_prefix=True, owner="federation.queue_origin",
     meaning="The cluster and id that this queue first had follow. Mirrors know it by them after a move or a restore.",
 ))
 LAYOUT_CURSOR_PREFIX: Final = _declare(ReservedName(
-    "cursor", "raftq-slot-", is_prefix=True, owner="federation.clusters.slot_markers",
+    "cursor", "raftq-slot-", is_prefix=True, owner="federation.clusters.cursor_markers",
     meaning="This queue's position in a federated queue follows, so that a lost registry can be rebuilt.",
 ))
 SUBSCRIBED_CURSOR_PREFIX: Final = _declare(ReservedName(
-    "cursor", "raftq-slot-subscribed-", is_prefix=True, owner="federation.subscription_markers",
+    "cursor", "raftq-slot-subscribed-", is_prefix=True, owner="federation.clusters.cursor_markers",
     meaning="Every cluster of this federated queue has the subscription whose hashed name follows.",
 ))
 HOLD_PREFIX: Final = _declare(ReservedName(
-    "subscription", "raftq-mirror-", is_prefix=True, owner="federation.mirrors.holds",
+    "subscription", "raftq-mirror-", is_prefix=True, owner="federation.mirrors.retention_holds",
     meaning="The name of a mirror's hold, which keeps the messages that it has not copied yet. "
             "Stored data can have a subscription in its place.",
     is_copied=False,
@@ -146,7 +156,7 @@ REPLAY_SUBSCRIPTION: Final = _declare(ReservedName(
 # --- Labels ------------------------------------------------------------------------------------
 
 FILTERS_LABEL: Final = _declare(ReservedName(
-    "label", "raftq:filters", owner="server.subscriptions.filter_label",
+    "label", "raftq:filters", owner="server.subscriptions.filter_checks",
     meaning="A Bloom filter of the subscription names that have had a filter, so that a receive of 0.9.0 does not "
             "create such a subscription again without it. Clients do not show it.",
     is_copied=True,
@@ -163,7 +173,7 @@ RESTORE_LABEL: Final = _declare(ReservedName(
     is_copied=True,
 ))
 APPLICATION_LABEL: Final = _declare(ReservedName(
-    "label", "raftq-jobs", owner="jobs",
+    "label", "raftq-jobs", owner="latency_workloads",
     meaning="A `Jobs` application has created this queue. The value is its `queue_prefix`. "
             "You may give it to a queue that lacks it.",
     is_copied=True,
@@ -179,12 +189,12 @@ SQS_CREATED_LABEL: Final = _declare(ReservedName(
     is_copied=True,
 ))
 SQS_MOVE_LABEL_PREFIX: Final = _declare(ReservedName(
-    "label", "aws:Move:", is_prefix=True, owner="gateway.sqs.moves",
+    "label", "aws:Move:", is_prefix=True, owner="gateway.sqs.move_tasks",
     meaning="The state of one of the latest SQS message move tasks.",
     is_copied=True, is_compared=False,
 ))
 SQS_REDRIVEN_LABEL_PREFIX: Final = _declare(ReservedName(
-    "label", "aws:Redriven:", is_prefix=True, owner="gateway.sqs.subscription_moves",
+    "label", "aws:Redriven:", is_prefix=True, owner="gateway.sqs.move_tasks",
     meaning="The result of the latest SQS message move task for the subscription whose name follows.",
     is_copied=True, is_compared=False,
 ))
@@ -219,7 +229,7 @@ KOMBU_ARGUMENT_LABELS: Final = tuple(
 # --- Headers -----------------------------------------------------------------------------------
 
 DEAD_HEADER_PREFIX: Final = _declare(ReservedName(
-    "header", "raftq-dead-", is_prefix=True, owner="server.dead_letters",
+    "header", "raftq-dead-", is_prefix=True, owner="server.dead_letter_forwarder",
     meaning="Where a message in a dead-letter queue came from, and why it died.",
     is_copied=False,
 ))
@@ -236,13 +246,13 @@ WITHHELD_HEADER: Final = _declare(ReservedName(
     is_copied=False,
 ))
 FOREIGN_HEADER: Final = _declare(ReservedName(
-    "header", "raftq-dead-foreign", owner="server.dead_letters",
+    "header", "raftq-dead-foreign", owner="server.dead_letter_forwarder",
     meaning="This dead letter had been sent back for one subscription, and has died in another. "
             "Sending it back again only removes it.",
     is_copied=False,
 ))
 REPORTED_HEADER: Final = _declare(ReservedName(
-    "header", "raftq-dead-reported", owner="server.dead_letters",
+    "header", "raftq-dead-reported", owner="server.dead_letter_forwarder",
     meaning="Workers had dealt with this dead letter before it was forwarded, so it gets no further on_failure.",
     is_copied=False,
 ))
@@ -283,22 +293,22 @@ SENTRY_BAGGAGE_HEADER: Final = _declare(ReservedName(
     is_copied=True,
 ))
 UNIQUE_TERMS_HEADER: Final = _declare(ReservedName(
-    "header", "unique-terms", owner="jobs.tokens",
+    "header", "unique-terms", owner="jobs.unique",
     meaning="In the log of results, the key, priority and due time with which a unique job was enqueued.",
     is_copied=True,
 ))
 UNIQUE_TYPES_HEADER: Final = _declare(ReservedName(
-    "header", "unique-types", owner="jobs.tokens",
+    "header", "unique-types", owner="jobs.unique",
     meaning="Identifies the types of that job's arguments.",
     is_copied=True,
 ))
 UNIQUE_NAMES_HEADER: Final = _declare(ReservedName(
-    "header", "unique-names", owner="jobs.tokens",
+    "header", "unique-names", owner="jobs.unique",
     meaning="The names of that job's positional arguments.",
     is_copied=True,
 ))
 UNIQUE_PARAMETERS_HEADER: Final = _declare(ReservedName(
-    "header", "unique-parameters", owner="jobs.tokens",
+    "header", "unique-parameters", owner="jobs.unique",
     meaning="A digest of each other parameter of that job's task.",
     is_copied=True,
 ))
@@ -311,7 +321,7 @@ LONG_RUNNING_QUEUE_SUFFIX: Final = _declare(ReservedName(
             "to consumer. Nodes count neither that time as their age nor those redeliveries as retries.",
 ))
 NO_HANDLER_ERROR_PREFIX: Final = _declare(ReservedName(
-    "error", "UnknownTask: ", is_prefix=True, owner="jobs",
+    "error", "UnknownTask: ", is_prefix=True, owner="latency_workloads",
     meaning="The consumer has postponed this message because it has no handler for it. "
             "Nodes count it as being retried, although the nack used up no attempt.",
 ))
@@ -376,3 +386,64 @@ def is_reserved_label(label: str) -> bool:
 def is_compared(label: str) -> bool:
     """Whether a program that declares an existing queue has to name this label for the two to be equal."""
     return label not in _UNCOMPARED_LABELS
+
+
+_RECORDS: Final = (FILTERS_LABEL, MOVE_LABEL, RESTORE_LABEL)
+"""The reserved labels that are no settings: nodes keep the first by themselves, and the others end with a copy."""
+
+
+class OwnLabels(dict[str, Any]):
+    """Labels that raftq's own code gives to the client. They may be reserved, and `update_queue` replaces all."""
+
+
+def user_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    """The labels that a user may name."""
+    return {name: text for name, text in labels.items() if _is_for_users(name)}
+
+
+def check_user_labels(labels: object) -> None:
+    """Refuse reserved names (rule 1). The cluster checks the types and lengths. Raises: InvalidArgument."""
+    if isinstance(labels, OwnLabels) or not isinstance(labels, Mapping):
+        return
+    for name in labels:
+        if isinstance(name, str) and not _is_for_users(name):
+            raise InvalidArgument(
+                f"the label {name!r:.100} is reserved for a setting of raftq; choose another name, "
+                "or change the setting where it was made, such as through the SQS API"
+            )
+
+
+def check_application_is_kept(present: Mapping[str, str], changes: Mapping[str, str | None]) -> None:
+    """Refuse to change or remove the label of an application (rule 3). Raises: InvalidArgument."""
+    prefix = present.get(APPLICATION_LABEL)
+    if prefix is not None and changes.get(APPLICATION_LABEL, prefix) != prefix:
+        raise InvalidArgument(
+            f"the label {APPLICATION_LABEL!r} is reserved once it is set: the queue belongs to the application "
+            f"with the prefix {prefix!r}; give another application a queue of its own"
+        )
+
+
+def merged_labels(present: Mapping[str, str], changes: Mapping[str, str | None]) -> dict[str, str]:
+    """The labels after these changes, in which None removes one."""
+    return {name: text for name, text in {**present, **changes}.items() if text is not None}
+
+
+def with_settings_of(labels: Mapping[str, str], present: Mapping[str, str]) -> dict[str, str]:
+    """A whole set of labels, with the present settings if it names none, because its author then knows of none."""
+    if any(map(_is_setting, labels)):
+        return dict(labels)
+    return {name: text for name, text in present.items() if _is_setting(name)} | dict(labels)
+
+
+def replaced_labels(present: Mapping[str, str], labels: Mapping[str, str]) -> dict[str, str]:
+    """The labels after an update that replaces them, as a copy's does, and any of a client of 0.9.0."""
+    application = {name: text for name, text in present.items() if name == APPLICATION_LABEL}
+    return application | with_settings_of(labels, present)
+
+
+def _is_for_users(name: str) -> bool:
+    return name == APPLICATION_LABEL or not is_reserved_label(name)
+
+
+def _is_setting(name: str) -> bool:
+    return not _is_for_users(name) and name not in _RECORDS

@@ -23,16 +23,15 @@ from raftq.base.batch import read_header
 from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.limits import PRODUCER_WINDOW
 from raftq.base.task_groups import together
-from raftq.base.wire.reading import encode_batches
-from raftq.bench.brokers.driver import NotMeasured, queue_name
+from raftq.base.wire.read_requests import encode_batches
+from raftq.bench.brokers.driver import NotMeasured, cluster, queue_name
 from raftq.bench.brokers.job_queue import QueueFeatures, SingleSender
-from raftq.bench.brokers.ours_wire import WireLink, WireRaftq
-from raftq.bench.clusters import cluster
-from raftq.bench.extra import library
+from raftq.bench.brokers.raftq_wire import WireLink, WireRaftq
+from raftq.bench.client_tasks import receive_and_ack
 from raftq.bench.metering import until_idle
-from raftq.bench.neighbours import QUIET, sends_for
-from raftq.bench.results import Row, percentile
-from raftq.bench.tasks import receive_and_ack
+from raftq.bench.optional_packages import library
+from raftq.bench.quiet_queue import QUIET, sends_for
+from raftq.bench.result_rows import Row, percentile
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.options import QueueOptions

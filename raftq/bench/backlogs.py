@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from raftq.bench.brokers.broker_processes import ResourceUsage
 from raftq.bench.brokers.driver import Driver, NotMeasured, WorkloadParameters
 from raftq.bench.brokers.job_queue import (
     JOB_BYTES,
@@ -20,12 +21,10 @@ from raftq.bench.brokers.job_queue import (
     QueueFeatures,
     job_body,
 )
-from raftq.bench.brokers.processes import ResourceUsage
-from raftq.bench.child import ParentHandle, child
+from raftq.bench.client_tasks import ParentHandle, child, in_batches
 from raftq.bench.metering import CaseResult, metered
-from raftq.bench.neighbours import QUIET, quiet_sends
-from raftq.bench.results import Measurement, Stopwatch
-from raftq.bench.tasks import in_batches
+from raftq.bench.quiet_queue import QUIET, quiet_sends
+from raftq.bench.result_rows import Measurement, Stopwatch
 
 _QUEUE: Final = "backlog"
 _DELAY_SECONDS: Final = (1, 5)

@@ -1,26 +1,31 @@
-"""The table of benchmark cases for `raftq bench compare`, which are the same for every broker.
+"""The table of benchmark cases, which are the same for every broker.
 
-A case is a named workload with its parameters, and gives one row of results.
+A case is a named workload with its parameters, and gives one row of results. `raftq bench compare` runs it on several
+brokers. `measure_feature` runs it on raftq alone, on a new local cluster, to show what a feature costs.
 """
 
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from raftq.bench import backlogs, logs, singles
-from raftq.bench.brokers.driver import Driver, WorkloadParameters
+from raftq.bench import backlogs, keyed_logs, throughput
+from raftq.bench.brokers.driver import Driver, NotMeasured, WorkloadParameters, cluster
 from raftq.bench.brokers.job_queue import Failure, QueueFeatures
-from raftq.bench.brokers.load import tune
+from raftq.bench.brokers.load_generation import tune
+from raftq.bench.brokers.raftq_client import Raftq
 from raftq.bench.failover import failover
-from raftq.bench.jobs import jobs
-from raftq.bench.latency import latency
+from raftq.bench.latency_workloads import jobs, latency
 from raftq.bench.metering import CaseResult
-from raftq.bench.neighbours import QUIET, flood
-from raftq.bench.workloads import blocking, drain, mixed, native, publish, slow_consumer
+from raftq.bench.quiet_queue import QUIET, flood
+from raftq.bench.result_rows import Row
+from raftq.bench.throughput import blocking, drain, mixed, native, publish, slow_consumer
+from raftq.errors import RaftqError
 
 RATE: Final = "messages_per_second"
 _SMALL: Final = 100
 _QUEUES: Final = 100
+
+FEATURE_BASELINE: Final = "fifo"
 
 
 class BenchCase(NamedTuple):
@@ -111,13 +116,13 @@ CASES: Final = {
     "publishers-1": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=1), publish),
     "publishers-64": BenchCase(WorkloadParameters(_SMALL, 64, in_flight=1), publish),
     "callers-64": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=64, one_by_one=True), publish),
-    **{f"appends-{n}": BenchCase(WorkloadParameters(_SMALL, n, in_flight=1), logs.appends) for n in (1, 64)},
-    "append-callers-64": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=64, one_by_one=True), logs.appends),
+    **{f"appends-{n}": BenchCase(WorkloadParameters(_SMALL, n, in_flight=1), keyed_logs.appends) for n in (1, 64)},
+    "append-callers-64": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=64, one_by_one=True), keyed_logs.appends),
     # The number is that of the consumers which share the backlog.
     "drain": BenchCase(WorkloadParameters(_SMALL, 1), partial(drain, 1)),
     "drain-4": BenchCase(WorkloadParameters(_SMALL, 1), partial(drain, 4)),
-    "drain-singles": BenchCase(_SINGLES, singles.drain, fill=singles.fill_queue),
-    "replay-singles": BenchCase(_SINGLES, singles.replay, fill=singles.fill_log),
+    "drain-singles": BenchCase(_SINGLES, throughput.drain_singles, fill=throughput.fill_queue),
+    "replay-singles": BenchCase(_SINGLES, throughput.replay_singles, fill=throughput.fill_log),
     **{f"blocking-{n}": BenchCase(WorkloadParameters(_SMALL, 1), partial(blocking, n)) for n in (1, 10, 1_000)},
     # With the vendor's own load generator.
     "native-100": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=1), native),
@@ -125,11 +130,30 @@ CASES: Final = {
     "slow-consumer": BenchCase(WorkloadParameters(_SMALL, 1), slow_consumer),
     "latency": BenchCase(WorkloadParameters(_SMALL, 1, in_flight=1_000), latency, "p50_ms"),
     "queues-100": BenchCase(WorkloadParameters(_SMALL, _QUEUES, in_flight=100, queues=_QUEUES), publish),
-    "key-read": BenchCase(_KEYED._replace(backlog=10_000_000), logs.key_reads, nodes="own"),
-    "key-memory": BenchCase(_KEYED, logs.key_memory, nodes="own"),
+    "key-read": BenchCase(_KEYED._replace(backlog=10_000_000), keyed_logs.key_reads, nodes="own"),
+    "key-memory": BenchCase(_KEYED, keyed_logs.key_memory, nodes="own"),
     "failover": BenchCase(WorkloadParameters(_SMALL, 16, in_flight=1), failover, "longest_gap_ms", nodes="last"),
     **FLOODS,
     **FAILED_JOBS,
     **BACKLOGS,
 }
 """In running order. Brokers without job queues run only the cases after `JOBS`, up to "failover"."""
+
+FEATURE_WORKLOADS: Final = (
+    *BACKLOGS,
+    *("blocking-1", "blocking-10", "blocking-1000", "publishers-64", "callers-64"),
+    *("drain-singles", "replay-singles"),
+    *JOBS,
+    *FLOODS,
+    *FAILED_JOBS,
+)
+
+
+async def measure_feature(messages: int | None, seconds: float, name: str) -> Row:
+    """Run one case. `messages` replaces the size of its backlog."""
+    case = CASES[name].sized(messages)
+    try:
+        async with cluster(Raftq(), secured=case.nodes == "secured") as broker:
+            return (await case.measure(broker, seconds)).row()
+    except NotMeasured as reason:
+        raise RaftqError(f"{name} failed: {reason}") from reason

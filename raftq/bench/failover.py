@@ -18,11 +18,11 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from raftq.bench.brokers import load
+from raftq.bench.brokers import load_generation
 from raftq.bench.brokers.driver import ConsumerLink, Driver, NotMeasured, PublisherLink, WorkloadParameters
+from raftq.bench.client_tasks import background
 from raftq.bench.metering import CaseResult
-from raftq.bench.results import Stopwatch
-from raftq.bench.tasks import background
+from raftq.bench.result_rows import Stopwatch
 from raftq.errors import RaftqError
 
 _ACK_TIMEOUT_SECONDS: Final = 0.5
@@ -137,7 +137,7 @@ async def _missing(broker: Driver, acknowledged: set[bytes]) -> int:
 
     while time.perf_counter() < last + _RECOVERY_SECONDS:
         with suppress(OSError, RaftqError):
-            async with load.consumers(broker, 1) as (consumer,):
+            async with load_generation.consumers(broker, 1) as (consumer,):
                 consumer.received = partial(received, consumer)
                 await consumer.start()
                 started = time.perf_counter()

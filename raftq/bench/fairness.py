@@ -12,14 +12,13 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, Final
 
-from raftq.bench.brokers.driver import queue_name
+from raftq.bench.brokers.broker_processes import ExtraMemory
+from raftq.bench.brokers.driver import cluster, queue_name
 from raftq.bench.brokers.job_queue import JOB_BYTES
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import ExtraMemory
-from raftq.bench.clusters import cluster
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.client_tasks import background, in_batches, receive_and_ack
 from raftq.bench.failover import gaps
-from raftq.bench.results import Row, Stopwatch, errors_row
-from raftq.bench.tasks import background, in_batches, receive_and_ack
+from raftq.bench.result_rows import Row, Stopwatch, errors_row
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 

@@ -4,6 +4,9 @@ The costs are those of creating the queues, keeping them idle, finding them, and
 
 Each count has three fresh nodes. The first nine tenths of the queues are created beside a sender, whose
 latency is timed. The last tenth is created alone, so that the nodes' CPU time is that of the creates.
+
+In a federation, the registry says which cluster has each queue, and a shard is a cluster that stores part of it.
+`measure_shards` shows how evenly the shards share the lookups of queues.
 """
 
 import asyncio
@@ -17,16 +20,17 @@ from statistics import median
 from typing import Final, NamedTuple
 
 from raftq.base.env import loop
-from raftq.base.env.descriptors import raise_open_file_limit
-from raftq.bench.brokers.driver import Driver, NotMeasured, PublisherLink, QueueCatalogLink
+from raftq.base.env.process import raise_open_file_limit
+from raftq.bench.brokers.broker_processes import ResourceUsage
+from raftq.bench.brokers.driver import Driver, NotMeasured, PublisherLink, QueueCatalogLink, cluster
 from raftq.bench.brokers.job_queue import JOB_BYTES, WAIT_SECONDS
-from raftq.bench.brokers.processes import ResourceUsage
-from raftq.bench.clusters import cluster
-from raftq.bench.jobs import idle_share
-from raftq.bench.neighbours import quiet_sends, sends_for
-from raftq.bench.results import Row, Stopwatch, percentile
-from raftq.bench.tasks import background
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.bench.client_tasks import background
+from raftq.bench.latency_workloads import idle_share
+from raftq.bench.quiet_queue import quiet_sends, sends_for
+from raftq.bench.result_rows import Row, Stopwatch, percentile
 from raftq.errors import RaftqError, Timeout
+from raftq.federation.client import AsyncFederatedClient
 
 CASE: Final = "queues"
 CREATORS: Final = 8
@@ -48,6 +52,10 @@ _NODE_BYTES_MAX: Final = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"
 """So that three nodes leave memory for the last creates, and the machine does not run out of memory."""
 _MEMORY_CHECK_QUEUES: Final = 1_000
 _FAILURES: Final = (RaftqError, OSError, NotMeasured)
+
+SHARDS_CASE: Final = "shards"
+SHARDED_QUEUES_MAX: Final = 1_000
+"""More would only make the run longer."""
 
 
 class QueueCountPlan(NamedTuple):
@@ -260,3 +268,33 @@ def rows(
             row = dict.fromkeys(row) | {"queues": row["queues"], "not_reached": reason}
             yield from (about | {"count": larger} | row for larger in plan.counts[position:])
             return
+
+
+async def _lookups(client: AsyncFederatedClient) -> list[int]:
+    return [shard["lookups"] or 0 for shard in (await client.status())["shards"]]
+
+
+async def measure_shards(shards: int, queues: int) -> Row:
+    """Look every queue up once with a new client, and count each shard's lookups. A shard has one node."""
+    names = [f"queue-{number}" for number in range(min(queues, SHARDED_QUEUES_MAX))]
+    async with AsyncExitStack() as stack:
+        urls = [(await stack.enter_async_context(cluster(Raftq(nodes=1)))).url for _ in range(shards)]
+        admin = await stack.enter_async_context(AsyncFederatedClient(urls[0]))
+        for number, url in enumerate(urls):
+            await admin.add_cluster(f"c{number}", url)
+            await admin.add_shard(f"c{number}")
+        for number, name in enumerate(names):
+            await admin.create_queue(name, clusters=[f"c{number % shards}"])
+        before = await _lookups(admin)
+        async with AsyncFederatedClient(urls[-1]) as client:
+            for name in names:
+                await client.get_queue(name)
+        served = [now - then for now, then in zip(await _lookups(admin), before, strict=True)]
+    return {
+        "case": SHARDS_CASE,
+        "shards": shards,
+        "queues": len(names),
+        "lookups": sum(served),
+        "smallest_share": round(min(served) / sum(served), 3),
+        "largest_share": round(max(served) / sum(served), 3),
+    }

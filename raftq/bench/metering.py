@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Awaitable
 from typing import Any, Final, NamedTuple
 
+from raftq.bench.brokers.broker_processes import ResourceUsage
 from raftq.bench.brokers.driver import Driver, NotMeasured
-from raftq.bench.brokers.processes import ResourceUsage
-from raftq.bench.results import NODES, Measurement, Row, row_of
+from raftq.bench.result_rows import NODES, Measurement, Row, row_of
 
 _POLL_SECONDS: Final = 0.2
 _IDLE_SHARE: Final = 0.05

@@ -10,12 +10,12 @@ from typing import Final, TypeVar
 
 from raftq.base.addresses import Address
 from raftq.base.ids import METADATA_GROUP
-from raftq.base.placement.hosts import host_of
-from raftq.base.placement.trial import TrialResults
+from raftq.base.placement.quorum import TrialResults
+from raftq.base.placement.replica_planner import host_of
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
-from raftq.checks.facts import AddressTrial, Facts, Missing, TimeSpan
-from raftq.checks.replication import is_stopped
+from raftq.checks.cluster_facts import AddressTrial, Facts, Missing, TimeSpan
+from raftq.checks.quorum_risks import is_stopped
 from raftq.checks.trial import TRIAL_SECONDS, run_trials
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError

@@ -1,11 +1,18 @@
-"""Has the nodes run their trials, for `raftq cluster check`, `what-if` and `wait-to-stop`."""
+"""Has the nodes run their trials, for `raftq cluster check`, `what-if` and `wait-to-stop`.
+
+`tried_impact` tells what the loss of some nodes would do, counting only on nodes that pass the trial. The operation
+`what_if` alone ignores the trial.
+"""
 
 import asyncio
-from typing import Final
+from collections.abc import Sequence
+from typing import Final, NamedTuple
 
-from raftq.base.placement.trial import TrialResults
+from raftq.base.placement.quorum import TrialResults
 from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
+from raftq.client.transport.router_cache import queue_info
+from raftq.client.transport.routing import fetch_pages
 
 TRIAL_SECONDS: Final = 60.0
 """Longer than a node's deadlines, unless it is tuned for very slow links."""
@@ -90,3 +97,35 @@ def failures(results: TrialResults, status: ops.Status) -> list[str]:
         f"Node {each.caller} cannot connect to {located(each.target)}: {each.reason}." for each in results.faults.others
     ]
     return texts
+
+
+class TriedImpact(NamedTuple):
+    """The impact, and a sentence for each failure in the trial."""
+
+    impact: ops.Impact
+    failures: list[str]
+
+
+async def tried_impact(client: AsyncClient, names: Sequence[str]) -> TriedImpact:
+    """Return the impact of losing the nodes `names`. Raises: RaftqError."""
+    status = await client.status()
+    trial = await run_trials(client, status, TRIAL_SECONDS)
+    impact = await client.cluster.what_if(*names)
+    absent, linked = {*impact["nodes"], *trial.pending}, direct_links(status)
+    endangered = set()
+    for group in impact["groups"]:
+        dependable = trial.most_connected(group["left"], without=absent, linked=linked)
+        if group["quorum"] and dependable <= len(group["voters"]) // 2:
+            group["quorum"] = False
+            endangered.add(group["group"])
+    if endangered:
+        pages = await fetch_pages(client._call, ops.LIST_QUEUES())  # noqa: SLF001 - no public call has the groups.
+        queues = [queue_info(queue) for page in pages for queue in page["queues"]]
+        affected = {each.name for each in queues if not endangered.isdisjoint(each.groups)}
+        impact["queues"] = sorted(affected.union(impact["queues"]))
+        impact["safe"] = False
+    texts = failures(trial, status)
+    left = {name for group in impact["groups"] for name in group["left"]}
+    if late := left - trial.tried:
+        texts.append(f"The trial has no result yet from {', '.join(sorted(late))}.")
+    return TriedImpact(impact, texts)

@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import STORED
 from raftq.base.text.parsing import exact_duration, exact_size
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.config import DISCARD, DROP_OLDEST, QueueConfig
-from raftq.client.administration.stats import QueueStats
+from raftq.client.administration.queue_listings import QueueStats
 from raftq.client.client import AsyncClient
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.client.results import QueueSummary
 from raftq.errors import AccessDenied, InvalidArgument
 

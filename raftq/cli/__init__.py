@@ -4,14 +4,14 @@
     queues/       queue, top, standbys
     servers/      node, dev, gateway
     cluster/      status, scaling and disaster recovery
-    replication/  federation, mirror
     security/     user, quota, usage, tls
     logs/         log, audit, analyze, export, replay
-    backup/, bench/, demo/, simulate
+    backup/       backup, archive
     framework/    shared options, output, progress, connecting, secrets
+    bench/, demo, federation, mirror, simulate   the commands of those names
+    demo_clients  the demo's producer and consumers
 
 Rules
-
 1. Standard output holds only the result; with `--json` that is one object, or one per line for a
    list. Progress, logs and errors go to standard error.
 2. An error is one line: its name, what happened, what to do, and whether the request may have been

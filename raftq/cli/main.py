@@ -10,10 +10,10 @@ from typer.core import TyperCommand
 
 from raftq import __version__
 from raftq.base.env.stdio import finish_output, prepare_streams
-from raftq.base.journal import is_journal
 from raftq.base.redaction import redact
-from raftq.cli.framework.conversion import CommandGroup
+from raftq.base.systemd_journal import is_journal
 from raftq.cli.framework.output import print_error, print_failure, wants_json
+from raftq.cli.framework.plain_values import CommandGroup
 from raftq.cli.registry import COMMANDS, HELP_SECTIONS, LazyCommands
 from raftq.errors import RaftqError
 

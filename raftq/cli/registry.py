@@ -21,38 +21,38 @@ class CommandEntry(NamedTuple):
 
 
 _QUEUE: Final = {
-    "create": "queues.commands:create",
-    "list": "queues.commands:list_queues",
-    "describe": "queues.commands:describe",
-    "why": "queues.commands:why",
+    "create": "queues.queue:create",
+    "list": "queues.queue:list_queues",
+    "describe": "queues.queue:describe",
+    "why": "queues.queue:why",
     "update": "queues.update:update",
-    "pause": "queues.deliveries:pause",
-    "resume": "queues.deliveries:resume",
-    "purge": "queues.commands:purge",
-    "delete": "queues.commands:delete",
+    "pause": "queues.delivery_control:pause",
+    "resume": "queues.delivery_control:resume",
+    "purge": "queues.queue:purge",
+    "delete": "queues.queue:delete",
     "subscribe": "queues.subscriptions:subscribe",
-    "update-subscription": "queues.update_subscription:update_subscription",
-    "seek": "queues.seek:seek",
+    "update-subscription": "queues.subscriptions:update_subscription",
+    "seek": "queues.delivery_control:seek",
     "unsubscribe": "queues.subscriptions:unsubscribe",
-    "consumers": "queues.consumers:consumers",
+    "consumers": "queues.delivery_control:consumers",
     "cursors": "queues.subscriptions:cursors",
-    "keys": "queues.deliveries:keys",
-    "status": "queues.message_status:status",
+    "keys": "queues.delivery_control:keys",
+    "status": "queues.named_messages:status",
     "history": "queues.past:history",
     "at": "queues.past:at",
     "cancel": "queues.subscriptions:cancel",
-    "skip": "queues.chosen_messages:skip",
-    "redeliver": "queues.chosen_messages:redeliver",
-    "trim": "queues.commands:trim",
-    "delete-key": "queues.commands:delete_key",
-    "move": "queues.moves:move",
-    "moves": "queues.moves:moves",
-    "promote": "queues.standby:promote",
+    "skip": "queues.named_messages:skip",
+    "redeliver": "queues.named_messages:redeliver",
+    "trim": "queues.queue:trim",
+    "delete-key": "queues.queue:delete_key",
+    "move": "queues.move:move",
+    "moves": "queues.move:moves",
+    "promote": "queues.standby_commands:promote",
 }
 _JOB: Final = {
     "show": "messages.job_show:show",
     "list": "messages.job_list:list_jobs",
-    "schedules": "messages.job_schedules:schedules",
+    "schedules": "messages.job_list:schedules",
     "run": "messages.job_run:run",
     "retry": "messages.job_changes:retry",
     "cancel": "messages.job_changes:cancel",
@@ -62,25 +62,25 @@ _DEAD: Final = {
     "list": "messages.dead:list_dead_letters",
     "peek": "messages.dead:peek",
     "redrive": "messages.dead:redrive",
-    "return": "messages.dead_forwarded:return_letters",
+    "return": "messages.dead_return:return_letters",
     "purge": "messages.dead:purge",
 }
 _CLUSTER: Final = {
-    "status": "cluster.commands:status",
+    "status": "cluster.cluster_status:status",
     "check": "cluster.check:check",
-    "what-if": "cluster.scaling:what_if",
-    "configure": "cluster.scaling:configure",
-    "rebalance": "cluster.scaling:rebalance",
-    "transfer": "cluster.scaling:transfer",
-    "drain": "cluster.scaling:drain",
-    "remove": "cluster.scaling:remove",
-    "replace": "cluster.commands:replace",
-    "wait-to-stop": "cluster.stopping:wait_to_stop",
-    "raise-level": "cluster.feature_level:raise_level",
+    "what-if": "cluster.planned_changes:what_if",
+    "configure": "cluster.planned_changes:configure",
+    "rebalance": "cluster.planned_changes:rebalance",
+    "transfer": "cluster.planned_changes:transfer",
+    "drain": "cluster.planned_changes:drain",
+    "remove": "cluster.planned_changes:remove",
+    "replace": "cluster.cluster_status:replace",
+    "wait-to-stop": "cluster.planned_changes:wait_to_stop",
+    "raise-level": "cluster.cluster_status:raise_level",
     "recover": "cluster.recover:recover",
     "abandon": "cluster.abandon:abandon",
-    "restored": "cluster.restored:restored",
-    "relocate": "cluster.relocate:relocate",
+    "restored": "cluster.cold_restore:restored",
+    "relocate": "cluster.cold_restore:relocate",
     "log-leases": "cluster.log_leases:log_leases",
     "end-log-lease": "cluster.log_leases:end_log_lease",
 }
@@ -102,9 +102,7 @@ COMMANDS: Final = {
         "messages.receive:tail", "Print messages as they arrive, without consuming them. Ctrl-C stops it."
     ),
     "top": CommandEntry("queues.top:top", "Watch nodes and queues: depth, lag, rates and consumers."),
-    "mirror": CommandEntry(
-        "replication.mirror:mirror", "Copy a queue to another cluster continuously, exactly once and in order."
-    ),
+    "mirror": CommandEntry("mirror:mirror", "Copy a queue to another cluster continuously, exactly once and in order."),
     "usage": CommandEntry(
         "security.usage:usage",
         "Report the messages and bytes that each user sent and received, and throttled requests.",
@@ -130,7 +128,7 @@ COMMANDS: Final = {
         "simulate:simulate", "Run the real node and client code on simulated disks, networks and clocks."
     ),
     "demo": CommandEntry(
-        "demo.command:demo", "Send real files through a local cluster, kill a leader halfway, and verify the result."
+        "demo:demo", "Send real files through a local cluster, kill a leader halfway, and verify the result."
     ),
     "queue": CommandEntry(_QUEUE, "Create, inspect, update, pause, move, promote and delete queues."),
     "job": CommandEntry(_JOB, "Show, list, run, retry, cancel and abort the jobs of raftq.jobs and Django."),
@@ -139,11 +137,11 @@ COMMANDS: Final = {
         _CLUSTER,
         "Show status and risks; rebalance; drain, remove or replace a node; recover from quorum loss.",
     ),
-    "federation": CommandEntry("replication.federation:app", "Use several clusters behind one name."),
-    "backup": CommandEntry("backup.commands:app", "Back up a running cluster, and restore queues into one."),
+    "federation": CommandEntry("federation:app", "Use several clusters behind one name."),
+    "backup": CommandEntry("backup.backup:app", "Back up a running cluster, and restore queues into one."),
     "tls": CommandEntry("security.tls:app", "Create and renew TLS certificates."),
-    "user": CommandEntry("security.users:app", "Manage users, permissions, tokens and access keys."),
-    "quota": CommandEntry("security.users:quotas", "Limit what users and queues may use."),
+    "user": CommandEntry("security.accounts:app", "Manage users, permissions, tokens and access keys."),
+    "quota": CommandEntry("security.accounts:quotas", "Limit what users and queues may use."),
     "log": CommandEntry("logs.log:app", "Inspect and verify log files offline, without changing them."),
     "bench": CommandEntry("bench.group:app", "Benchmark raftq, alone or against other brokers."),
 }
@@ -197,7 +195,7 @@ class LazyCommands(Mapping[str, Any]):
 
 def _build(name: str, entry: CommandEntry) -> Any:
     # `raftq --help` builds no command, and so does not need the shared options.
-    from raftq.cli.framework.declared import App  # noqa: PLC0415
+    from raftq.cli.framework.declaration import App  # noqa: PLC0415
 
     declared = _load(entry.target) if isinstance(entry.target, str) else App(help=entry.summary)
     parent = App()

@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from raftq.base.queue_options import OPTIONS
-from raftq.cli.framework.options import DURATION, JsonOption, canonical
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.parent import exit_with_pool
+from raftq.cli.framework.shared_options import DURATION, JsonOption, canonical
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from raftq.sim.checks.coverage import Coverage
+    from raftq.sim.checks.feature_coverage import Coverage
     from raftq.sim.progress.conditions import Conditions
-    from raftq.sim.run import SimResult
+    from raftq.sim.simulation import SimResult
 
 FAILED = 1
 CAMPAIGN_SEEDS = 200
@@ -130,17 +130,16 @@ class _Campaign(NamedTuple):
         return seeds >= CAMPAIGN_SEEDS and not is_restricted
 
     def run(self, seed: int) -> "SimResult":
-        from raftq.sim.ageing.run import run_ageing  # noqa: PLC0415
+        from raftq.sim.ageing import run_ageing  # noqa: PLC0415
         from raftq.sim.bugs import run_bug  # noqa: PLC0415
-        from raftq.sim.checks.coverage import APPENDS, PIPELINE, REMOVAL  # noqa: PLC0415
+        from raftq.sim.checks.feature_coverage import APPENDS, PIPELINE, REMOVAL  # noqa: PLC0415
         from raftq.sim.copy_scenario import run_copies  # noqa: PLC0415
-        from raftq.sim.failover import run_failover  # noqa: PLC0415
-        from raftq.sim.fleet.run import run_fleet, with_fleet  # noqa: PLC0415
+        from raftq.sim.failover_mode import run_failover  # noqa: PLC0415
+        from raftq.sim.fleet.fleet_run import run_fleet, with_fleet  # noqa: PLC0415
         from raftq.sim.program_scenario import run_programs  # noqa: PLC0415
-        from raftq.sim.progress.backups import run_backups  # noqa: PLC0415
         from raftq.sim.progress.conditions import draw_conditions  # noqa: PLC0415
-        from raftq.sim.progress.run import run_progress  # noqa: PLC0415
-        from raftq.sim.run import simulate as run_with_faults  # noqa: PLC0415
+        from raftq.sim.progress.run import run_backups, run_progress  # noqa: PLC0415
+        from raftq.sim.simulation import simulate as run_with_faults  # noqa: PLC0415
         from raftq.sim.task_scenario import run_tasks  # noqa: PLC0415
 
         if self.bug is not None:
@@ -227,7 +226,7 @@ def simulate(
     ```
     """
     # The simulator is slow to import, and restarts this process with a fixed hash seed.
-    from raftq.sim.reexec import fix_hashes  # noqa: PLC0415
+    from raftq.sim.environment.entropy import fix_hashes  # noqa: PLC0415
 
     kinds, bug = _read_names(kind or (), bug)
     _check_durations(seconds, lasting)
@@ -272,7 +271,7 @@ def _run_seeds(seeds: range, jobs: int, campaign: _Campaign, *, as_json: bool) -
 
     Programs expect only results in the JSON output, so the coverage table is added to the last one.
     """
-    from raftq.sim.checks.coverage import Coverage  # noqa: PLC0415
+    from raftq.sim.checks.feature_coverage import Coverage  # noqa: PLC0415
 
     failed, coverage = [], Coverage()
     for result in _results(seeds, jobs, campaign):
@@ -295,7 +294,7 @@ def _run_seeds(seeds: range, jobs: int, campaign: _Campaign, *, as_json: bool) -
 
 
 def _mark_refused(coverage: "Coverage") -> None:
-    from raftq.sim.refusals import refused_among  # noqa: PLC0415
+    from raftq.sim.refused_combinations import refused_among  # noqa: PLC0415
 
     if coverage.seeds:
         coverage.refused = refused_among(coverage.unjudged())
@@ -331,7 +330,7 @@ def _crossings(coverage: "Coverage", seeds: int, campaign: _Campaign) -> dict[st
 
 
 def _print_crossings(coverage: "Coverage") -> None:
-    from raftq.sim.checks.coverage import ACTIONS, OPTION_ACTIONS, WORKLOADS  # noqa: PLC0415
+    from raftq.sim.checks.feature_coverage import ACTIONS, OPTION_ACTIONS, WORKLOADS  # noqa: PLC0415
 
     tables = (("option", OPTIONS, OPTION_ACTIONS), ("workload", WORKLOADS, ACTIONS))
     for title, subjects, actions in tables:
@@ -341,8 +340,8 @@ def _print_crossings(coverage: "Coverage") -> None:
 
 def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...], str | None]:
     from raftq.sim.bugs import BUGS  # noqa: PLC0415
-    from raftq.sim.faults.plan import ALL_KINDS  # noqa: PLC0415
-    from raftq.sim.operators.mistake_run import MISTAKES, is_mistake_run  # noqa: PLC0415
+    from raftq.sim.faults.fault_plan import ALL_KINDS  # noqa: PLC0415
+    from raftq.sim.operators.mistakes import MISTAKES, is_mistake_run  # noqa: PLC0415
 
     known = list(dict.fromkeys((*ALL_KINDS, *MISTAKES, "mistakes")))
     kinds = tuple(canonical(name, known) for name in kinds)
@@ -359,8 +358,8 @@ def _read_names(kinds: Iterable[str], bug: str | None) -> tuple[tuple[str, ...],
 
 
 def _check_kinds_for_one_node(kinds: tuple[str, ...]) -> None:
-    from raftq.sim.faults.plan import SINGLE_NODE_KINDS  # noqa: PLC0415
-    from raftq.sim.operators.mistake_run import is_mistake_run  # noqa: PLC0415
+    from raftq.sim.faults.fault_plan import SINGLE_NODE_KINDS  # noqa: PLC0415
+    from raftq.sim.operators.mistakes import is_mistake_run  # noqa: PLC0415
 
     if is_mistake_run(kinds) or (kinds and set(kinds) <= set(SINGLE_NODE_KINDS)):
         return
@@ -381,7 +380,7 @@ def _read_conditions(text: str | None) -> "Conditions | None":
 
 def _flags(options: dict[str, Any]) -> list[str]:
     """The flags that set these options of a run with faults."""
-    from raftq.sim.run import FAULTS, OPERATIONS, SECONDS  # noqa: PLC0415
+    from raftq.sim.simulation import FAULTS, OPERATIONS, SECONDS  # noqa: PLC0415
 
     defaults = {"nodes": None, "seconds": SECONDS, "operations": OPERATIONS, "faults": FAULTS}
     flags = [f"--{name} {options[name]}" for name in defaults if options[name] != defaults[name]]
@@ -430,7 +429,7 @@ def _results_until(deadline: float, first: int, jobs: int, campaign: _Campaign) 
 
 def _soak(seconds: float, first: int, jobs: int, campaign: _Campaign, *, as_json: bool) -> None:
     """Run seeds from `first` on for `seconds`. Print those that fail, and then the totals."""
-    from raftq.sim.summary import RunTotals  # noqa: PLC0415
+    from raftq.sim.simulation import RunTotals  # noqa: PLC0415
 
     summary = RunTotals()
     begun = time.monotonic()

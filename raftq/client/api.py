@@ -12,11 +12,11 @@ from typing import Protocol, Self, TypedDict, Unpack
 from raftq.base.batch import Headers
 from raftq.base.filters import Filter
 from raftq.base.text.parsing import Duration, Size
-from raftq.client.consuming.leases import Lease, LeaseResult
+from raftq.client.consuming.delivery_leases import Lease, LeaseResult
 from raftq.client.encryption import Keys
+from raftq.client.environment import Outside
 from raftq.client.message import BaseMessage, Message_co
 from raftq.client.options import ManyOptions, MessageOptions, QueueOptions, SeekTarget, Start, SubscriptionOptions
-from raftq.client.ports import Outside
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (
     ChangedMessages,
@@ -28,8 +28,8 @@ from raftq.client.results import (
     SeekResult,
     SubscriptionUpdate,
 )
+from raftq.client.transport.client_tls import Trust
 from raftq.client.transport.credentials import Credentials
-from raftq.client.transport.tls import Trust
 
 Messages = Iterable[BaseMessage] | BaseMessage
 

@@ -11,51 +11,48 @@ from ssl import SSLContext
 from typing import Final, Generic, Literal, Self, Unpack
 
 from raftq.base.batch import Headers, decode_headers, encode_headers
+from raftq.base.call_errors import combined_error
 from raftq.base.filters import Filter, copy_filter, encode_filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
-from raftq.base.outcomes import combined
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.reserved_names import DEAD_QUEUE_HEADER, DEAD_REASON_HEADER
 from raftq.base.text.parsing import Duration, Size, parse_duration
-from raftq.base.wire.client_names import check_client_name
-from raftq.base.wire.control import check_subscription
+from raftq.base.wire.handshake import check_client_name
+from raftq.base.wire.names import check_subscription
 from raftq.client import tracing
-from raftq.client.administration.filter_changes import changed_filter
-from raftq.client.administration.queues import Administration
-from raftq.client.administration.users import UserAdministration
+from raftq.client.administration.queue_admin import Administration
+from raftq.client.administration.subscription_changes import changed_filter
+from raftq.client.administration.user_admin import UserAdministration
 from raftq.client.api import Messages
 from raftq.client.consuming.consumer import Consumer
-from raftq.client.consuming.expected_filter import ExpectedFilter
-from raftq.client.consuming.leases import Leasing
+from raftq.client.consuming.delivery_leases import Leasing
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH_BYTES
-from raftq.client.consuming.reader import Reader
 from raftq.client.consuming.receive import Receiver, Receivers, check_receive
 from raftq.client.consuming.settle import DirectSettler, Settling
+from raftq.client.consuming.subscription_cache import ExpectedFilter
 from raftq.client.encryption import Keys
+from raftq.client.environment import Outside, default_outside
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.ledger import LedgerWriter
 from raftq.client.lifetime import ClientResources, ManagedClient
 from raftq.client.message import AnyMessage, BaseMessage, Message, Settler, WrapSettler
 from raftq.client.options import ManyOptions, MessageExtras, MessageOptions, Start, visibility_us
-from raftq.client.ports import Outside, default_outside
-from raftq.client.producing.direct import DirectProducer
-from raftq.client.producing.encoding import Envelope, MessageColumns, as_bytes, checked_key, encode_many, envelope_of
+from raftq.client.producing.direct_sends import DirectProducer
+from raftq.client.producing.outgoing import Envelope, MessageColumns, as_bytes, checked_key, encode_many, envelope_of
 from raftq.client.producing.producer import DEFAULT_WINDOW, Producer
 from raftq.client.producing.receipts import Receipt, Receipts
-from raftq.client.reading.by_key import KeyHistory, KeyRead
-from raftq.client.reading.key_pages import KeyPages
-from raftq.client.reading.partition import UnpackSettings
+from raftq.client.reading.by_key import KeyHistory, KeyPages, KeyRead
+from raftq.client.reading.partition_reader import UnpackSettings
+from raftq.client.reading.reader import Reader
 from raftq.client.transactions.append import AppendArguments, PreparedAppend
-from raftq.client.transactions.appender import Appender
 from raftq.client.transactions.commit import ClientParts
-from raftq.client.transactions.committer import Committer
+from raftq.client.transactions.shared_commits import Appender, Committer
 from raftq.client.transactions.transaction import Transaction
+from raftq.client.transport.client_tls import Trust, network_for
 from raftq.client.transport.credentials import Credentials
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.group_session import Sessions
+from raftq.client.transport.router_cache import CacheSweeper, QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.client.transport.session import Sessions
-from raftq.client.transport.sweeper import CacheSweeper
-from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
 
@@ -415,7 +412,7 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
         `earlier` is the error of the call's previous attempt.
         """
         if earlier is not None:
-            error.outcome = combined([earlier, error]).outcome
+            error.outcome = combined_error([earlier, error]).outcome
         were_some_stored = 0 < len(error.failed) < count
         if were_some_stored or not isinstance(error, QueueNotFound):
             raise error

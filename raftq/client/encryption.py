@@ -21,7 +21,7 @@ Rules:
    encrypted ones. The latter start with `MARK`. Dead letters and copies take them to other queues,
    where a client decrypts those whose key it has.
 4. An error is as secret as its body, because exceptions quote data. So the reason of a nack is encrypted too
-   (`raftq.base.failures` has the form), also where a dead letter carries it in a header.
+   (`raftq.base.failure_texts` has the form), also where a dead letter carries it in a header.
 5. The cryptography package comes with the extra `security`, and is imported when a key is given.
 """
 
@@ -33,7 +33,7 @@ from hashlib import sha256
 from importlib import import_module
 from typing import Any, Final, Protocol
 
-from raftq.base import failures, worker_errors
+from raftq.base import failure_texts
 from raftq.base.batch import decode_headers, encode_headers
 from raftq.base.connection_variables import KEY_BYTES
 from raftq.base.env import Entropy
@@ -56,8 +56,8 @@ _CIPHERS_MAX: Final = 1_000
 _CANDIDATES_MAX: Final = 500
 _MESSAGES_PER_KEY: Final = 1 << 24
 """Per derived key; AES-GCM allows 2**32 random nonces."""
-_ERROR_BYTES_MAX: Final = failures.SEALED_BYTES_MAX - OVERHEAD_BYTES
-_CLASS_NAME: Final = re.compile(rf"([A-Z]\w{{0,{failures.CLASS_NAME_MAX - 1}}})(?:: |\Z)", re.ASCII)
+_ERROR_BYTES_MAX: Final = failure_texts.SEALED_BYTES_MAX - OVERHEAD_BYTES
+_CLASS_NAME: Final = re.compile(rf"([A-Z]\w{{0,{failure_texts.CLASS_NAME_MAX - 1}}})(?:: |\Z)", re.ASCII)
 _DEAD_ERROR_NAME: Final = DEAD_ERROR_HEADER.encode()
 
 NO_KEY: Final = b""
@@ -370,24 +370,24 @@ def seal_dead_error(headers: bytes, seal: Seal) -> bytes:
 
 def opened_error(error: str, open_sealed: Open) -> str:
     """Return the text of a stored error, or only its class if it cannot be decrypted."""
-    encrypted = failures.EncryptedError.parse(error)
+    encrypted = failure_texts.EncryptedError.parse(error)
     if encrypted is None:
         return error
     try:
         text = open_sealed(encrypted.sealed).decode(errors="replace")
     except AccessDenied, ProtocolError:
         text = encrypted.shown()
-    return failures.with_mark_of(error, text)
+    return failure_texts.with_mark_of(error, text)
 
 
 def _sealed_error(error: str, seal: Seal) -> str:
-    text = failures.without_given_up(error)
-    if not text or worker_errors.is_own_error(text) or failures.EncryptedError.parse(text):
+    text = failure_texts.without_given_up(error)
+    if not text or failure_texts.is_worker_error(text) or failure_texts.EncryptedError.parse(text):
         return str(error)
     name = error.class_name if isinstance(error, ExceptionText) else text
-    sealed = seal(failures.cut_to(text, _ERROR_BYTES_MAX).encode())
-    encrypted = failures.EncryptedError(_leading_class(name), sealed)
-    return failures.with_mark_of(error, encrypted.stored())
+    sealed = seal(failure_texts.cut_to(text, _ERROR_BYTES_MAX).encode())
+    encrypted = failure_texts.EncryptedError(_leading_class(name), sealed)
+    return failure_texts.with_mark_of(error, encrypted.stored())
 
 
 def _leading_class(text: str) -> str:
@@ -398,7 +398,7 @@ def _leading_class(text: str) -> str:
     name = match[1]
     # The class of an error in a handler process may not be loaded in this one.
     is_conventional = name.isalpha() and name.endswith(("Error", "Exception"))
-    is_known = is_conventional or text.startswith(worker_errors.UNKNOWN_TASK) or _is_exception_class(name)
+    is_known = is_conventional or text.startswith(failure_texts.UNKNOWN_TASK) or _is_exception_class(name)
     return name if is_known else ""
 
 

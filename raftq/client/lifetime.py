@@ -19,10 +19,10 @@ from raftq.base.redaction import printable
 from raftq.base.task_groups import finish_all
 from raftq.client.consuming.settle import is_failure
 from raftq.client.open_objects import OpenObjects
-from raftq.client.producing.failures import OpenProducers, is_success
+from raftq.client.producing.submit_failures import OpenProducers, is_success
+from raftq.client.transport.group_session import Sessions
 from raftq.client.transport.misuse import ended_loop_error, forked_error
 from raftq.client.transport.routing import Router
-from raftq.client.transport.session import Sessions
 from raftq.errors import ConnectionFailed, NoQuorum, RaftqError
 
 _log = logging.getLogger("raftq.client")

@@ -26,13 +26,12 @@ import msgspec
 from raftq.base.batch import Batch, Header, HeaderValue, decode_headers, verify
 from raftq.base.ids import GroupId, Micros, Offset, PartitionNumber, QueueId, SessionId
 from raftq.base.text.parsing import Duration
-from raftq.base.wire.reading import BatchFields, StoredBatch, log_times_of, merge_first_run
+from raftq.base.wire.read_requests import BatchFields, StoredBatch, log_times_of, merge_first_run
 from raftq.base.wire.requests import ISOLATE, Delivered, SettleItem
 from raftq.client import tracing
+from raftq.client.delivery_state import DeliveryOwner, DeliveryState, LossScope
+from raftq.client.environment import SECOND_US
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.loss_scope import LossScope
-from raftq.client.losses import DeliveryOwner, DeliveryState
-from raftq.client.ports import SECOND_US
 from raftq.errors import InvalidArgument, ProtocolError, StaleReceipt
 
 _SHARED_BYTES_MAX = 4_096

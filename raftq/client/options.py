@@ -4,17 +4,17 @@ Durations are seconds, a `timedelta` or text like "30s". Timestamps are seconds 
 aware `datetime`.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, MutableSequence, MutableSet, Sequence
 from datetime import datetime, timedelta
 from functools import lru_cache
 from inspect import cleandoc
 from math import isfinite
-from typing import Any, Final, Literal, NamedTuple, TypedDict, cast
+from typing import Any, Final, Literal, NamedTuple, TypedDict, TypeVar, cast
 
 from raftq.base.env.clock import mocked_offset
-from raftq.base.labels import check_user_labels, user_labels
 from raftq.base.limits import DELAY_US_MAX, OFFSET_MAX, VISIBILITY_US_MAX
 from raftq.base.queue_options import OPTIONS, options_of
+from raftq.base.reserved_names import OwnLabels, check_user_labels, user_labels
 from raftq.base.text.parsing import (
     Duration,
     Moment,
@@ -29,11 +29,11 @@ from raftq.base.text.parsing import (
     shown,
     text_bytes,
 )
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.base.text.rates import Rate, parse_rate
 from raftq.base.wire import operations as ops
 from raftq.base.wire.requests import ACKS_NAMES, ACKS_QUEUE
-from raftq.client.ports import SECOND_US
+from raftq.client.environment import SECOND_US
 from raftq.errors import InvalidArgument
 
 Start = Literal["earliest", "latest"] | int | float | datetime
@@ -46,6 +46,11 @@ PRIORITY_MAX: Final = 255
 
 _REFUSABLE: Final = ("delay", "deliver_at", "priority", "dedup_id")
 """Options that a queue may refuse, depending on its configuration."""
+
+Argument = TypeVar("Argument")
+
+_DEPTH_MAX: Final = 3
+"""No valid argument is nested deeper than a filter among keyword arguments. An invalid one may contain itself."""
 
 
 class MessageExtras(NamedTuple):
@@ -428,3 +433,30 @@ def each(value: object, count: int, name: str) -> list[Any] | None:
     if len(value) != count:
         raise InvalidArgument(f"{name} has {counted(len(value), 'item')} for {counted(count, 'message')}")
     return list(value)
+
+
+def own_argument(argument: Argument) -> Argument:
+    """Copy the containers and buffers in an argument. It is not validated, and stays invalid if it was."""
+    return cast("Argument", _copied(argument, _DEPTH_MAX))
+
+
+def _copied(value: object, depth: int) -> object:
+    if isinstance(value, bytes | str | int | None):
+        return value
+    if isinstance(value, bytearray):
+        return bytearray(value)
+    if isinstance(value, memoryview):
+        return memoryview(bytes(value))
+    if not depth:
+        return value
+    if isinstance(value, OwnLabels):
+        return OwnLabels(value)
+    if isinstance(value, Mapping):
+        return {name: _copied(item, depth - 1) for name, item in value.items()}
+    if isinstance(value, MutableSequence):
+        return [_copied(item, depth - 1) for item in value]
+    if isinstance(value, MutableSet):
+        return set(value)
+    if type(value) is tuple:  # A subclass, such as `Receipt`, is a value.
+        return tuple(_copied(item, depth - 1) for item in value)
+    return value

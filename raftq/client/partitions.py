@@ -23,20 +23,20 @@ from raftq.base.limits import OFFSET_MAX, PRODUCER_WINDOW
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.wire import operations as ops
-from raftq.base.wire.reading import BatchFields, StoredBatch
+from raftq.base.wire.read_requests import BatchFields, StoredBatch
 from raftq.base.wire.requests import ACKS_QUORUM
 from raftq.client.client import AsyncClient
 from raftq.client.encryption import Keyring
+from raftq.client.environment import SECOND_US
 from raftq.client.options import SharedOptions
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.identity import ProducerIdentity
 from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.producer_identity import ProducerIdentity
 from raftq.client.producing.send_queue import SendQueue
-from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, may_remove
-from raftq.client.reading.catch_up import CatchUp
-from raftq.client.reading.requests import PartitionExtent, QueueReads, Stretch
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.reading.absent_offsets import NO_OFFSETS, AbsentOffsets, OffsetSet, may_remove
+from raftq.client.reading.partition_reader import CatchUp
+from raftq.client.reading.queue_reads import PartitionExtent, QueueReads, Stretch
 from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, RaftqError, SequenceGap
 
@@ -193,7 +193,7 @@ class PartitionClient(AsyncClient):
     async def catch_up(
         self, queue: QueueInfo, partition: int, start: int, *, narrow: Narrow | None = None
     ) -> AsyncGenerator[Stretch]:
-        """Buffer a partition from `start` to its moving end (`reading/catch_up.py`), and return the stretches."""
+        """Buffer a partition from `start` to its moving end, and return the stretches."""
         reads = self.reads(queue)
         retained = await reads.held(PartitionNumber(partition))
         name = f"{queue.name!r}/{partition}"

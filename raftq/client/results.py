@@ -8,11 +8,11 @@ from raftq.base.batch import HeaderValue
 from raftq.base.filters import FilterValue
 from raftq.base.jumps import Jumps
 from raftq.base.message_outcomes import MessageOutcome
-from raftq.base.text.durations import rounded_duration
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted, rounded_duration
+from raftq.base.wire import operations as ops
 from raftq.base.wire.operations import Freshness, StoredConfig
+from raftq.client.environment import SECOND_US
 from raftq.client.options import QueueOptions, SubscriptionOptions, public_options
-from raftq.client.ports import SECOND_US
 from raftq.errors import NoQuorum
 
 POSSIBLY_INCOMPLETE: Final = (
@@ -529,3 +529,17 @@ class ChangedMessages:
 
     count: int
     outcomes: tuple[MessageOutcome, ...]
+
+
+def consumer_of(row: ops.ListedConsumer) -> ConsumerInfo:
+    oldest = row["oldest"]
+    return ConsumerInfo(
+        name=row["name"],
+        process=row["process"],
+        in_flight=row["in_flight"],
+        is_waiting=row["is_waiting"],
+        oldest_position=(oldest["partition"], oldest["offset"]) if oldest else None,
+        oldest_key=oldest["key"] if oldest else None,
+        oldest_age=oldest["age_us"] / SECOND_US if oldest else None,
+        oldest_held_for=oldest["held_us"] / SECOND_US if oldest else None,
+    )

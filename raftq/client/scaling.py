@@ -1,5 +1,5 @@
 """The public path of `ClusterAdmin`."""
 
-from raftq.client.administration.cluster import ClusterAdmin
+from raftq.client.administration.cluster_admin import ClusterAdmin
 
 __all__ = ["ClusterAdmin"]

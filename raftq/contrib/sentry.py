@@ -11,14 +11,13 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from raftq.base.reserved_names import SENTRY_BAGGAGE_HEADER, SENTRY_TRACE_HEADER
-from raftq.client.internal.messages import BaseMessage
+from raftq.client.internal.message_copies import BaseMessage
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.calls.format import MalformedTask, call_id, decode
 from raftq.jobs.context import Retry, current
-from raftq.jobs.core import trace_headers
-from raftq.worker.failures import JobLabel, trackers
+from raftq.jobs.core import task_queues
 from raftq.worker.jobs import Postponed
-from raftq.worker.logs import FIELDS
+from raftq.worker.worker_log import FIELDS, JobLabel, trackers
 
 try:
     import sentry_sdk
@@ -184,7 +183,7 @@ def _flush_unless_sdk_does() -> None:
         sentry_sdk.flush()
 
 
-trace_headers.sources.append(_outgoing_trace)
+task_queues.sources.append(_outgoing_trace)
 trackers.append(_report_unseen)
 add_global_event_processor(_drop_repeat)
 atexit.register(_flush_unless_sdk_does)

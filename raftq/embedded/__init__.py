@@ -4,19 +4,18 @@ Embedding changes nothing global in the process: no logging setup, signal handle
 
     node, cluster, lifecycle       the public classes; `testing` has the pytest plugin's cluster
     runtime, thread, process       run a node on the caller's loop, a thread or a child process
-    address, seeds, tls            a node's addresses and certificates
+    address, tls                   a node's addresses, seeds and certificates
     exposure, shared_security      refuse an open node on a network, and a shared one with other settings
     stored_identity                what a data directory says of its node, before the start
-    cluster_link                   the client with which a node reaches another cluster of its federation
-    wording                        names the arguments of `Node` in errors and logs
+    argument_wording               names the arguments of `Node` in errors and logs
     real_environment               its real clock, disk, network and randomness
-    readiness, monitor             readiness, and its log lines
-    leaving, stop_warning          a node's removal, and the check before its stop
+    readiness                      readiness, and its log lines
+    stop_warning                   the check before a node's stop
     questions                      what an application asks its node, wherever that runs
-    admin                          the admin port: health checks, `metrics` and the other `*_metrics`
+    admin_port                     health checks and Prometheus metrics
     launcher                       runs nodes as `raftq node` processes, for commands and benchmarks
-    recovery, relocation, restored offline tools for data directories
-    ledger                         an offline tool for ledger files
+    offline_recovery               offline tools for data directories
+    ledger_file                    an offline tool for ledger files
 """
 
 from importlib import import_module

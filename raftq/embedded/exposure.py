@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Final
 
 from raftq.base.addresses import Address
 from raftq.base.env.network import is_beyond_loopback, parse_ip
-from raftq.base.env.offload import offload
+from raftq.base.env.threads import offload
 from raftq.base.security.allow_open import SWITCH
 from raftq.base.task_groups import together
-from raftq.broker.server.access.policy import MARKER
-from raftq.broker.server.replicas.manifest import USERS_LOST
+from raftq.broker.server.access.access_policy import MARKER
+from raftq.broker.server.replicas.replica_manifest import USERS_LOST
 from raftq.embedded import stored_identity
 from raftq.errors import AuthenticationFailed, InvalidArgument, RaftqError
 

@@ -89,7 +89,7 @@ def _after_clients(stop: Callable[..., object]) -> Callable[..., None]:
 
     As an exit handler, `stop` runs before the handler that would flush them.
     """
-    from raftq.client.blocking.bridge import flush_unclosed_clients  # noqa: PLC0415 - see `client`.
+    from raftq.client.thread_bridge import flush_unclosed_clients  # noqa: PLC0415 - see `client`.
 
     @wraps(stop)
     def call(*arguments: object) -> None:

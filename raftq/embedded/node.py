@@ -1,31 +1,120 @@
 """The public `Node`: what `raftq node` runs, and what a service can run itself."""
 
-from collections.abc import Mapping, Sequence
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Protocol, get_args
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, Protocol, get_args
 
 from raftq.base.env import Clock
+from raftq.base.env.gunicorn_reload import wait_for_previous_worker
 from raftq.base.env.process import process_id
-from raftq.base.env.reloading import wait_for_previous_worker
 from raftq.base.security.allow_open import is_open_allowed
+from raftq.base.task_groups import together
 from raftq.base.text.parsing import Duration, Size, parse_choice, parse_duration, parse_path
 from raftq.broker.server import Node as ServerNode
 from raftq.client.transport.url import default_admin_password
-from raftq.embedded.leaving import NodeDeparture
+from raftq.embedded.argument_wording import ArgumentWording, FlagWording
 from raftq.embedded.lifecycle import LEAVE_SECONDS, READY_SECONDS, Lifecycle, wait_until_ready
 from raftq.embedded.process import ProcessRuntime
 from raftq.embedded.runtime import ANY_LOCAL_PORT, BoundAddresses, LoopRuntime, NodeOptions, NodeRuntime
 from raftq.embedded.thread import ThreadRuntime
-from raftq.embedded.wording import ArgumentWording, FlagWording
-from raftq.errors import InvalidArgument
+from raftq.errors import ClusterMismatch, ConnectionFailed, InvalidArgument, Outcome, RaftqError, Timeout
 
 if TYPE_CHECKING:
     from raftq.client.blocking import Client
 
+REFUSAL_SECONDS: Final = 5.0
+"""How long a refusal that may pass is retried: enough for an election, or for links to come up."""
+_POLL_SECONDS: Final = 0.1
+
 RunIn = Literal["loop", "thread", "process"]
 
 _NOT_STARTED = "the node has not been started; enter it with `with` or `async with`"
+
+
+class NodeDeparture:
+    """One call of `leave()`. `is_stopped` tells whether the application has stopped the node meanwhile.
+
+    The cluster's controller moves the replicas, as for `raftq cluster remove`. Its metadata decide whether enough
+    nodes remain, so nodes that leave at the same time cannot all count on each other.
+    """
+
+    def __init__(self, name: str, runtime: NodeRuntime, is_stopped: Callable[[], bool]) -> None:
+        self._name = name
+        self._runtime = runtime
+        self._is_stopped = is_stopped
+        self._may_be_requested = False
+        self._is_requested = False
+        self._obstacle = "the cluster has not responded"
+
+    async def run(self, seconds: float | None) -> None:
+        """Return once the node has stopped because it was removed. Raises as `Node.leave` does."""
+        try:
+            async with asyncio.timeout(seconds) as limit:
+                await self._until_removed()
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise Timeout(
+                f"node {self._name!r} has not left within {seconds:g} s: {self._obstacle}. " + self._consequence(),
+                outcome=self._outcome,
+            ) from None
+
+    @property
+    def _outcome(self) -> Outcome:
+        return "unknown" if self._may_be_requested else "not_applied"
+
+    def _consequence(self) -> str:
+        if not self._may_be_requested:
+            return "This call has changed nothing"
+        return (
+            f"Its removal {'continues' if self._is_requested else 'may have begun'}: keep the node "
+            "running and call leave() again, or cancel it with "
+            f"client.cluster.drain({self._name!r}, cancel=True)"
+        )
+
+    async def _until_removed(self) -> None:
+        try:
+            await together([self._raise_end(), self._remove()])
+        except ClusterMismatch as error:
+            if error.reason != "node_removed":
+                raise
+
+    async def _raise_end(self) -> NoReturn:
+        """Raise what stops the node, which its removal does too."""
+        raise await self._runtime.failed()
+
+    async def _remove(self) -> NoReturn:
+        """Request the removal, and follow it until this is cancelled. Raises: RaftqError."""
+        loop = asyncio.get_running_loop()
+        refuse_at = loop.time() + REFUSAL_SECONDS
+        while True:
+            await asyncio.sleep(_POLL_SECONDS)
+            if self._is_stopped():
+                raise ConnectionFailed(
+                    f"node {self._name!r} was stopped before it had left; start it again and call leave()",
+                    outcome=self._outcome,
+                )
+            try:
+                await self._step()
+            except RaftqError as error:
+                may_pass = error.retriable and loop.time() < refuse_at
+                if isinstance(error, InvalidArgument) or not (may_pass or self._may_be_requested):
+                    message = f"node {self._name!r} cannot leave: {error}"
+                    raise type(error)(message, outcome="not_applied") from None
+                self._obstacle = str(error)
+
+    async def _step(self) -> None:
+        if self._is_requested:
+            self._obstacle = await self._runtime.ask("removal_obstacle")
+            return
+        if not self._may_be_requested:
+            await self._runtime.ask("check_removal")
+        self._may_be_requested = True
+        await self._runtime.ask("request_removal")
+        self._is_requested = True
+        self._obstacle = "the cluster has just begun to remove it"
 
 
 class BlockingNode(Protocol):

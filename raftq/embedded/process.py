@@ -38,6 +38,7 @@ from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.observability.logs import configure, logger
 from raftq.embedded import shared_security
 from raftq.embedded.address import format_address, parse_address
+from raftq.embedded.argument_wording import ArgumentWording
 from raftq.embedded.runtime import (
     ASK_SECONDS,
     NOT_RUNNING,
@@ -47,7 +48,6 @@ from raftq.embedded.runtime import (
     given_paths,
 )
 from raftq.embedded.stop_warning import warn_of
-from raftq.embedded.wording import ArgumentWording
 from raftq.version import VERSION
 
 _log = logger("raftq.embedded")

@@ -3,18 +3,21 @@
 A ready node serves clients, and each of its replicas can vote. The second part makes a rolling restart safe.
 A dead group, which has no leader and cannot elect one, has no quorum to protect. So it counts only against
 the nodes whose replicas of it cannot vote, and never against all nodes.
+
+A running node logs when it becomes ready, and why it is not.
 """
 
+import asyncio
 from collections.abc import Iterator
 from typing import Final
 
 from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.base.limits import SECOND
+from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.broker.server import Node
-from raftq.broker.server.admin.discovery import alone_text
-from raftq.broker.server.stats.replication import replica_problem
-from raftq.broker.server.stats.space import space_wait
+from raftq.broker.server.admin.seed_discovery import alone_text
+from raftq.broker.server.stats.group_health import replica_problem, space_wait
 from raftq.errors import NoQuorum
 
 REFUSAL_US: Final = 30 * SECOND
@@ -22,6 +25,12 @@ REFUSAL_US: Final = 30 * SECOND
 
 _NODES_FOR_REPLICAS: Final = 3
 """With fewer nodes, a group keeps its one replica."""
+
+_log = logger("raftq.server")
+
+CHECK_SECONDS: Final = 0.5
+PROGRESS_US: Final = 2 * SECOND
+UNCHANGED_US: Final = 60 * SECOND
 
 
 def not_ready(node: Node) -> list[str]:
@@ -127,3 +136,28 @@ def _replica_problems(node: Node) -> Iterator[tuple[GroupId, str]]:
                 yield work.group, f"group {work.group} has no running replica here yet"
     for number in node.replicas.lost:
         yield number, f"this node lost its replica of group {number}"
+
+
+class ReadinessLog:
+    """Logs when a node becomes ready, and its progress while it is not."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._logged: list[str] | None = None
+        self._quiet_since = node.environment.clock.monotonic()
+
+    def check(self) -> None:
+        """Check now, and periodically until the node stops."""
+        node = self._node
+        if node.stopped:
+            return
+        asyncio.get_running_loop().call_later(CHECK_SECONDS, self.check)
+        reasons, now = not_ready(node), node.environment.clock.monotonic()
+        is_unchanged = reasons == self._logged
+        if reasons:
+            if now - self._quiet_since < (UNCHANGED_US if is_unchanged else PROGRESS_US):
+                return
+            _log.info("node not ready", node=node.config.name, reasons=reasons)
+        elif not is_unchanged:
+            _log.info("node ready", node=node.config.name)
+        self._logged, self._quiet_since = reasons, now

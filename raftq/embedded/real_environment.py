@@ -1,11 +1,10 @@
 """Builds the real environment for a node, or for a tool that works on its data directory."""
 
 from raftq.base.env import Environment
-from raftq.base.env.boot import boot_number
 from raftq.base.env.clock import RealClock
 from raftq.base.env.disk import RealDisk
 from raftq.base.env.entropy import RealEntropy
-from raftq.base.env.machine import RealMachineInfo
+from raftq.base.env.machine_info import RealMachineInfo, boot_number
 from raftq.base.env.network import RealNetwork
 from raftq.base.env.process import RealProcessInfo
 

@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raftq.base import last_release
 from raftq.base.env import Clock, Environment, Listener
-from raftq.base.env.container import memory_limit
-from raftq.base.env.descriptors import open_file_limit
 from raftq.base.env.disk import RealDisk
 from raftq.base.env.entropy import RealEntropy, secure_bytes
+from raftq.base.env.machine_info import memory_limit
 from raftq.base.env.network import RealNetwork, is_wildcard, own_host, parse_ip
-from raftq.base.env.offload import offload
+from raftq.base.env.process import open_file_limit
+from raftq.base.env.threads import offload
+from raftq.base.ids import ClusterId
 from raftq.base.installation import LATE_MODULES
 from raftq.base.limits import (
     BALLAST_BYTES,
@@ -40,33 +41,34 @@ from raftq.base.text.parsing import Duration, Size, parse_path
 from raftq.base.wire import operations as ops
 from raftq.broker.server import Address, Member, NodeConfig, read_buffer_memory, read_tuning
 from raftq.broker.server import Node as ServerNode
-from raftq.broker.server.given_settings import GivenSettings
-from raftq.client.transport import own_loop
+from raftq.broker.server.context import GivenSettings
+from raftq.client.environment import Outside, real_outside
+from raftq.client.transport import misuse
+from raftq.client.transport.client_tls import Trust, network_for
+from raftq.client.transport.routing import Router
 from raftq.client.transport.url import parse_url
 from raftq.embedded import exposure, stored_identity
 from raftq.embedded.address import (
+    PEER_PORT,
     format_address,
     free_addresses,
     parse_address,
     parse_advertised,
+    parse_seeds,
     repeatable_address,
     reserve_given_port,
     with_peer_advertise,
 )
-from raftq.embedded.cluster_link import dial
-from raftq.embedded.monitor import ReadinessLog
+from raftq.embedded.argument_wording import FlagWording
 from raftq.embedded.questions import answer
-from raftq.embedded.readiness import not_ready
+from raftq.embedded.readiness import ReadinessLog, not_ready
 from raftq.embedded.real_environment import environment_of
-from raftq.embedded.seeds import PEER_PORT, parse_seeds
 from raftq.embedded.stop_warning import LostMajorities, find_lost_majorities, warn_of
-from raftq.embedded.wording import FlagWording
 from raftq.errors import AuthenticationFailed, ConnectionFailed, InvalidArgument, RaftqError
 
 if TYPE_CHECKING:
     from raftq.base.observability.admin_port import AdminPort
     from raftq.client.client import AsyncClient
-    from raftq.client.transport.routing import Router
 
 _log = logger("raftq.server")
 
@@ -74,6 +76,20 @@ ANY_LOCAL_PORT: Final = "127.0.0.1:0"
 NOT_RUNNING: Final = "the node is not running"
 ASK_SECONDS: Final = 15.0
 """How long an application waits for an answer from its node's thread or process."""
+
+
+async def dial(
+    url: str, token: str, cluster: str, *, outside: Outside | None = None, tls_ca: Trust | None = None
+) -> Router:
+    """Return a router that accepts only the cluster with the id `cluster`. It connects on first use.
+
+    A federation's registry of queues can be split over several clusters, whose nodes then call each other.
+    """
+    servers, outside = parse_url(url).with_login(user="", token=token), outside or real_outside()
+    network = network_for(outside.network, servers, tls_ca if servers.tls else None)
+    router = Router(outside, servers, "raftq-registry", network=network)
+    router.cluster = ClusterId(int(cluster, 16))
+    return router
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -336,8 +352,8 @@ class LoopRuntime:
             await self._restart(self._addresses)
         client_addresses = {self.server.client_address, self.server.context.advertised_address()}
         # Lets a blocking call on this loop refuse to wait for this node, which would deadlock.
-        self._unregister = own_loop.register(
-            own_loop.LoopNode(frozenset(client_addresses), lambda: len(self.server.identity.members))
+        self._unregister = misuse.register_loop_node(
+            misuse.LoopNode(frozenset(client_addresses), lambda: len(self.server.identity.members))
         )
         return self._addresses
 
@@ -450,14 +466,14 @@ class LoopRuntime:
             url = servers.with_login("admin", password).private_url
         return AsyncClient(url, timeout=seconds, tls_ca=tls_ca)
 
-    async def _dial(self, url: str, token: str, cluster: str) -> "Router":
+    async def _dial(self, url: str, token: str, cluster: str) -> Router:
         """Connect to another cluster."""
         return await dial(url, token, cluster, tls_ca=self._options.tls_ca)
 
     async def _open_admin_port(self, environment: Environment) -> None:
         if self._admin_address is None:
             return
-        from raftq.embedded.admin import admin_port  # noqa: PLC0415 - see `_preload`.
+        from raftq.embedded.admin_port import admin_port  # noqa: PLC0415 - see `_preload`.
 
         limit = small_port_limit(self.server.config.open_files)
         self._admin_port = admin_port(self.server, self._tls, limit)
@@ -570,7 +586,7 @@ def _preload(options: NodeOptions) -> None:
     if options.join is not None or options.seeds is not None:
         import_module("raftq.client.client")
     if options.admin_listen is not None:
-        import_module("raftq.embedded.admin")
+        import_module("raftq.embedded.admin_port")
     for module in LATE_MODULES:
         import_module(module)
 

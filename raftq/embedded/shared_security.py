@@ -11,8 +11,8 @@ from typing import Any, Final
 from raftq.base import last_release
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.text.parsing import parse_path
+from raftq.embedded.address import PEER_PORT, parse_seeds
 from raftq.embedded.runtime import NodeOptions
-from raftq.embedded.seeds import PEER_PORT, parse_seeds
 from raftq.errors import AuthenticationFailed, InvalidArgument, ProtocolError
 
 _FILES: Final = ("tls_cert", "tls_key", "tls_ca", "peer_tls_cert", "peer_tls_key", "peer_tls_ca")

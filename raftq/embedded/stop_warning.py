@@ -8,7 +8,7 @@ from raftq.base.observability.logs import logger
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.broker.server import Node
-from raftq.broker.server.stats.quorums import QuorumReport
+from raftq.broker.server.stats.group_health import QuorumReport
 
 _log = logger("raftq.server")
 

@@ -12,8 +12,8 @@ from raftq.base.ids import GroupId, Micros
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration, parse_duration
 from raftq.client.blocking import Client
-from raftq.client.blocking.bridge import Bridge
-from raftq.client.ports import RealOutside
+from raftq.client.environment import RealOutside
+from raftq.client.thread_bridge import Bridge
 from raftq.embedded.cluster import Cluster
 from raftq.embedded.lifecycle import READY_SECONDS, wait_until_ready
 from raftq.errors import InvalidArgument

@@ -8,13 +8,12 @@ from typing import NamedTuple
 from raftq.base.env import Environment, Network
 from raftq.base.env.clock import RealClock
 from raftq.base.env.tls import DEFAULT_DAYS, MODES, certificates
+from raftq.base.env.tls.certificates import EXPIRY_WARNING_DAYS, TlsIdentity
 from raftq.base.env.tls.contexts import covers
-from raftq.base.env.tls.identity import EXPIRY_WARNING_DAYS, TlsIdentity
 from raftq.base.env.tls.stream import TlsNetwork, TlsPolicy
 from raftq.base.limits import SECOND
 from raftq.base.observability.admin_port import encode_response, json_response
-from raftq.base.observability.logs import logger
-from raftq.base.observability.repeats import LogRateLimiter
+from raftq.base.observability.logs import LogRateLimiter, logger
 from raftq.base.text.parsing import parse_choice, parse_path
 from raftq.base.wire.operations import TlsFacts
 from raftq.broker.server.listener import error_frame

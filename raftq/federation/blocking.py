@@ -4,15 +4,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Unpack
 
 from raftq.client.api import ClientOptions
-from raftq.client.blocking.client import BaseBlockingClient
-from raftq.client.blocking.consumer import BlockingConsumer
-from raftq.client.blocking.message import requeue_missed
-from raftq.client.blocking.producer import BlockingPendingReceipt, BlockingProducer
-from raftq.client.blocking.wrappers import blocking, blocking_factory, blocking_receive
+from raftq.client.blocking import (
+    BaseBlockingClient,
+    BlockingConsumer,
+    BlockingPendingReceipt,
+    BlockingProducer,
+    requeue_missed,
+)
+from raftq.client.thread_bridge import blocking, blocking_factory, blocking_receive
 from raftq.federation.client import AsyncFederatedClient, BaseFederatedClient
-from raftq.federation.clusters.registry import ClusterOptions
+from raftq.federation.clusters.registry_cache import ClusterOptions
+from raftq.federation.federated_producer import FederatedProducer
 from raftq.federation.message import BlockingFederatedMessage
-from raftq.federation.producer import FederatedProducer
 from raftq.federation.sending import FederatedReceipt
 
 

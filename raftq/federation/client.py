@@ -10,36 +10,34 @@ from typing import Any, Generic, Self, Unpack
 from zlib import crc32
 
 from raftq.base.batch import Headers
+from raftq.base.call_errors import errors_in
 from raftq.base.filters import Filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.base.partial_effects import errors_in
 from raftq.base.text.parsing import Duration, Size, text_bytes
 from raftq.client import tracing
 from raftq.client.api import ClientOptions, Messages
-from raftq.client.consuming.leases import Lease, LeaseResult
+from raftq.client.consuming.delivery_leases import Lease, LeaseResult
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH_BYTES
 from raftq.client.consuming.receive import check_receive
 from raftq.client.consuming.settle import error_about, settle_error
 from raftq.client.lifetime import ManagedClient
 from raftq.client.message import BaseMessage, WrapSettler
 from raftq.client.options import ManyOptions, MessageOptions
-from raftq.client.producing.encoding import as_bytes, encode_many, envelope_of
+from raftq.client.producing.outgoing import as_bytes, encode_many, envelope_of
 from raftq.client.producing.producer import DEFAULT_WINDOW, check_batching
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.federation.admin import FederationAdministration
-from raftq.federation.clusters.registry import ClusterOptions, Registry
-from raftq.federation.consumer import FederatedConsumer
-from raftq.federation.leases import settle_leases
-from raftq.federation.member import MemberClient
+from raftq.federation.clusters.registry_cache import ClusterOptions, Registry
+from raftq.federation.federated_consumer import FederatedConsumer
+from raftq.federation.federated_producer import FederatedProducer
+from raftq.federation.federated_queues import QueueAdministration
+from raftq.federation.federated_receives import FederatedReceiver, settle_leases
+from raftq.federation.federation_admin import FederationAdministration, ShardAdministration
+from raftq.federation.member_client import MemberClient
 from raftq.federation.message import AnyFederated, FederatedMessage, cluster_of
-from raftq.federation.moves import stalled
-from raftq.federation.producer import FederatedProducer
-from raftq.federation.queues import QueueAdministration
-from raftq.federation.receiving import FederatedReceiver
+from raftq.federation.moves import exact_move
+from raftq.federation.part_producer import SingleMessages
+from raftq.federation.part_subscriptions import refuse_filter
 from raftq.federation.sending import FederatedReceipt, FederatedReceipts, FederatedSender, SendCall
-from raftq.federation.sharding import ShardAdministration
-from raftq.federation.single_messages import SingleMessages
-from raftq.federation.subscriptions import refuse_filter
 
 
 class BaseFederatedClient(
@@ -68,7 +66,7 @@ class BaseFederatedClient(
         self._sender = FederatedSender(registry)
         self._receiver = FederatedReceiver(registry)
         self._manage(registry.resources)
-        registry.watch_move = stalled.watch  # Takes over a queue's move if that stalls.
+        registry.watch_move = exact_move.watch_move  # Takes over a queue's move if that stalls.
         registry.keep_open = self._finalizer
 
     @property

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, ClassVar, TypeVar
 
-from raftq.client.blocking.message import BlockingMessage
+from raftq.client.blocking import BlockingMessage
 from raftq.client.message import BaseMessage, Message, unpickled
 from raftq.errors import InvalidArgument
 

@@ -5,29 +5,72 @@ whose outcome it does not know.
 
 Producers' sequence numbers move with a partition. So such a batch is sent there under its old
 numbers: the partition recognizes a duplicate, stores the next batch, and refuses any other.
+
+`SingleMessages` holds the encoded messages of separate sends until they are routed to the parts.
 """
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from raftq.base.batch import read_header, with_queue
 from raftq.base.ids import PartitionNumber, QueueId
+from raftq.client.environment import SECOND_US
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import Envelope
-from raftq.client.producing.identity import ProducerIdentity
-from raftq.client.producing.many import Results, after_splits
-from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.options import MessageExtras
+from raftq.client.producing.batch_splitting import Results, after_splits
+from raftq.client.producing.outgoing import Envelope, MessageColumns, OutgoingBatch
 from raftq.client.producing.producer import Producer, too_large_error
+from raftq.client.producing.producer_identity import ProducerIdentity
 from raftq.client.producing.receipts import Receipts
 from raftq.client.producing.send_queue import SendQueue
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import ProducerFenced, QueueNotFound, RaftqError, SequenceGap
-from raftq.federation.single_messages import EncodedMessages, SingleMessages
+
+
+class SingleMessages(NamedTuple):
+    """Messages that each come from a call of their own, so that one's refusal must fail no other."""
+
+    bodies: list[bytes]
+    envelopes: list[Envelope]
+
+    def routes(self) -> Sequence[bytes | None] | None:
+        """Return what selects each message's cluster: its key, or else its dedup id."""
+        routes = [each.key or each.extras.dedup for each in self.envelopes]
+        return routes if any(routes) else None
+
+    def between(self, start: int, stop: int) -> "SingleMessages":
+        return SingleMessages(self.bodies[start:stop], self.envelopes[start:stop])
+
+    def at(self, positions: Sequence[int]) -> "SingleMessages":
+        bodies = [self.bodies[position] for position in positions]
+        return SingleMessages(bodies, [self.envelopes[position] for position in positions])
+
+
+EncodedMessages = MessageColumns | SingleMessages
+
+
+def first_envelope(messages: EncodedMessages) -> Envelope:
+    if isinstance(messages, SingleMessages):
+        return messages.envelopes[0]
+    extras = MessageExtras(
+        time=messages.times[0] if messages.times else 0,
+        due=messages.due[0] if messages.due else 0,
+        priority=messages.priorities[0] if messages.priorities else 0,
+        dedup=messages.dedup[0] if messages.dedup else None,
+    )
+    shared = messages.shared
+    if messages.expire:
+        shared = shared._replace(ttl_us=messages.expire[0])
+    return Envelope(
+        key=messages.keys[0] if messages.keys else b"",
+        headers=messages.headers[0] if messages.headers else b"",
+        extras=extras,
+        shared=shared,
+    )
 
 
 class QueueLocation(NamedTuple):

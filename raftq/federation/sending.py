@@ -9,19 +9,18 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple, overload
 
-from raftq.base.outcomes import combined
-from raftq.base.placement.federation import Layout, Move
+from raftq.base.call_errors import combined_error
+from raftq.base.placement.federation_layout import Layout, Move
 from raftq.base.task_groups import finish_all
-from raftq.base.text.commands import raftq_command
-from raftq.client.producing.many import Results
+from raftq.base.text.shell_commands import raftq_command
+from raftq.client.producing.batch_splitting import Results
 from raftq.client.producing.producer import DEFAULT_WINDOW
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
-from raftq.federation.clusters.expired import drop_if_expired
-from raftq.federation.clusters.registry import Registry
-from raftq.federation.member import MemberClient, ProducerKey
-from raftq.federation.part_producer import MovedReceipts
-from raftq.federation.single_messages import EncodedMessages, SingleMessages, first_envelope
+from raftq.federation.clusters.registry_cache import Registry
+from raftq.federation.clusters.stale_records import drop_if_expired
+from raftq.federation.member_client import MemberClient, ProducerKey
+from raftq.federation.part_producer import EncodedMessages, MovedReceipts, SingleMessages, first_envelope
 
 _TURNS_MAX: Final = 1_000
 """The queues whose round-robin position is remembered. Others begin with a random part."""
@@ -147,7 +146,7 @@ class SendCall:
             results.update(dict.fromkeys(positions, part))
             parts.append(part)
         # A timeout can come just as the last message is stored.
-        whole = combined(parts or [type(cause)(str(cause), outcome="unknown")])
+        whole = combined_error(parts or [type(cause)(str(cause), outcome="unknown")])
         whole.failed = tuple(sorted(whole.failed))
         whole.by_position = results
         return whole

@@ -1,29 +1,34 @@
-"""Creates and caches the HTTP gateway's raftq clients: its own, and one that acts for each authenticated user.
+"""The HTTP gateway's raftq clients: its own, and one that acts for each authenticated user.
 
 The gateway logs in as an administrator. Acting as the caller lets the cluster enforce that user's grants. An
 open cluster has no users, and its callers are anonymous.
+
+The SQS endpoint gets one client interface, whether it fronts a cluster or a federation.
+In a federation, a queue has a part in each of several clusters, and users are defined in the home cluster.
 """
 
 import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import cached_property
-from typing import Any, Final
+from functools import cached_property, partial
+from typing import Any, Final, NamedTuple, Protocol
 
 from async_lru import alru_cache
 
-from raftq import AsyncClient, SigningKey
+from raftq import AsyncClient, Message, QueueClient, QueueDescription, SigningKey
 from raftq.base.env.network import is_beyond_loopback
 from raftq.base.security.allow_open import SWITCH, is_open_allowed
+from raftq.base.security.permissions import User
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.client_state import adaptive_timeout
+from raftq.client.internal.control_requests import ControlRequests
+from raftq.client.internal.external_deliveries import LeaseSource
 from raftq.client.internal.serving import ClientSweeper
-from raftq.client.internal.settings import ScopedKeys
-from raftq.client.internal.state import adaptive_timeout
+from raftq.client.internal.setting_checks import ScopedKeys
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError
-from raftq.federation.internal.serving import GatewayFederatedClient
-from raftq.gateway.federation import GatewayClient
+from raftq.federation.internal.gateway_client import FederatedLeaseSource, GatewayFederatedClient
+from raftq.federation.internal.part_requests import fetch_names
 from raftq.gateway.settings import Settings, cannot_listen
 
 _PROBE_SECONDS: Final = 2.0
@@ -34,6 +39,85 @@ IDLE_SECONDS: Final = 600.0
 _NO_LOGIN: Final[dict[str, Any]] = {"user": "", "password": "", "token": None, "credentials": None, "token_file": None}
 """The client options for anonymous callers. With the gateway's login they would be administrators
 of a cluster that has just been secured, or of a secured member of a federation."""
+
+_ALL: Final = 1 << 32
+
+
+class OriginalPosition(NamedTuple):
+    """The position of the first message with a dedup id. Only a federation names the `cluster`."""
+
+    partition: int
+    offset: int
+    cluster: str | None = None
+
+
+async def find_original(
+    client: AsyncClient, queue: str, *, key: bytes, dedup_id: str, compares_key: bool
+) -> OriginalPosition | None:
+    """Return the message that one with this key and id would duplicate.
+
+    With `compares_key`, the original counts only if it is known to have the same key.
+
+    Raises: RaftqError.
+    """
+    found = await ControlRequests(client).find_original(queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
+    return None if found is None else OriginalPosition(*found.position)
+
+
+class GatewayClient(QueueClient[Message], Protocol):
+    """What the SQS endpoint needs of a cluster or a federation."""
+
+    def __hash__(self) -> int: ...
+    async def whoami(self) -> User: ...
+    async def list_users(self) -> list[User]: ...
+
+
+GatewayLeaseSource = LeaseSource | FederatedLeaseSource
+
+
+def lease_source(client: GatewayClient, queue: str, subscription: str) -> GatewayLeaseSource:
+    if isinstance(client, GatewayFederatedClient):
+        return client.lease_source(queue, subscription)
+    assert isinstance(client, AsyncClient)
+    return LeaseSource(client, queue, subscription)
+
+
+async def policy_holders(client: GatewayClient, queue: str) -> list[AsyncClient]:
+    """Return the clients of the clusters that need the grants of a queue's policy."""
+    if isinstance(client, GatewayFederatedClient):
+        return await client.policy_holders(queue)
+    assert isinstance(client, AsyncClient)
+    return [client]
+
+
+async def original_in(
+    client: GatewayClient, queue: str, *, key: bytes, dedup_id: str, compares_key: bool
+) -> OriginalPosition | None:
+    """Find the earlier message that a send with this dedup id would duplicate, in a cluster or a federation."""
+    find = partial(find_original, queue=queue, key=key, dedup_id=dedup_id, compares_key=compares_key)
+    if isinstance(client, GatewayFederatedClient):
+        cluster, found = await client.on_cluster_of_key(queue, key, find)
+        return found and found._replace(cluster=cluster)
+    assert isinstance(client, AsyncClient)
+    return await find(client)
+
+
+async def describe_parts(client: GatewayClient, queue: str) -> dict[str | None, QueueDescription]:
+    """Describe a queue in each available cluster that has a part of it. Without a federation, the cluster is None."""
+    if isinstance(client, GatewayFederatedClient):
+        return dict((await client.describe_parts(queue)).items())
+    return {None: await client.describe_queue(queue)}
+
+
+def cluster_of(item: object) -> str | None:
+    """A message's or receipt's cluster, or None without a federation."""
+    return getattr(item, "cluster", None)
+
+
+def partition_name(item: object, partition: object) -> str:
+    """A message's or receipt's partition, made unique within a federation."""
+    cluster = cluster_of(item)
+    return str(partition) if cluster is None else f"{cluster}/{partition}"
 
 
 @dataclass(slots=True)
@@ -187,3 +271,17 @@ class GatewayClients:
     async def close(self) -> None:
         for client in (self.own, *(each.client for each in self._by_user.values())):
             await client.close(flush=False)
+
+
+async def queue_names(
+    client: GatewayClient, *, prefix: str = "", after: str = "", limit: int = _ALL, dead_letter_queue: str | None = None
+) -> list[str]:
+    """Return up to `limit` names with this prefix that sort after `after`.
+
+    With `dead_letter_queue`, only the queues that forward to it count.
+    """
+    if not prefix.isascii() or len(prefix) > ops.NAME_PART_MAX:
+        return []
+    after = "".join(min(each, "\x7f") for each in after[: ops.NAME_PART_MAX])
+    wanted = ops.GetNames(prefix=prefix, after=after, limit=limit)
+    return await fetch_names(client, wanted, dead_letter_queue)

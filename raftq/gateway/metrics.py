@@ -15,11 +15,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raftq.base.env.service_output import dropped_lines
-from raftq.base.observability.certificates import CertificateCollector
-from raftq.base.observability.dropped_lines import DROPPED_LINES_HELP, DROPPED_LINES_METRIC
+from raftq.base.observability.collectors import DROPPED_LINES_HELP, DROPPED_LINES_METRIC, CertificateCollector
 
 if TYPE_CHECKING:
-    from raftq.base.env.tls.identity import TlsIdentity
+    from raftq.base.env.tls.certificates import TlsIdentity
 
 _BUCKETS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1, 5, 25)
 _COUNT_SECONDS: Final = 1.0

@@ -10,7 +10,7 @@ from typing import Any, Final, cast
 import httptools
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from raftq.base.env.descriptors import open_file_limit
+from raftq.base.env.process import open_file_limit
 from raftq.base.env.tls.stream import TlsAcceptor, TlsPolicy
 from raftq.base.limits import CLIENT_BYTES_PER_SECOND_MIN, KIB, MIB
 from raftq.base.observability.admin_port import encode_response, json_response

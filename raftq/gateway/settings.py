@@ -1,4 +1,4 @@
-"""The configuration of the HTTP gateway, and the parser of its encryption key file.
+"""The configuration of the HTTP gateway, with the files that it names: the encryption keys and the certificate.
 
 The settings are pickled for worker processes.
 """
@@ -6,13 +6,18 @@ The settings are pickled for worker processes.
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 from raftq.base.addresses import GATEWAY_PORT, Address
 from raftq.base.connection_variables import KEYS_VARIABLE
+from raftq.base.env.network import is_wildcard
 from raftq.base.env.secret_files import decode_lines, read_file
+from raftq.base.observability.logs import logger
 from raftq.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from raftq.base.env.tls.certificates import TlsIdentity
 
 DEFAULT_PORT: Final = GATEWAY_PORT
 DEFAULT_ACCOUNT: Final = "000000000000"
@@ -24,6 +29,8 @@ _PUBLIC_URL: Final = re.compile(rf"https?://{HOST.pattern}(/[\w~-][\w.~-]*)*/?",
 _KEY_LINE: Final = re.compile(r"""(?:([\w.-]+|\*)\s*=\s*)?(["']?)([0-9a-fA-F]{64})\2""")
 _VARIABLES: Final = ("KEY", KEYS_VARIABLE)
 """A key file is easily written as if it set one of these. It would then encrypt nothing."""
+
+_log = logger("raftq.gateway")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,3 +133,18 @@ def read_key_file(path: Path) -> dict[str, list[bytes]]:
     if not keys:
         raise InvalidArgument(f"{path} holds no key; create one with `openssl rand -hex 32`")
     return keys
+
+
+def load_identity(settings: Settings) -> "TlsIdentity | None":
+    """Load the certificate and its key, or return None for plain HTTP. Raises: InvalidArgument."""
+    if settings.tls_cert is None or settings.tls_key is None:
+        return None
+    from raftq.base.env.tls.certificates import TlsIdentity  # noqa: PLC0415 - needs cryptography.
+
+    return TlsIdentity(settings.tls_cert, settings.tls_key, None, for_peers=False, log=_log)
+
+
+def public_hosts(settings: Settings) -> list[str]:
+    """The hosts at which the gateway is known to be dialled."""
+    hosts = [urlsplit(settings.public_url or "").hostname or settings.host, *settings.allowed_hosts]
+    return [host for host in hosts if not is_wildcard(host)]

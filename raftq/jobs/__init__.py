@@ -2,34 +2,28 @@
 
 A *task* is a declared function, and a *job* is one call of it that has been enqueued.
 
-    app          the public `Jobs`: declares tasks, finds jobs and creates workers
-    task         the public `Task`: turns a call into a message
-    job          the public `Job`: the handle of one call
-    batch        the public `Batch`: collects calls
-    flows        the public `Flow` (a workflow), and what workers do with one
-    context      `current` and `Retry`, which a running task uses
-    running      the job that the calling code belongs to
-    failure      the public `Failure`: describes the failed job to its `on_failure` task
-    reporting    validates a task's progress reports
-    definitions  checks what a task declares
-    on_failure   enqueues the task that follows a dead job
-    outcomes     the record of how a job ended, and how `Job.result` reads it
-    cluster      sends and tracks jobs through a cluster
-    bulk         sends the calls of a batch
-    unique       coalesces calls of a unique task into a job that is still waiting
-    absorbing    decides whether that job can take the call
-    tokens       stores the deduplication tokens of unique tasks
-    sizes        refuses a call that is too large for its queue
-    abandoned    finds queues that still store jobs, although no task names them
-    testing      records and runs jobs without a cluster
-    handler      runs jobs in a worker
-    worker_plan  what a worker consumes and sends
-    deployment   describes a worker to the pre-deploy check
-    checking     tells before a deploy whether the code fits the cluster
-    draining     stands in for a worker in the testing mode
-    calls        calls as messages, and the tools' operations on them, without the application's code
-    core         the code that this package shares with the Django backend
-    values       writes typed values as JSON, and reads them by annotations
+    app               the public `Jobs`: declares tasks, finds jobs and creates workers
+    task              the public `Task`: turns a call into a message
+    job               the public `Job`: the handle of one call
+    batch             the public `Batch`: collects calls
+    flows/            the public `Flow` (a workflow), and what workers do with one
+    context           `current` and `Retry`, which a running task uses
+    on_failure        enqueues the task that follows a dead job, with the public `Failure`
+    definitions       checks what a task declares
+    outcomes          the record of how a job ended, and how `Job.result` reads it
+    cluster_backend   sends and tracks jobs through a cluster
+    bulk              sends the calls of a batch
+    unique            coalesces calls of a unique task into a job that is still waiting
+    coalescing_rules  decides whether that job can take the call
+    testing           records and runs jobs without a cluster
+    handler           runs jobs in a worker
+    worker_plan       what a worker consumes and sends
+    abandoned_queues  finds queues that still store jobs, although no task names them
+    deployment        describes a worker to the pre-deploy check
+    checking/         tells before a deploy whether the code fits the cluster
+    calls/            calls as messages, and the tools' operations on them, without the application's code
+    core/             the code that this package shares with the Django backend
+    values/           writes typed values as JSON, and reads them by annotations
 """
 
 from importlib import import_module
@@ -41,13 +35,12 @@ if TYPE_CHECKING:
     from raftq.errors import InvalidCall, JobFailed, JobNotFound, Timeout
     from raftq.jobs.app import Jobs
     from raftq.jobs.batch import Batch
-    from raftq.jobs.calls.progress import Progress
-    from raftq.jobs.checking.report import CheckReport
+    from raftq.jobs.calls.job_progress import Progress
     from raftq.jobs.context import Context, Retry, current
-    from raftq.jobs.core.findings import Finding
-    from raftq.jobs.failure import Failure
+    from raftq.jobs.core.findings import CheckReport, Finding
     from raftq.jobs.flows.flow import Flow
     from raftq.jobs.job import Job
+    from raftq.jobs.on_failure import Failure
     from raftq.jobs.task import AsyncTask, Task
     from raftq.jobs.testing import Recorded, RecordedCall
     from raftq.worker.control import Aborted, Superseded
@@ -77,14 +70,13 @@ __all__ = [
 ]
 
 _MODULES = {
-    "jobs.calls.progress": "Progress",
+    "jobs.calls.job_progress": "Progress",
     "errors": "InvalidCall JobFailed JobNotFound Timeout",
     "jobs.app": "Jobs",
     "jobs.batch": "Batch",
-    "jobs.checking.report": "CheckReport",
+    "jobs.core.findings": "CheckReport Finding",
     "jobs.context": "Context Retry current",
-    "jobs.core.findings": "Finding",
-    "jobs.failure": "Failure",
+    "jobs.on_failure": "Failure",
     "jobs.flows.flow": "Flow",
     "jobs.job": "Job",
     "jobs.task": "AsyncTask Task",

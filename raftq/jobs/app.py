@@ -16,19 +16,19 @@ from weakref import WeakSet
 import raftq.jobs
 import raftq.worker
 from raftq.base.connection_variables import KEYS_VARIABLE, URL_VARIABLE
-from raftq.base.env.offload import offload
 from raftq.base.env.process import process_lock
+from raftq.base.env.threads import offload
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.installation import LATE_MODULES, require_own_client
 from raftq.base.text.parsing import Duration, parse_duration
-from raftq.client.internal.settings import ClientOptions
-from raftq.client.internal.threads import ClientThread
+from raftq.client.internal.client_thread import ClientThread
+from raftq.client.internal.setting_checks import ClientOptions
 from raftq.errors import InvalidArgument, InvalidQueueName
 from raftq.jobs.batch import Batch
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
-from raftq.jobs.checking.report import CheckReport
-from raftq.jobs.cluster import ClusterBackend
-from raftq.jobs.core.settings import RESULTS_LOG, Settings, with_keys
+from raftq.jobs.cluster_backend import ClusterBackend
+from raftq.jobs.core.app_settings import RESULTS_LOG, Settings, with_keys
+from raftq.jobs.core.findings import CheckReport
 from raftq.jobs.core.task_options import TaskOptions
 from raftq.jobs.core.time_limits import require_main_thread
 from raftq.jobs.definitions import (

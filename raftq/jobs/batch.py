@@ -3,10 +3,10 @@
 from collections.abc import Callable, Sequence
 from typing import Any, Final, ParamSpec, Self
 
-from raftq.base.outcomes import combined
+from raftq.base.call_errors import combined_error
 from raftq.base.text.parsing import shown
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
-from raftq.jobs.core.queues import OutgoingCall
+from raftq.jobs.core.task_queues import OutgoingCall
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.job import Job, JobBackend, JobTracker
 from raftq.jobs.task import Task
@@ -112,7 +112,7 @@ class Batch:
 def _unconfirmed(calls: list[OutgoingCall], errors: dict[int, RaftqError]) -> RaftqError:
     """Build one error for the batch, of the first error's type. It omits arguments, which may be secret."""
     positions = tuple(errors)
-    whole = combined(list(dict.fromkeys(errors.values())))
+    whole = combined_error(list(dict.fromkeys(errors.values())))
     names = [f"{position} ({calls[position].call.task})" for position in positions[:_NAMED_MAX]]
     if len(positions) > _NAMED_MAX:
         names.append("and the others in `failed`")

@@ -20,18 +20,18 @@ from raftq import QueueSummary
 from raftq.base.env import ambient
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import at_most, together
-from raftq.client.internal.sending import check_send
+from raftq.client.internal.own_sends import check_send
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
-from raftq.jobs.absorbing import originals_in_batch
-from raftq.jobs.core.queues import OutgoingCall, TaskQueues, check_delay
-from raftq.jobs.sizes import check_call_size
+from raftq.jobs.coalescing_rules import originals_in_batch
+from raftq.jobs.core.task_queues import OutgoingCall, TaskQueues, check_delay
+from raftq.jobs.on_failure import check_call_size
 from raftq.jobs.unique import SentCall, UniqueSender, rules_of
 
 _CALLS_AT_ONCE: Final = 5_000
 """Each chunk of this size gets the client's whole timeout, and blocks the client's thread only briefly."""
 
 _UNIQUE_AT_ONCE: Final = 256
-"""One request can look up this many keys. The records of their unique values (`tokens.py`) also fit one append."""
+"""One request can look up this many keys. The records of their unique values (`unique.py`) also fit one append."""
 
 _UNIQUE_PARTS_AT_ONCE: Final = 3
 """The client prepares one part while the cluster works on another."""

@@ -1,19 +1,144 @@
-"""The API that a running task uses: `current()` for its job's `Context`, and `Retry` to run again later."""
+"""The API that a running task uses: `current()` for its job's `Context`, and `Retry` to run again later.
 
+`Context.report` validates and copies each progress report for the worker to store. `Context.progress` loads the last
+report of an earlier attempt.
+"""
+
+import json
+import math
+import os
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from decimal import Decimal
+from numbers import Integral, Real
+from typing import Any, Final
 
 from raftq import BlockingMessage
-from raftq.base.limits import SECOND
+from raftq.base.context_variables import ContextAssignment
+from raftq.base.limits import KIB, SECOND
 from raftq.base.text.parsing import Duration, duration_us
-from raftq.base.variables import ContextAssignment
-from raftq.errors import InvalidArgument
-from raftq.jobs.calls.progress import Progress
-from raftq.jobs.failure import Failure
-from raftq.jobs.job import Job, PreviousStep
-from raftq.jobs.reporting import ProgressReporter
-from raftq.jobs.running import running_job
-from raftq.worker.logs import describe
+from raftq.client.internal.message_copies import BaseMessage
+from raftq.errors import InvalidArgument, MessageTooLarge
+from raftq.jobs.calls.job_progress import Progress
+from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
+from raftq.jobs.job import Job, PreviousStep, running_job
+from raftq.jobs.on_failure import Failure
+from raftq.worker.control import JobControl, Report
+from raftq.worker.worker_log import describe
+
+CURSOR_BYTES_MAX: Final = 64 * KIB
+_CURSOR_DEPTH_MAX: Final = 32
+_AMOUNT_LIMIT: Final = 2**63
+_SHORT_TEXT_LENGTH: Final = CURSOR_BYTES_MAX // 16
+"""Such a text fits even if JSON escapes every character."""
+
+_TOO_DEEP: Final = f"a cursor has at most {_CURSOR_DEPTH_MAX} levels"
+_TOO_LARGE: Final = (
+    f"a cursor has at most {CURSOR_BYTES_MAX} bytes of JSON; store the data elsewhere and report a reference"
+)
+_ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
+
+
+class ProgressReporter:
+    """Reports and loads one attempt's progress. `check_blocking` raises if this thread must not wait."""
+
+    __slots__ = ("_check_blocking", "_control", "_is_known", "_previous", "_process")
+
+    def __init__(self, control: JobControl | None = None, check_blocking: Callable[[], None] = lambda: None) -> None:
+        self._control = control or JobControl()
+        self._check_blocking = check_blocking
+        self._previous: Progress | None = None
+        self._is_known = False
+        self._process = os.getpid()
+
+    def report(self, done: float, of: float | None, cursor: Any, message: BaseMessage | None = None) -> None:
+        total = None if of is None else _amount(of, "of")
+        report = _amount(done, "done"), total, _checked_cursor(cursor)
+        # Before the post: until its successor has reported, nothing else would keep it from being stored.
+        if message is not None and not self._control.is_aborted:
+            self._control.raise_if_lost(message)
+        self._control.post(report)
+        self._control.raise_if_aborted()
+
+    def previous(self) -> Progress | None:
+        if not self._is_known and (listener := self._control.listener) is not None:
+            self._refuse_fork()
+            self._check_blocking()
+            self.remember(listener.previous().result())
+        return self._previous
+
+    async def previous_async(self) -> Progress | None:
+        if not self._is_known and (listener := self._control.listener) is not None:
+            self._refuse_fork()
+            self.remember(await listener.previous().get())
+        return self._previous
+
+    def _refuse_fork(self) -> None:
+        """Fail in a forked process. It lacks the worker's threads, and would wait for them for ever."""
+        if os.getpid() != self._process:
+            raise InvalidArgument(
+                "a forked process cannot load its job's progress; read `current().progress` in the "
+                "task, before the fork"
+            )
+
+    def remember(self, report: Report | None) -> None:
+        self._previous = progress_in(report)
+        self._is_known = True
+
+
+def progress_in(report: Report | None) -> Progress | None:
+    if report is None:
+        return None
+    done, of, cursor = report
+    return Progress(done, of, _copy(cursor, 0))
+
+
+def _amount(value: Any, name: str) -> float:
+    if type(value) in {int, float} and 0 <= value < _AMOUNT_LIMIT:
+        return value  # type: ignore[no-any-return]
+    if not isinstance(value, bool) and isinstance(value, (Real, Decimal)):
+        number = int(value) if isinstance(value, Integral) else float(value)
+        if 0 <= number < _AMOUNT_LIMIT:
+            return number
+    # The error is logged, so it must not quote what may be an encrypted task's data.
+    raise InvalidArgument(f"{name} is a number from 0 to 2**63, not this {type(value).__name__}")
+
+
+def _checked_cursor(cursor: Any) -> Any:
+    """Return a copy, because the task may change a list or a dict before the report is stored."""
+    kind = type(cursor)
+    if cursor is None or (kind is int and abs(cursor) < _AMOUNT_LIMIT):
+        return cursor
+    if kind is str and len(cursor) <= _SHORT_TEXT_LENGTH:
+        return cursor
+    try:
+        check_values([cursor], max_bytes=CURSOR_BYTES_MAX, max_nesting=_CURSOR_DEPTH_MAX)
+    except NestedTooDeeply:
+        raise InvalidArgument(_TOO_DEEP) from None
+    except MessageTooLarge:
+        raise InvalidArgument(_TOO_LARGE) from None
+    copy = _copy(cursor, 0)
+    with suppress(ValueError):  # An integer has too many digits.
+        if len(_ENCODER.encode(copy)) <= CURSOR_BYTES_MAX:
+            return copy
+    raise InvalidArgument(_TOO_LARGE)
+
+
+def _copy(value: Any, depth: int) -> Any:
+    kind = type(value)
+    if value is None or kind in {str, int, bool} or (kind is float and math.isfinite(value)):
+        return value
+    if depth >= _CURSOR_DEPTH_MAX:
+        raise InvalidArgument(_TOO_DEEP)
+    if kind is list:
+        return [_copy(each, depth + 1) for each in value]
+    if kind is dict and all(type(key) is str for key in value):
+        return {key: _copy(each, depth + 1) for key, each in value.items()}
+    raise InvalidArgument(
+        f"the cursor has a {kind.__name__} that JSON would change or refuse; use text, finite "
+        "numbers, lists, and dicts with keys of text"
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,15 +22,14 @@ from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.calls.format import EXPIRES, PRIORITY_MAX, Call, argument_names, encode, scoped_dedup_id
 from raftq.jobs.calls.log_names import APPLICATION_LOGS, FLOWS_QUEUE
-from raftq.jobs.core.arguments import CallVerdict, judge_call, misfit_before_call
+from raftq.jobs.core.app_settings import RESULTS_LOG, Settings
 from raftq.jobs.core.binding import result_hint
-from raftq.jobs.core.queues import OutgoingCall
-from raftq.jobs.core.settings import RESULTS_LOG, Settings
+from raftq.jobs.core.call_verdicts import CallVerdict, judge_call, misfit_before_call
+from raftq.jobs.core.id_templates import arguments_in, determines
 from raftq.jobs.core.task_options import DeclaredTask
-from raftq.jobs.core.template_fields import arguments_in, determines
+from raftq.jobs.core.task_queues import OutgoingCall
 from raftq.jobs.core.typed_calls import fill_template, types_digest, write_arguments
-from raftq.jobs.core.wanted import QueueUse, new_queue
-from raftq.jobs.core.workload import TaskSchedule
+from raftq.jobs.core.workload import QueueUse, TaskSchedule, new_queue
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.value_free import with_value_free
 from raftq.worker.loading import signature_of

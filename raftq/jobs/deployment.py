@@ -9,16 +9,21 @@ from functools import cached_property
 from typing import Any, Final
 
 from raftq import QueueDescription, QueueSummary
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.control_requests import BaseClient
 from raftq.errors import JobFailed
-from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, jobs_application, package_of
-from raftq.jobs.absorbing import own_queue_advice
+from raftq.jobs.abandoned_queues import QueueOwnership, find_abandoned_queues, jobs_application, package_of
 from raftq.jobs.calls.format import Call
-from raftq.jobs.checking.deployment import Deployment, Incompatibility, UnreadableResult, WorkerPermission
-from raftq.jobs.checking.verdicts import incompatibility_of
-from raftq.jobs.core.arguments import undescribed_class
+from raftq.jobs.checking.deployment import (
+    Deployment,
+    Incompatibility,
+    UnreadableResult,
+    WorkerPermission,
+    incompatibility_of,
+)
+from raftq.jobs.coalescing_rules import own_queue_advice
+from raftq.jobs.core.app_settings import RESULTS_LOG
+from raftq.jobs.core.call_verdicts import undescribed_class
 from raftq.jobs.core.findings import Finding
-from raftq.jobs.core.settings import RESULTS_LOG
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry, promises_result
 from raftq.jobs.on_failure import on_failure_problem
 from raftq.jobs.outcomes import decode_outcome

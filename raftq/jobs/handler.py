@@ -14,48 +14,45 @@ from typing import Any, Final
 
 from raftq import BlockingMessage, DeadLetter, QueueClient
 from raftq.base.env import ambient
-from raftq.base.failures import was_given_up
+from raftq.base.failure_texts import was_given_up
 from raftq.base.task_groups import cancel_all
-from raftq.client.internal.deaths import DeathReports
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.state import deadlock_check
-from raftq.client.internal.threads import Settlement
+from raftq.client.internal.client_state import deadlock_check
+from raftq.client.internal.client_thread import Settlement
+from raftq.client.internal.control_requests import BaseClient
+from raftq.client.internal.death_reports import DeathReports
+from raftq.client.internal.message_copies import BaseMessage
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.jobs.abandoned import former_queues, warn_of_abandoned_queues
-from raftq.jobs.absorbing import advise_own_queue
+from raftq.jobs.abandoned_queues import former_queues, warn_of_abandoned_queues
 from raftq.jobs.calls.format import Call, MalformedTask, UnknownTask, decode
-from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_logs import JobRef
-from raftq.jobs.calls.reading import call_in
-from raftq.jobs.calls.seen import job_id_of
-from raftq.jobs.cluster import ClusterBackend, ClusterJobs
-from raftq.jobs.context import Context, Retry, running
-from raftq.jobs.core.arguments import misfit_behind
+from raftq.jobs.calls.job_messages import JobId, call_in
+from raftq.jobs.calls.job_summary import job_id_of
+from raftq.jobs.cluster_backend import ClusterBackend, ClusterJobs
+from raftq.jobs.coalescing_rules import advise_own_queue
+from raftq.jobs.context import Context, ProgressReporter, Retry, running
+from raftq.jobs.core.app_settings import Settings
 from raftq.jobs.core.attempts import call_or_reject, job_options, refuse_generator, wait_for_newer_worker
-from raftq.jobs.core.deaths import DeathWatch, announce_death, error_of
+from raftq.jobs.core.call_verdicts import misfit_behind
+from raftq.jobs.core.death_watch import DeathWatch, announce_death, error_of
 from raftq.jobs.core.findings import warn_of
-from raftq.jobs.core.monitor import ApplicationMonitor
+from raftq.jobs.core.job_monitor import ApplicationMonitor
 from raftq.jobs.core.note_writers import NoteWriters
-from raftq.jobs.core.queues import TaskQueues
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.core.settings import Settings
 from raftq.jobs.core.startup import prepare_queues, prepare_results
 from raftq.jobs.core.task_options import TaskOptions, sent_options
+from raftq.jobs.core.task_queues import TaskQueues
 from raftq.jobs.core.time_limits import call_with_soft_limit, require_main_thread, require_stoppable, unenforced_limit
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry
-from raftq.jobs.failure import Failure, failure_in
-from raftq.jobs.flows.consumer import FlowConsumer
+from raftq.jobs.flows.flow_consumer import FlowConsumer
 from raftq.jobs.job import JobBackend, PreviousStep
-from raftq.jobs.on_failure import FailureSender, failure_call
+from raftq.jobs.on_failure import Failure, FailureSender, failure_call, failure_in
 from raftq.jobs.outcomes import JobOutcome, trace_of, without_shape
-from raftq.jobs.reporting import ProgressReporter
 from raftq.jobs.values.hints import ANY
 from raftq.jobs.worker_plan import WorkerPlan, shared_keys
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
 from raftq.worker.jobs import JobEnding, JobOptions, JobReport, Postponed, SupervisedHandler, WorkerFacts
-from raftq.worker.logs import log
+from raftq.worker.worker_log import log
 
 _RETRY_SECONDS_MIN: Final = 0.001
 """The shortest delay of a retry. A delay of 0 would select the queue's own backoff."""

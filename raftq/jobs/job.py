@@ -1,29 +1,57 @@
 """The public `Job`, which is the handle of one enqueued call, and the two protocols behind it.
 
-`cluster.py` implements `JobBackend` and `JobTracker` for a real cluster, and `testing.py` in memory.
+`cluster_backend.py` implements `JobBackend` and `JobTracker` for a real cluster, and `testing.py` in memory.
+
+A task that waits for the result of another job gets a warning.
+Such a wait occupies a worker slot that the other job may need, so it can deadlock.
 """
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any, Generic, Protocol, TypeVar
+from functools import lru_cache
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from raftq import MessageStatus
-from raftq.base.failures import without_given_up
+from raftq.base.failure_texts import without_given_up
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration, duration_us
 from raftq.errors import RaftqError
 from raftq.jobs.calls.aborts import WAIT_SECONDS
-from raftq.jobs.calls.flows.plan import FlowPlan
+from raftq.jobs.calls.flows.flow_plan import FlowPlan
 from raftq.jobs.calls.format import InFlow
-from raftq.jobs.calls.progress import Progress
-from raftq.jobs.core.queues import OutgoingCall
+from raftq.jobs.calls.job_progress import Progress
+from raftq.jobs.core.task_queues import OutgoingCall
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.outcomes import FinishedJob, result_of
-from raftq.jobs.running import warn_if_waiting_in_task
 from raftq.jobs.values.hints import ANY
+from raftq.worker.worker_log import log
+
+running_job: Final = ContextVar[Any]("raftq_job")
+"""Its value is a `Context`."""
 
 Result = TypeVar("Result")
 Result_co = TypeVar("Result_co", covariant=True)
+
+
+def warn_if_waiting_in_task(awaited_task: str, seconds: float | None) -> None:
+    """Warn once if the caller is a task that is about to wait, for at most `seconds`, for a job's result."""
+    context = running_job.get(None)
+    if context is not None and seconds != 0:
+        queue = context.id.partition(":")[0]
+        _warn_once(context.task, queue, awaited_task)
+
+
+@lru_cache(1024)
+def _warn_once(task: str, queue: str, awaited_task: str) -> None:
+    log.warning(
+        "the task %r waits for the result() of %r, which can stop the worker of %r: it holds a slot "
+        "that the other job may need, and so can deadlock. Use `jobs.flow()`, "
+        "or let that job enqueue the next step instead",
+        task,
+        awaited_task,
+        queue,
+    )
 
 
 class JobTracker(Protocol):

@@ -1,4 +1,8 @@
-"""Enqueues a task's `on_failure` before a worker dead-letters its job, or else from the dead letter (`deaths`).
+"""Enqueues a task's `on_failure` before a worker dead-letters its job, or else from the dead letter.
+
+The call has a `Failure`, which tells which job has failed, and why. It is part of the call's body, so it is encrypted
+with the arguments. `check_call_size` refuses a call that is too large for its queue, or for that of its `on_failure`,
+before it is sent.
 
 Rules:
 1. The call is stored before the job is settled, so a crash repeats the job and loses no call.
@@ -12,6 +16,7 @@ Rules:
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from inspect import Parameter
 from typing import Any, Final
@@ -22,30 +27,72 @@ from raftq import QueueSummary
 from raftq.base.backoff import Backoff
 from raftq.base.env import ambient
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES
-from raftq.base.text.commands import queue_command
-from raftq.base.text.display import escape
+from raftq.base.text.display import escape, start_of
 from raftq.base.text.parsing import parse_size
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.settings import OVERHEAD_BYTES
+from raftq.base.text.shell_commands import queue_command
+from raftq.client.internal.control_requests import BaseClient
+from raftq.client.internal.setting_checks import OVERHEAD_BYTES
 from raftq.errors import InvalidArgument, MessageTooLarge, RaftqError
-from raftq.jobs.calls.borrowed_keys import accept_as_it_is
-from raftq.jobs.calls.format import Call, encode
-from raftq.jobs.core.arguments import misfit_before_call, misfit_of_names
-from raftq.jobs.core.queues import OutgoingCall, TaskQueues
+from raftq.jobs.calls.format import Call, FailedJob, encode
+from raftq.jobs.calls.log_setup import accept_as_it_is
+from raftq.jobs.core.call_verdicts import misfit_before_call, misfit_of_names
 from raftq.jobs.core.startup import is_draining, provide_for_worker, through_outage
+from raftq.jobs.core.task_queues import OutgoingCall, TaskQueues, check_size
 from raftq.jobs.core.workload import Workload
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry
-from raftq.jobs.failure import Failure, with_failure
 from raftq.jobs.unique import SentCall
 from raftq.jobs.values.value_free import describe_without_values
 from raftq.worker.grants import check_may_send
 from raftq.worker.loading import signature_of
-from raftq.worker.logs import describe, log
+from raftq.worker.worker_log import describe, log
+
+_ERROR_LENGTH_MAX: Final = 1_000
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
 _LOG_EVERY_SECONDS: Final = 60.0
 _GROWTH_BYTES: Final = 64 + OVERHEAD_BYTES
 """When it is sent, a call can gain a `unique` token and a longer time, and be encrypted."""
+
+_TOKEN_BYTES: Final = len(',"dedup_id":""') + 32
+"""What the dedup id of a unique task adds to its call."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failure:
+    """Describes the failed job to its `on_failure` task; see `Context.failure`.
+
+    Attributes:
+        job_id: Its id, for `Jobs.get` and `raftq job show`.
+        task: The name of its task.
+        error: The type and text of its last exception, cut to at most 1,000 characters.
+    """
+
+    job_id: str
+    task: str
+    error: str
+
+
+def failure_in(call: Call) -> Failure | None:
+    """Return the failure that has led to this call, if it names one."""
+    failed = call.failed_job
+    return None if failed is None else Failure(**failed)
+
+
+def with_failure(outgoing: OutgoingCall, failure: Failure, bytes_max: int) -> OutgoingCall:
+    """Add as much of the failure to a call as fits into a body of this size.
+
+    The arguments come first: a call that its queue refuses would keep the failed job in flight for ever.
+    """
+    error = start_of(failure.error, _ERROR_LENGTH_MAX)
+    while True:
+        failed = FailedJob(job_id=failure.job_id, task=failure.task, error=error)
+        call = replace(outgoing.call, failed_job=failed)
+        body = encode(call)
+        if len(body) <= bytes_max:
+            return outgoing._replace(call=call, body=body)
+        if not error:
+            return outgoing
+        error = error[: len(error) // 2]
 
 
 def check_signatures(task: TaskDefinition) -> None:
@@ -279,3 +326,14 @@ def _lack_of_capacity(source: QueueSummary, target: QueueSummary) -> str | None:
             "they wait for room in it; give on_failure another queue"
         )
     return None
+
+
+def check_call_size(outgoing: OutgoingCall, options: Mapping[str, Any]) -> None:
+    """Check the call as a queue with these options will get it. Raises: MessageTooLarge."""
+    added_bytes = 0
+    if outgoing.unique is not None:
+        added_bytes += _TOKEN_BYTES
+    if options.get("encrypted"):
+        added_bytes += OVERHEAD_BYTES
+    check_size(outgoing.body, options.get("max_message_bytes"), added_bytes=added_bytes)
+    check_failure_size(outgoing, options)

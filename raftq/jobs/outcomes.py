@@ -14,19 +14,17 @@ import msgspec
 
 from raftq import MessageStatus
 from raftq.base.endings import CANCELLED, DELIVERY_LIMIT
-from raftq.base.failures import without_given_up
+from raftq.base.failure_texts import without_given_up
 from raftq.base.text.display import end_of, escape, start_of
-from raftq.client.internal.results import UNFINISHED as UNFINISHED  # noqa: PLC0414
+from raftq.client.internal.call_results import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
-from raftq.jobs.calls.ids import not_found
+from raftq.jobs.calls.job_messages import ATTEMPTS_SPENT, not_found
 from raftq.jobs.calls.job_state import job_state, latest_record, state_of
-from raftq.jobs.calls.reading import ATTEMPTS_SPENT
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.values.hints import ANY, TypeHint
-from raftq.jobs.values.keys import with_annotated_keys
-from raftq.jobs.values.results import read_result, write_result
+from raftq.jobs.values.result_values import read_result, with_annotated_keys, write_result
 from raftq.jobs.values.value_free import class_names, describe_without_values
-from raftq.worker.logs import describe, log
+from raftq.worker.worker_log import describe, log
 
 _UNSTORABLE: Final = "unstorable_result"
 _UNREADABLE: Final = "unreadable_result"

@@ -11,16 +11,15 @@ from msgspec.structs import replace
 from raftq.base.env import ambient
 from raftq.base.limits import MAX_KEY_BYTES, SECOND
 from raftq.base.text.parsing import Duration, Moment, duration_us, parse_timestamp_us, shown
-from raftq.client.internal.sending import check_send
+from raftq.client.internal.own_sends import check_send
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.calls.format import Call, encode, with_arguments_of
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
-from raftq.jobs.core.queues import OutgoingCall
 from raftq.jobs.core.task_options import key_bytes
-from raftq.jobs.core.trace_headers import trace_headers
+from raftq.jobs.core.task_queues import OutgoingCall, trace_headers
 from raftq.jobs.definitions import OnFailure, TaskDefinition, TaskRegistry, check_priority
 from raftq.jobs.job import Job, JobBackend
-from raftq.jobs.values.refusals import FLATTEN
+from raftq.jobs.values.misfits import FLATTEN
 from raftq.jobs.values.value_free import hiding_values, value_free_text, with_value_free
 
 Arguments = ParamSpec("Arguments")

@@ -1,27 +1,41 @@
 """Implements `Jobs.testing`: it records enqueued calls in memory, and runs them when the test calls `drain`.
 
 It needs no cluster, and imitates a queue's priorities, order by key, retries, expiry and deduplication.
+
+In place of a worker it has a fake message for middleware, a fake store of progress, and an event loop for async tasks.
+A flow advances whenever the test calls `drain()`, or asks for the flow's status or result.
 """
 
+import asyncio
 import inspect
 import itertools
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
-from raftq import MessageStatus
-from raftq.base.endings import UNHANDLED
+from msgspec.structs import replace
+
+from raftq import BlockingMessage, MessageStatus
+from raftq.base.endings import CANCELLED, REJECTED, UNHANDLED
 from raftq.base.env import ambient
-from raftq.base.ids import Offset
+from raftq.base.env.threads import Promise
+from raftq.base.ids import DEFAULT_SUBSCRIPTION, GroupId, Micros, Offset, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import SECOND
-from raftq.base.text.parsing import duration_us
-from raftq.client.internal.messages import NackOptions
-from raftq.errors import InvalidArgument, InvalidCall, Timeout
-from raftq.jobs.absorbing import (
+from raftq.base.text.parsing import Duration, duration_us
+from raftq.client.internal.message_copies import CopiedSource, NackOptions, Target, check_nack
+from raftq.errors import InvalidArgument, InvalidCall, StaleReceipt, Timeout
+from raftq.jobs.calls.flows.flow_journal import FailedMember
+from raftq.jobs.calls.flows.flow_plan import FlowPlan
+from raftq.jobs.calls.format import FLOW_TASK, InFlow, decode
+from raftq.jobs.calls.job_messages import JobId, not_found
+from raftq.jobs.calls.job_progress import Progress
+from raftq.jobs.calls.log_names import FLOWS_QUEUE
+from raftq.jobs.coalescing_rules import (
     JOBS_COMPARED_MAX,
     QueueRules,
     UniqueCallProperties,
@@ -30,28 +44,27 @@ from raftq.jobs.absorbing import (
     may_be_overtaking,
     originals_in_batch,
 )
-from raftq.jobs.calls.flows.plan import FlowPlan
-from raftq.jobs.calls.format import InFlow, decode
-from raftq.jobs.calls.ids import JobId, not_found
-from raftq.jobs.calls.log_names import FLOWS_QUEUE
-from raftq.jobs.calls.progress import Progress
-from raftq.jobs.context import Context, Retry, running
+from raftq.jobs.context import Context, ProgressReporter, Retry, progress_in, running
+from raftq.jobs.core.app_settings import Settings
 from raftq.jobs.core.attempts import refuse_generator
-from raftq.jobs.core.queues import OutgoingCall, ignored_key, uses_keys
-from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.task_queues import OutgoingCall, ignored_key, uses_keys
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry, promises_result
-from raftq.jobs.draining import DrainLoop, RecordedControl, RecordedMessage, call_on_this_loop, recorded_source
-from raftq.jobs.failure import Failure, failure_in, with_failure
-from raftq.jobs.flows.previous import EndedJob
-from raftq.jobs.flows.recorded import RecordedFlow
+from raftq.jobs.flows.flow import outgoing_of
+from raftq.jobs.flows.member_outcomes import EndedJob, describe_failures
 from raftq.jobs.job import Job, JobBackend, JobOf, PreviousStep
-from raftq.jobs.on_failure import call_bytes_max, failure_call, log_on_failure
+from raftq.jobs.on_failure import (
+    Failure,
+    call_bytes_max,
+    check_call_size,
+    failure_call,
+    failure_in,
+    log_on_failure,
+    with_failure,
+)
 from raftq.jobs.outcomes import UNFINISHED, FinishedJob, JobOutcome, decode_outcome, describe_unfinished, trace_of
-from raftq.jobs.reporting import ProgressReporter, progress_in
-from raftq.jobs.sizes import check_call_size
-from raftq.worker.control import is_abort
-from raftq.worker.hooks import Hooks
-from raftq.worker.logs import describe
+from raftq.worker.control import JobControl, Report, is_abort
+from raftq.worker.hooks import AsyncSteps, Hooks
+from raftq.worker.worker_log import describe
 
 Result = TypeVar("Result")
 
@@ -59,6 +72,210 @@ _WAITING: Final = frozenset({"ready", "delayed"})
 
 _ROUNDS_MAX: Final = 2_000
 """More than a job's most attempts. Without a bound, a task that enqueues itself would hang a test."""
+
+
+def recorded_source(
+    queue: str, offset: Offset, key: bytes | None, *, delivery_count: int, failures: int
+) -> CopiedSource:
+    """Return the source of a message that no cluster has stored, as if it were sent and delivered now."""
+    now = Micros(int(ambient.wall_seconds() * SECOND))
+    return CopiedSource(
+        Target(queue, QueueId(0), DEFAULT_SUBSCRIPTION, GroupId(0), SessionId(0)),
+        PartitionNumber(0),
+        offset,
+        key=key,
+        headers={},
+        time_us=now,
+        log_time=now,
+        delivery=delivery_count,
+        delivery_count=delivery_count,
+        failures=failures,
+    )
+
+
+class RecordedMessage(BlockingMessage):
+    """A message that only notes how it is settled."""
+
+    settled_as: str = ""
+    nacked: NackOptions | None = None
+
+    def ack(self) -> None:
+        self._settle("acknowledged")
+
+    def nack(self, *, delay: Duration = 0.0, reason: str = "", count: bool = True, reject: bool = False) -> None:
+        check_nack(delay=delay, reason=reason, reject=reject)
+        self._settle("rejected" if reject else "nacked" if count else "requeued")
+        self.nacked = self.nacked or NackOptions(delay=delay, reason=reason, count=count, reject=reject)
+
+    def _settle(self, kind: str) -> None:
+        self.settled_as = self.settled_as or kind
+        if kind != self.settled_as:
+            raise StaleReceipt(f"the message is already {self.settled_as}", reason="already_settled")
+
+    def extend(self, seconds: Duration) -> None:
+        del seconds  # Nothing times out here.
+
+
+class RecordedControl(JobControl):
+    """The `JobControl` of one attempt in a test. It keeps the latest progress report in memory."""
+
+    def __init__(self, previous: Report | None) -> None:
+        self.listener = self
+        self.latest = previous
+        self._previous = Promise[Report | None]()
+        self._previous.set_result(previous)
+
+    def reported(self) -> None:
+        """Do nothing, because `Job.progress` reads the latest report directly."""
+
+    def previous(self) -> Promise[Report | None]:
+        return self._previous
+
+
+class DrainLoop:
+    """The event loop of one `drain`. It runs only while a job waits for it, so a plain task may run its own."""
+
+    def __init__(self) -> None:
+        self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+        self._thread = ThreadPoolExecutor(1)
+        """Runs the loop if the caller's thread already has one."""
+
+    def call(self, hooks: Hooks, message: RecordedMessage, task: Callable[[], object]) -> object:
+        """Call the task inside the middleware, and return its value."""
+        steps = AsyncSteps(self._runner.get_loop, set(), wait=self._wait)
+        with ExitStack() as stack:
+            hooks.enter(stack, message, steps.enter)
+            value = task()
+            return steps.finish(value) if inspect.isawaitable(value) else value
+
+    def close(self) -> None:
+        with self._thread:
+            self._without_running_loop(self._runner.close)
+
+    def _wait(self, future: Future[Result]) -> Result:
+        loop = self._runner.get_loop()
+        done = asyncio.wrap_future(future, loop=loop)
+        return self._without_running_loop(lambda: loop.run_until_complete(done))
+
+    def _without_running_loop(self, work: Callable[[], Result]) -> Result:
+        if asyncio._get_running_loop() is None:  # noqa: SLF001 - the documented form that does not raise.
+            return work()
+        return self._thread.submit(work).result()
+
+
+async def call_on_this_loop(hooks: Hooks, message: RecordedMessage, task: Callable[[], object]) -> object:
+    """Call the task inside the middleware on the caller's event loop, and return its value."""
+    async with AsyncExitStack() as stack:
+        await hooks.enter_async(stack, message)
+        value = task()
+        return await value if inspect.isawaitable(value) else value
+
+
+class RecordedMember(Protocol):
+    """What a flow needs of a job in the testing mode."""
+
+    id: str
+    task_name: str
+    now: MessageStatus  # Its present status.
+    outcome: JobOutcome | None
+
+    def expire_if_due(self) -> None: ...
+    async def abort(self, seconds: float | None) -> bool: ...
+
+
+class RecordedFlow:
+    """One flow in the testing mode, as the `JobTracker` behind its public `Job`."""
+
+    task_name = FLOW_TASK
+    keeps_result = True
+    has_ended = False
+
+    def __init__(
+        self,
+        flow_id: str,
+        plan: FlowPlan,
+        *,
+        send: Callable[[OutgoingCall], RecordedMember],
+        send_on_failure: Callable[[OutgoingCall, Failure], None],
+    ) -> None:
+        self.id = flow_id
+        self.step_count = len(plan.step_sizes)
+        self.steps: list[list[RecordedMember]] = []
+        """The jobs of the steps that have begun."""
+        self._plan = plan
+        self._members = plan.steps  # For each step, the indexes of its calls in `plan.calls`.
+        self._send = send
+        self._send_on_failure = send_on_failure
+        self._ending = FinishedJob(MessageStatus("in_flight"), None)
+        self._is_aborted = False
+
+    def advance(self) -> None:
+        """Begin the next step, or end the flow, if the jobs of the present step have ended."""
+        if self._ending.status.state not in UNFINISHED:
+            return
+        jobs = self.steps[-1] if self.steps else []
+        for job in jobs:
+            job.expire_if_due()
+        if any(job.now.state in UNFINISHED for job in jobs):
+            return
+        failed = [job for job in jobs if job.now.state != "acked"]
+        if self._is_aborted:
+            self._ending = FinishedJob(MessageStatus("discarded", CANCELLED), None)
+        elif failed:
+            self._die(failed)
+        elif len(self.steps) < self.step_count:
+            self._begin_step()
+        else:
+            last = jobs[-1].outcome if jobs else None
+            outcome = last or JobOutcome(task=FLOW_TASK, id=self.id)
+            outcome = replace(outcome, task=FLOW_TASK, id=self.id, returned_by=outcome.task)
+            self._ending = FinishedJob(MessageStatus("acked"), outcome)
+
+    def _begin_step(self) -> None:
+        step = len(self.steps)
+        jobs = []
+        for member in self._members[step]:
+            planned = self._plan.calls[member]
+            call = replace(planned.call, flow=InFlow(id=self.id, step=step))
+            jobs.append(self._send(outgoing_of(planned, call, dedup_id=None, headers=None)))
+        self.steps.append(jobs)
+
+    def _die(self, jobs: list[RecordedMember]) -> None:
+        failed = [
+            FailedMember(id=job.id, task=job.task_name, reason=job.now.reason, error=job.now.error) for job in jobs
+        ]
+        cause = describe_failures(len(self.steps) - 1, failed)
+        self._ending = FinishedJob(MessageStatus("dead", REJECTED, cause), None)
+        if (planned := self._plan.on_failure) is not None:
+            outgoing = outgoing_of(planned, planned.call, dedup_id=None, headers=None)
+            self._send_on_failure(outgoing, Failure(job_id=self.id, task=FLOW_TASK, error=cause))
+
+    async def status(self) -> MessageStatus:
+        self.advance()
+        return self._ending.status
+
+    async def wait(self, seconds: float | None) -> FinishedJob:
+        del seconds  # Nothing would run its jobs meanwhile.
+        if (await self.status()).state in UNFINISHED:
+            raise Timeout(f"the flow {self.id} has not ended: in `jobs.testing()`, call `drain()`")
+        return self._ending
+
+    async def cancel(self) -> bool:
+        return (await self.status()).reason == CANCELLED
+
+    async def abort(self, seconds: float | None) -> bool:
+        if (await self.status()).state in UNFINISHED:
+            self._is_aborted = True
+            for job in self.steps[-1]:
+                await job.abort(seconds)
+        return await self.cancel()
+
+    async def run_now(self) -> bool:
+        return False
+
+    async def progress(self) -> Progress:
+        done = sum(job.now.state == "acked" for jobs in self.steps for job in jobs)
+        return Progress(done, len(self._plan.calls))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

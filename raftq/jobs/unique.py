@@ -1,12 +1,12 @@
 """Implements `unique=`: a call is coalesced into a waiting job with the same value, which *absorbs* the call.
 
-The result log stores a *token* for each value (`tokens.py`). A call is sent with the newest token as its dedup
-id, so the queue makes one job of all such calls. A sender that finds this job no longer waiting adds a token,
-and sends again. Workers take no part. `absorbing.py` decides whether a job's due time, priority and key (its
-`terms`) suit a call.
+The result log stores a *token* for each value: the dedup id of the latest job with that value, plus facts about its
+call. A token's body is its text and the layout of its call's arguments, and all else is in headers. A call is sent with
+the newest token as its dedup id, so the queue makes one job of all such calls. A sender that finds this job no longer
+waiting adds a token, and sends again. Workers take no part. `coalescing_rules.py` decides whether a job's due time,
+priority and key (its `terms`) suit a call.
 
 Rules:
-
 1. A token is not a lock. A token without a job, as after a sender's crash, is used by the next call.
    If the log forgets a token or the queue its id, there is one job more, and never one fewer.
 2. A job absorbs a call only if it starts after the call has begun; otherwise it may have read old
@@ -23,23 +23,44 @@ Rules:
    job, starts over by itself. That is safe after any step, as after a sender's crash (rule 1).
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+import hashlib
+import json
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from raftq import MessageStatus, QueueSummary, Receipt
+from raftq.base.call_errors import after_effect
 from raftq.base.env import ambient
+from raftq.base.failure_texts import UNKNOWN_TASK
 from raftq.base.limits import SECOND
-from raftq.base.partial_effects import after_effect
+from raftq.base.reserved_names import (
+    UNIQUE_NAMES_HEADER,
+    UNIQUE_PARAMETERS_HEADER,
+    UNIQUE_TERMS_HEADER,
+    UNIQUE_TYPES_HEADER,
+)
 from raftq.base.task_groups import together
-from raftq.base.worker_errors import UNKNOWN_TASK
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.stored import StoredBodies
+from raftq.client.internal.control_requests import BaseClient
+from raftq.client.internal.message_copies import BaseMessage
+from raftq.client.internal.stored_messages import StoredBodies
 from raftq.errors import AccessDenied, Conflict, InvalidArgument, QueueNotFound, RaftqError
-from raftq.jobs.absorbing import (
+from raftq.jobs.calls.aborts import abort_log
+from raftq.jobs.calls.format import (
+    Call,
+    MalformedTask,
+    argument_names,
+    decode,
+    encode,
+    other_parameters,
+    scoped_dedup_id,
+)
+from raftq.jobs.calls.job_summary import MessageLocation
+from raftq.jobs.coalescing_rules import (
     JOBS_COMPARED_MAX,
     QueueRules,
     UniqueCallProperties,
@@ -48,16 +69,15 @@ from raftq.jobs.absorbing import (
     is_in_time,
     may_be_overtaking,
 )
-from raftq.jobs.calls.aborts import abort_log
-from raftq.jobs.calls.format import MalformedTask, decode, encode, scoped_dedup_id
-from raftq.jobs.calls.seen import MessageLocation
+from raftq.jobs.core.app_settings import application_with
+from raftq.jobs.core.call_verdicts import judge_call
 from raftq.jobs.core.log_access import may_read
-from raftq.jobs.core.queues import OutgoingCall, TaskQueues, is_ordered_by_key
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.core.settings import application_with
+from raftq.jobs.core.task_queues import OutgoingCall, TaskQueues, is_ordered_by_key
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry
-from raftq.jobs.tokens import TokenHistory, TokenLog, UniqueToken, new_token
 from raftq.worker.grants import CheckedGrants, NeededGrant
+
+_LAYOUT_BYTES_MAX: Final = 4_096
 
 _RACES_MAX: Final = 3
 """After losing this often to calls with other terms, a sender adds its token without a condition."""
@@ -70,6 +90,161 @@ _BLOCKED_SHARE: Final = 0.9
 
 _TOLERANCE_SECONDS: Final = 0.1
 """The sender's clock and the cluster's can differ, and a queue rounds its times."""
+
+
+class UniqueToken(NamedTuple):
+    """The dedup id of a unique job, and what is known of the call that has made the job."""
+
+    text: str
+    written_at: float
+    layout: str
+    """JSON with the number of positional arguments and the names of the others; "" if they are too many."""
+    terms: UniqueCallProperties | None
+    """None if the sender has not noted them."""
+    types: str
+    """A digest of the arguments' annotations; "" for plain JSON, or if the sender did not note them."""
+    argument_names: tuple[str, ...]
+    """The names of the first positional arguments, if the sender has noted them."""
+    parameter_digests: tuple[str, ...]
+    """The call's `other_parameters`. They are digests, because headers are not encrypted."""
+
+    def fits(self, task: TaskDefinition, new_call: Call) -> bool:
+        """Return whether this version of the task could run the token's job."""
+        if task.is_remote:
+            return not _has_classes(new_call) or self.types == _types_of(new_call, task)
+        if not self.layout:
+            return not _has_classes(new_call)
+        positional, names = json.loads(self.layout)
+        call = Call(
+            task=task.name,
+            args=[None] * positional,
+            kwargs=dict.fromkeys(names),
+            argument_names=list(self.argument_names),
+            other_parameters=self._other_parameters(task),
+        )
+        if judge_call(task, call).wait_reason:
+            return False
+        if not self.types:
+            return not _has_classes(new_call)
+        return self.types == task.types_digest(call)
+
+    def _other_parameters(self, task: TaskDefinition) -> list[str]:
+        """Return the names behind the digests. One that this version has lost becomes "*", which it cannot match."""
+        own = (*task.parameters.positional, *task.parameters.by_name)
+        names = {_digest(self.text, name): name for name in own}
+        return [names.get(digest, "*") for digest in self.parameter_digests]
+
+
+def _digest(token_text: str, parameter: str) -> str:
+    return hashlib.sha256(f"{token_text} {parameter}".encode()).hexdigest()[:8]
+
+
+def new_token(call: Call, terms: UniqueCallProperties, task: TaskDefinition, now: float) -> UniqueToken:
+    """Return the token for a job of this call."""
+    assert call.id is not None
+    layout = json.dumps([len(call.args), list(call.kwargs)])
+    if len(layout) > _LAYOUT_BYTES_MAX:
+        layout = ""
+    others = tuple(_digest(call.id, name) for name in other_parameters(call))
+    types = _types_of(call, task)
+    return UniqueToken(call.id, now, layout, terms, types, tuple(argument_names(call)), others)
+
+
+def _types_of(call: Call, task: TaskDefinition) -> str:
+    """Return the `types` of a token. The sender of a remote task knows only its values' classes."""
+    if not task.is_remote:
+        return task.types_digest(call) if call.typed_arguments or call.hinted_arguments else ""
+    if not _has_classes(call):
+        return ""
+    digests = [shape["digest"] for shape in call.shapes or ()]
+    return hashlib.sha256(ascii(digests).encode()).hexdigest()[:16]
+
+
+def _has_classes(call: Call) -> bool:
+    """Whether an argument may be of a class that a deploy can change. A `UUID`, for one, is text."""
+    places = [*(call.typed_arguments or ()), *(call.hinted_arguments or ())]
+    values = [call.args[each] if isinstance(each, int) else call.kwargs[each] for each in places]
+    return not all(isinstance(value, str) for value in values)
+
+
+class TokenHistory(NamedTuple):
+    """The latest tokens under one key of the log, and that key's version."""
+
+    newest_first: list[UniqueToken]
+    version: int | None
+
+
+class TokenLog:
+    """Reads and appends tokens. Its methods raise `RaftqError`."""
+
+    def __init__(self, client: BaseClient[Any], name: str) -> None:
+        self._client = client
+        self._name = name
+
+    async def read(self, key: bytes, limit: int) -> TokenHistory:
+        found = await self._client.read_key(self._name, key, limit=limit, reverse=True)
+        return TokenHistory([_token_in(message) for message in found.messages], found.version)
+
+    async def append(self, key: bytes, token: UniqueToken, *, after: TokenHistory | None) -> None:
+        """Append a token. Raises: Conflict if the key has a token that is newer than `after`."""
+        await self._append({key: token}, None if after is None else {key: after.version})
+
+    async def append_many(
+        self, tokens: Mapping[bytes, UniqueToken], *, after: Mapping[bytes, TokenHistory], partitions: int
+    ) -> set[bytes]:
+        """Append each token whose key has none that is newer than its history, and return those keys."""
+        if partitions == 1:
+            groups = [dict(tokens)]
+        else:  # An append goes to one partition. The client lets those of a partition share a commit.
+            groups = [{key: token} for key, token in tokens.items()]
+        appends = (self._append_unraced(each, after) for each in groups)
+        return {key for keys in await together(appends) for key in keys}
+
+    async def _append_unraced(
+        self, tokens: dict[bytes, UniqueToken], after: Mapping[bytes, TokenHistory]
+    ) -> list[bytes]:
+        """Append the tokens, drop those whose keys another sender has changed, and return the stored keys.
+
+        A conflict stores nothing, and gives every key's version. So each try leaves out at least one key.
+        """
+        while tokens:
+            expected = {key: after[key].version for key in tokens}
+            try:
+                await self._append(tokens, expected)
+            except Conflict as conflict:
+                versions = conflict.versions
+                tokens = {key: tokens[key] for key in tokens if versions[key] == expected[key]}
+            else:
+                break
+        return list(tokens)
+
+    async def _append(self, tokens: Mapping[bytes, UniqueToken], expected: Mapping[bytes, int | None] | None) -> None:
+        await self._client.append(
+            self._name,
+            [f"{token.text} {token.layout}".encode() for token in tokens.values()],
+            keys=list(tokens),
+            headers=[_headers_of(token) for token in tokens.values()],
+            expected_versions=expected,
+        )
+
+
+def _headers_of(token: UniqueToken) -> dict[str, str]:
+    return {
+        UNIQUE_TERMS_HEADER: msgspec.json.encode(token.terms).decode(),
+        UNIQUE_TYPES_HEADER: token.types,
+        UNIQUE_NAMES_HEADER: " ".join(token.argument_names),
+        UNIQUE_PARAMETERS_HEADER: " ".join(token.parameter_digests),
+    }
+
+
+def _token_in(message: BaseMessage) -> UniqueToken:
+    text, _, layout = message.body.decode().partition(" ")
+    header = message.headers.get(UNIQUE_TERMS_HEADER)
+    terms = msgspec.json.decode(header, type=UniqueCallProperties) if isinstance(header, str) else None
+    types = str(message.headers.get(UNIQUE_TYPES_HEADER, ""))
+    names = str(message.headers.get(UNIQUE_NAMES_HEADER, "")).split()
+    others = str(message.headers.get(UNIQUE_PARAMETERS_HEADER, "")).split()
+    return UniqueToken(text, message.timestamp, layout, terms, types, tuple(names), tuple(others))
 
 
 class SentCall(NamedTuple):

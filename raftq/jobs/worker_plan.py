@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from raftq import QueueSummary
+from raftq.jobs.core.app_settings import Settings
 from raftq.jobs.core.findings import Finding
-from raftq.jobs.core.queues import is_ordered_by_key
-from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.task_queues import is_ordered_by_key
 from raftq.jobs.core.workload import TaskSchedule, Workload
 from raftq.jobs.definitions import TaskRegistry
 

@@ -7,38 +7,30 @@ a snapshot, and queries it. Entries are verified by their hash chain and snapsho
 Nodes only serve the bytes.
 
 Questions about the past
-
-    states           `queue_at`: the state of a queue at a log index or a time
-    lives            `history`: chooses the logs to replay for one message's life
-    tracker          follows that message through a replay, and collects its events
-    difference       derives those events from the message's state before and after a command
-    events           the events of all messages in a group, for audits
-    waits            adds due times and backlogs to those events, for Spark's table `attempts`
-    moves            the steps of a partition's move between Raft groups, and the groups that it has been in
-    accounting       accounts for every stored message, and shares no decision with the broker
-    broker           a queue state machine's state, in the form of those accounts
+    states             `queue_at`: the state of a queue at a log index or a time
+    lives              `history`: chooses the logs to replay for one message's life
+    message_tracker    follows that message through a replay, and derives its events
+    log_events         the events of all messages in a group, for audits and analyses
+    partition_routes   the steps of a partition's move between Raft groups, and the groups that it has been in
+    accounting         accounts for every stored message, and shares no decision with the broker
+    machine_books      a queue state machine's state, in the form of those accounts
 
 Logs to replay, with `raftq.log.log_replay`
-
-    record           the interface to one group's log, and the range that can be replayed
-    cluster          logs fetched from the leaders of a running cluster
-    lease            the log lease, which keeps those logs from being compacted during a replay
-    files            logs in the data directories of nodes, running or not
-    directory        reads one replica's directory for a replay
-    location         read-only access to a local or remote directory
+    recorded_log       the interface to one group's log, and the range that can be replayed
+    cluster            logs fetched from the leaders of a running cluster
+    reader_log_lease   keeps those logs from being compacted during a replay
+    files              logs in the data directories of nodes, running or not
+    replica_directory  reads one replica's directory
+    location           read-only access to a local or remote directory
 
 Checks of data directories
-
-    inventory        finds and scans the nodes and replicas in data directories
-    recent           hides the older files of a replica from such a scan
-    catalog          the groups and queues, replayed from the metadata group
-    coverage         compares the replicas found with those that must exist
-    verify           checks hash chains, and replicas against each other
-    kept             reads one replica's kept files, which store the needed batches of truncated entries
-    kept_checks      checks that they have every message that the state machine needs
-    kept_comparison  compares them between replicas
-    log_batches      reads the batches that are still in a log, for those two checks
-    steps            divides scans and comparisons into tasks of bounded size
+    inventory          finds and scans the nodes and replicas in data directories
+    catalog            the groups and queues, replayed from the metadata group
+    replica_coverage   compares the replicas found with those that must exist
+    verify             checks hash chains, and replicas against each other
+    kept_file_reader   reads and checks one replica's kept files, which store the needed batches of truncated entries
+    kept_comparison    compares them between replicas
+    divided_jobs       divides scans and comparisons into tasks of bounded size
 
 Rules
 

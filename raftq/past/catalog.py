@@ -13,10 +13,10 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, Self
 
 from raftq.base.ids import METADATA_GROUP, Index, QueueId
-from raftq.broker.metadata import MetadataMachine, history
-from raftq.broker.metadata.records import Group, PastMove, Queue
+from raftq.broker.metadata import MetadataMachine, queue_history
+from raftq.broker.metadata.table_rows import Group, PastMove, Queue
 from raftq.errors import Busy, ClusterMismatch, Corrupted, QueueNotFound
-from raftq.past import directory as directories
+from raftq.past import replica_directory as directories
 from raftq.past.inventory import ReplicaFiles, scan
 
 _ATTEMPTS: Final = 3
@@ -110,7 +110,7 @@ class Metadata(NamedTuple):
     """The groups, and the queues with their history. Both are empty if no replica can be read."""
 
     groups: dict[int, Group]
-    queues: dict[QueueId, history.KnownQueue]
+    queues: dict[QueueId, queue_history.KnownQueue]
 
 
 class _ReplayedMetadata(NamedTuple):
@@ -118,7 +118,7 @@ class _ReplayedMetadata(NamedTuple):
 
     start: Index
     groups: dict[int, Group]
-    queues: dict[QueueId, history.KnownQueue]
+    queues: dict[QueueId, queue_history.KnownQueue]
 
 
 def read_catalog(replicas: Iterable[ReplicaFiles]) -> Catalog:
@@ -203,6 +203,6 @@ def _replay(files: ReplicaFiles) -> _ReplayedMetadata:
         replay.apply(entry)
     # The replayed entries may have added the history of queues that were deleted before an upgrade.
     for row in machine.queue_history.values():
-        history.merge(rows, row)
+        queue_history.merge(rows, row)
     groups: dict[int, Group] = {group.group: group for group in machine.groups()}
-    return _ReplayedMetadata(start.index, groups, history.known_queues(machine.queues(), rows))
+    return _ReplayedMetadata(start.index, groups, queue_history.known_queues(machine.queues(), rows))

@@ -19,22 +19,22 @@ from raftq.base.addresses import Address
 from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import FEATURE_LEVEL, SNAPSHOT_CHUNK_BYTES
 from raftq.base.wire import operations as ops
-from raftq.broker.metadata.records import PastMove
+from raftq.broker.metadata.table_rows import PastMove
 from raftq.client.client import DEFAULT_TIMEOUT
-from raftq.client.ports import Outside, real_outside
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.environment import Outside, real_outside
+from raftq.client.transport.client_tls import Trust, network_for
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.client.transport.tls import Trust, network_for
 from raftq.client.transport.url import parse_url
 from raftq.errors import Corrupted, MomentOutOfRange, ProtocolError, RaftqError
 from raftq.log.host import identity as identities
 from raftq.log.host.identity import Identity
 from raftq.log.raft.entry import Entry, parse, verify
 from raftq.log.storage import small_file
-from raftq.log.storage.snapshots import body_slices
-from raftq.past.lease import LogLease
+from raftq.log.storage.snapshot_store import body_slices
 from raftq.past.location import MemoryFile
-from raftq.past.record import RecordedLog, ReplayableRange, Start
+from raftq.past.reader_log_lease import LogLease
+from raftq.past.recorded_log import RecordedLog, ReplayableRange, Start
 
 __all__ = ["Cluster", "Identity", "LiveLog", "parse_entries"]
 

@@ -19,22 +19,21 @@ from raftq.base.env.clock import RealClock
 from raftq.base.ids import METADATA_GROUP, GroupId, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.text.parsing import parse_path
 from raftq.base.wire import operations as ops
-from raftq.broker.metadata.history import KnownQueue
-from raftq.broker.metadata.records import PastMove
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.broker.metadata.queue_history import KnownQueue
+from raftq.broker.metadata.table_rows import PastMove
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
 from raftq.log.raft.entry import Entry, commands, replaced
-from raftq.log.storage.kept.entries import as_entry
-from raftq.log.storage.kept.format import PlacementKey
-from raftq.log.storage.offline import GROUP_PREFIX, find_replicas, open_directory
-from raftq.log.storage.reader import Replica, read_replica
-from raftq.past import directory as directories
+from raftq.log.storage.file_access import GROUP_PREFIX, find_replicas, open_directory
+from raftq.log.storage.kept.kept_format import PlacementKey, as_entry
+from raftq.log.storage.offline_reader import Replica, read_replica
+from raftq.past import replica_directory as directories
 from raftq.past.catalog import NameClaim, read_metadata
 from raftq.past.inventory import scan_directory
-from raftq.past.kept import open_kept, read_piece
+from raftq.past.kept_file_reader import open_kept, read_piece
 from raftq.past.location import list_names
-from raftq.past.log_batches import stores_message
-from raftq.past.record import ReplayableRange, Start
+from raftq.past.recorded_log import ReplayableRange, Start
+from raftq.past.replica_directory import stores_message
 
 
 class Files:

@@ -2,7 +2,7 @@
 
 A data directory holds one node's identity, its manifest of the replicas that it has created, and a directory
 for each replica. A scan reads one replica's log, snapshots and kept files (the needed batches of truncated
-entries), and lists their damage. It divides itself into tasks (see `steps`), so that a large replica can be
+entries), and lists their damage. It divides itself into tasks (see `divided_jobs`), so that a large replica can be
 spread over Spark's executors.
 
 A scan takes no lock and changes nothing, so the node may be running. Then it appends, compacts and merges
@@ -32,19 +32,17 @@ from raftq.base.text.parsing import LOST_AND_FOUND
 from raftq.errors import Busy, Corrupted, InvalidArgument
 from raftq.log.host import identity as identities
 from raftq.log.raft.ready import SnapshotMeta
-from raftq.log.storage.file_cache import FileCache
+from raftq.log.storage.file_access import GROUP_PREFIX, FileCache
 from raftq.log.storage.kept.files import KeptFiles
-from raftq.log.storage.kept.format import file_name
-from raftq.log.storage.offline import GROUP_PREFIX
-from raftq.log.storage.reader import OPEN_FILES, FileScan, FileSummary, Replica, ScanPlan, join_scan, plan_scan
+from raftq.log.storage.kept.kept_format import file_name
+from raftq.log.storage.offline_reader import OPEN_FILES, FileScan, FileSummary, Replica, ScanPlan, join_scan, plan_scan
 from raftq.log.storage.segment import is_index, is_segment, is_spare, read_segment_header, sequence_of
-from raftq.log.storage.snapshots import index_of
+from raftq.log.storage.snapshot_store import index_of
 from raftq.log.storage.walk import Condition
-from raftq.past.kept import open_kept
-from raftq.past.kept_checks import KeptBatches, KeptCheck, KeptListing, check_kept
+from raftq.past.divided_jobs import Divided, JobStep, Load, RunTasks, attempt_all, finish_all, portions, run_here, then
+from raftq.past.kept_file_reader import KeptBatches, KeptCheck, KeptListing, check_kept, open_kept
 from raftq.past.location import CachedDirectory, Location, list_names, open_file, read_small_file
-from raftq.past.recent import continues, recent_view
-from raftq.past.steps import Divided, JobStep, Load, RunTasks, attempt_all, finish_all, portions, run_here, then
+from raftq.past.replica_directory import continues, recent_view
 
 _SEARCH_DEPTH: Final = 2
 """Levels of subdirectories searched for data directories."""
@@ -86,7 +84,7 @@ class ReplicaFiles(NamedTuple):
 
 
 class _ManifestRow(NamedTuple):
-    """A row of a node's manifest, as `broker/server/replicas/manifest.py` writes it."""
+    """A row of a node's manifest, as `broker/server/replicas/replica_manifest.py` writes it."""
 
     group: int
     replica: int

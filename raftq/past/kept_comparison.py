@@ -8,14 +8,14 @@ and return.
 - Batches are matched by key and offset, not by file. Each replica compacts and merges at its own pace,
   so a batch may be in any piece of a kept file, or still in the log. Both are called a source here.
 - A batch that a replica lacks is no difference, because replicas also drop settled batches at their own
-  pace. `kept_checks` finds those that are lost.
+  pace. `kept_file_reader` finds those that are lost.
 - Replicas also split batches at their own pace, into a *single* for each message that they still keep. A
   single is compared with the other singles at its offset, and with those that the whole copies would give.
 - Logs are read only up to the commit indexes in their files. Beyond those, replicas may rightly differ.
 - Each offset is owned by exactly one task, which reads every source that overlaps its offsets. So all
   copies of a batch meet in one task, and no difference is counted twice.
 
-The comparison is a job in the sense of `steps`. A first round of tasks finds which offsets the parts of
+The comparison is a job in the sense of `divided_jobs`. A first round of tasks finds which offsets the parts of
 the logs have, `_divide` assigns the offsets to tasks, and a second round compares.
 """
 
@@ -32,14 +32,13 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.errors import Corrupted
-from raftq.log.storage.kept.format import PlacementKey
-from raftq.log.storage.reader import Replica
-from raftq.log.storage.reading import StoredBatch
-from raftq.past.kept import KeptRange, singles_at
-from raftq.past.kept_checks import KeptBatches, piece_load
+from raftq.log.storage.file_reads import StoredBatch
+from raftq.log.storage.kept.kept_format import PlacementKey
+from raftq.log.storage.offline_reader import Replica
+from raftq.past.divided_jobs import Divided, JobStep, Load, RunTasks, finish_all, portions, run_here
+from raftq.past.kept_file_reader import KeptBatches, KeptRange, piece_load, singles_at
 from raftq.past.location import Location
-from raftq.past.log_batches import LogOffsets, LogPart, OffsetSpan, log_parts, offset_tasks
-from raftq.past.steps import Divided, JobStep, Load, RunTasks, finish_all, portions, run_here
+from raftq.past.replica_directory import LogOffsets, LogPart, OffsetSpan, log_parts, offset_tasks
 
 
 class ComparedReplica(NamedTuple):

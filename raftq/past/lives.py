@@ -2,7 +2,7 @@
 
 This module chooses which Raft logs to replay, and from where. A `MessageTracker` watches each replay and
 collects the events. A partition may have moved between Raft groups. A `Stay` is its time in one group, and its
-route lists those (see `moves`). They are replayed in order.
+route lists those (see `partition_routes`). They are replayed in order.
 
 - A replay begins at the newest snapshot that is older than everything that happened to the message in
   that group, because that is the shortest replay that misses nothing. If there is none, it begins at the
@@ -16,17 +16,16 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from raftq.base.ids import Offset, PartitionNumber
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.broker.queue.machine import QueueMachine
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import InvalidArgument
 from raftq.log.log_replay import Replay
 from raftq.log.raft.entry import Entry
-from raftq.past.difference import Event
-from raftq.past.lease import holding
-from raftq.past.moves import Stay, state_of, stays
-from raftq.past.record import RecordedLog, ReplayableRange, Source, Start, Told, begin, read_entries, replay_to
-from raftq.past.tracker import MessageTracker
+from raftq.past.message_tracker import Event, MessageTracker
+from raftq.past.partition_routes import Stay, state_of, stays
+from raftq.past.reader_log_lease import holding
+from raftq.past.recorded_log import RecordedLog, ReplayableRange, Source, Start, Told, begin, read_entries, replay_to
 
 
 async def history(

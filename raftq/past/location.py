@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from raftq.log.storage import small_file
-from raftq.log.storage.offline import OfflineFile, PlainFile
+from raftq.log.storage.file_access import OfflineFile, PlainFile
 
 
 class RemoteDirectory(Protocol):

@@ -1,7 +1,7 @@
 """Implements `queue_at` (`raftq queue at`): the state of a queue's messages at an earlier log index or time.
 
 The log of each partition's Raft group is replayed up to that point. A partition may have moved between
-groups. A `Stay` is its time in one group, and its route lists those (see `moves`). During a move it is
+groups. A `Stay` is its time in one group, and its route lists those (see `partition_routes`). During a move it is
 fenced, which means out of service and unchanged, until the next group activates it.
 
 - An index belongs to one group's log, so it needs a single group. A time selects each partition's group.
@@ -17,15 +17,15 @@ from typing import Any, Final, NamedTuple
 from raftq.base.ids import GroupId, Index, Micros, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Moment, parse_timestamp_us
-from raftq.broker.metadata.history import MOVES_KEPT
+from raftq.broker.metadata.queue_history import MOVES_KEPT
 from raftq.broker.queue.administration.queries import Standing, SubscriptionStats, describe_partition
 from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import InvalidArgument, MomentOutOfRange
 from raftq.log.log_replay import Replay
-from raftq.past.lease import holding
 from raftq.past.lives import partition_of
-from raftq.past.moves import Guests, Stay, begun_by, message_standings, state_of, stays
-from raftq.past.record import Source, Told, replay_to, utc
+from raftq.past.partition_routes import Guests, Stay, begun_by, message_standings, state_of, stays
+from raftq.past.reader_log_lease import holding
+from raftq.past.recorded_log import Source, Told, replay_to, utc
 
 __all__ = ["STATES", "PartitionThen", "Standing", "queue_at"]
 

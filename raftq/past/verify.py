@@ -8,7 +8,7 @@ There are three checks, because each misses what the next one finds:
    are compared only up to each replica's commit mark, the highest index that its files record as
    committed. Beyond it, replicas may differ without any fault. Kept files, which hold the needed batches
    of truncated entries and have no chain, are compared batch by batch.
-3. The replicas found against those that must exist (`coverage`), because an absent one shows no damage.
+3. The replicas found against those that must exist (`replica_coverage`), because an absent one shows no damage.
 """
 
 from collections import defaultdict
@@ -18,14 +18,14 @@ from itertools import combinations
 from pathlib import Path
 from typing import NamedTuple
 
-from raftq.log.storage.offline import GROUP_PREFIX, OpenFile, open_directory
-from raftq.log.storage.reader import FoundEntry, Replica, entries_in
+from raftq.log.storage.file_access import GROUP_PREFIX, OpenFile, open_directory
+from raftq.log.storage.offline_reader import FoundEntry, Replica, entries_in
 from raftq.log.storage.walk import Condition
 from raftq.past import kept_comparison
-from raftq.past.coverage import Coverage, Verdict, assess, lost_tails, one_cluster
 from raftq.past.inventory import ReplicaFiles, data_directories, group_of_path, local_nodes, scan, scan_directory
-from raftq.past.kept_checks import KeptBatches
 from raftq.past.kept_comparison import ComparedReplica
+from raftq.past.kept_file_reader import KeptBatches
+from raftq.past.replica_coverage import Coverage, Verdict, assess, lost_tails, one_cluster
 
 _SEARCH_DEPTH = 8
 

@@ -20,35 +20,38 @@ from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.base.limits import KIB, SECOND
 from raftq.log.host.identity import group_directory
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
-from raftq.sim.ageing.run import AgeingPlan, run_ageing
-from raftq.sim.append_scenario import key_changes_beside_old_leader, transactions_share_commits, writers_compete
-from raftq.sim.backups.operations import KILL_RESTORE, MORE_BACKUPS
-from raftq.sim.backups.verification import DRILL, ROLL_BACK
-from raftq.sim.checks.coverage import APPENDS, PIPELINE, PROMOTION, RESTORE
-from raftq.sim.delivery_scenario import (
+from raftq.log.storage.disk_space import Sizes
+from raftq.sim.ageing import AgeingPlan, run_ageing
+from raftq.sim.backups.copy_operator import KILL_RESTORE, MORE_BACKUPS
+from raftq.sim.backups.copy_verification import DRILL, ROLL_BACK
+from raftq.sim.bug_scenarios import (
+    incomplete_replica_is_asked_to_lead,
+    key_changes_beside_old_leader,
     key_has_more_than_its_limit,
+    keys_are_removed,
+    keys_are_removed_under_size_limit,
     leader_changes_with_empty_bucket,
+    power_fails_after_copy,
+    quiet_leader_fails,
+    reader_stays_with_old_leader,
     requeued_message_comes_first,
+    transactions_share_commits,
     urgent_message_leads_its_key,
+    writers_compete,
 )
-from raftq.sim.deployment.setup import ClusterSetup
-from raftq.sim.failover import run_failover, run_failover_scenario
+from raftq.sim.checks.feature_coverage import APPENDS, PIPELINE, PROMOTION, RESTORE
+from raftq.sim.deployment.cluster_setup import ClusterSetup
+from raftq.sim.failover_mode import run_failover, run_failover_scenario
+from raftq.sim.faults.fault_plan import LOSE_END
 from raftq.sim.faults.mutations import planted
-from raftq.sim.faults.plan import LOSE_END
 from raftq.sim.feature_mix import FeatureMix
-from raftq.sim.fleet.plan import FleetPlan, PlannedJob, Restart, WorkerPlan
-from raftq.sim.fleet.run import run_fleet
-from raftq.sim.kept_scenario import incomplete_replica_is_asked_to_lead, power_fails_after_copy
+from raftq.sim.fleet.fleet_plan import FleetPlan, PlannedJob, Restart, WorkerPlan
+from raftq.sim.fleet.fleet_run import run_fleet
 from raftq.sim.outage_scenario import OUTAGE_PLANS, OutagePlan, run_outages
-from raftq.sim.progress.backups import run_backups
 from raftq.sim.progress.conditions import Conditions
-from raftq.sim.progress.run import run_progress
-from raftq.sim.quiet_scenario import quiet_leader_fails
-from raftq.sim.reader_scenario import reader_stays_with_old_leader
-from raftq.sim.removal_scenario import keys_are_removed, keys_are_removed_under_size_limit
-from raftq.sim.run import SimPlan, SimResult, run_plan
+from raftq.sim.progress.run import run_backups, run_progress
 from raftq.sim.scenario import Scenario, ScenarioDriver
+from raftq.sim.simulation import SimPlan, SimResult, run_plan
 from raftq.sim.workloads.hogs import SLOW, STALLED, UPLOADING, HogLoad
 
 SMALL_SEGMENTS = Tuning(sizes=Sizes(segment_bytes_first=64 * KIB, segment_bytes_max=64 * KIB))
@@ -411,7 +414,7 @@ def _seeking(*, has_filters: bool = False) -> SimPlan:
 
 
 def _deep() -> SimPlan:
-    """A short run of one node without faults, with busy queues that exceed the shrunk thresholds of `bounds.py`."""
+    """A short run of one node without faults, with busy queues that exceed the thresholds of `small_bounds.py`."""
     mix = FeatureMix(None, None, pace=1.0, is_deep=True)
     return _light(nodes=1, seconds=10, faults=0, setup=ClusterSetup(), mix=mix)
 

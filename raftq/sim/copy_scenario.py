@@ -13,18 +13,16 @@ from typing import Any, Final
 
 from raftq.base.limits import KIB, MIB
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
-from raftq.sim.copies.application import NAMES, RecordedApplication
-from raftq.sim.copies.archive import BackupArchive
-from raftq.sim.copies.failback import Failback
-from raftq.sim.copies.positions.episode import StoredPositions, WayBack
-from raftq.sim.copies.primary import SickPrimary
-from raftq.sim.copies.record import ClientRecord, Findings
-from raftq.sim.copies.standby import StandbyOperator
+from raftq.log.storage.disk_space import Sizes
+from raftq.sim.copies.damaged_backups import BackupArchive
+from raftq.sim.copies.position_episodes import StoredPositions, WayBack
+from raftq.sim.copies.recorded_clients import NAMES, ClientRecord, Findings, RecordedApplication
+from raftq.sim.copies.sick_primary import SickPrimary
+from raftq.sim.copies.standby_operator import Failback, StandbyOperator
 from raftq.sim.environment.entropy import generator
-from raftq.sim.environment.loop import SimLoop
+from raftq.sim.environment.virtual_loop import SimLoop
 from raftq.sim.operators.site import SimSite
-from raftq.sim.run import SimResult, simulation, violations_of, wait_until
+from raftq.sim.simulation import SimResult, simulation, violations_of, wait_until
 from raftq.sim.workloads.side_load import watched
 
 _PRIMARY_NODES: Final = ("n1", "n2", "n3")

@@ -2,7 +2,7 @@
 
 A run's seed selects its feature mix: further workloads, and at most one copy of the cluster by restore,
 promotion or forced recovery. Each `*_TURNS` table is indexed by the seed, modulo its length. This module
-starts the mix and verifies its result. `checks/coverage.py` counts the combinations that were reached.
+starts the mix and verifies its result. `checks/feature_coverage.py` counts the combinations that were reached.
 """
 
 import asyncio
@@ -14,11 +14,11 @@ from typing import Final, NamedTuple
 
 from raftq.client.encryption import Keyring
 from raftq.log.host.tuning import Tuning
-from raftq.sim.backups.operations import FURTHER_MISHAPS, MISHAPS, BackupOperator
-from raftq.sim.backups.sites import SiteFactory
-from raftq.sim.backups.verification import CopyVerifier, VerifiedQueues
-from raftq.sim.bounds import is_deep
-from raftq.sim.checks.coverage import (
+from raftq.sim.backups.copy_operator import FURTHER_MISHAPS, MISHAPS, BackupOperator
+from raftq.sim.backups.copy_sites import SiteFactory
+from raftq.sim.backups.copy_verification import CopyVerifier, VerifiedQueues
+from raftq.sim.checks.committed_history import CommittedHistory
+from raftq.sim.checks.feature_coverage import (
     APPENDS,
     CHANGED_FILTERS,
     DEEP,
@@ -40,27 +40,22 @@ from raftq.sim.checks.coverage import (
     WITH_FILTERS,
     CoveragePair,
 )
-from raftq.sim.checks.history import CommittedHistory
 from raftq.sim.checks.key_logs import KeyLogs
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.deployment.encryption import KEYS
-from raftq.sim.deployment.setup import draw_setup
-from raftq.sim.deployment.users import Grants
+from raftq.sim.deployment.cluster_setup import KEYS, Grants, draw_setup
+from raftq.sim.deployment.sim_cluster import SimCluster
 from raftq.sim.environment.entropy import SimEntropy, generator
-from raftq.sim.environment.loop import MICROS
-from raftq.sim.workloads.appending import CRASH_IN_BURSTS, CRASHES, AppendLoad
-from raftq.sim.workloads.choosing import ChosenLoad
-from raftq.sim.workloads.deep import DeepLoad
-from raftq.sim.workloads.expiring import ExpiryLoad
-from raftq.sim.workloads.filtering import FilteredSampleLoad
-from raftq.sim.workloads.pipeline import PACE, PipelineLoad
-from raftq.sim.workloads.plain import PlainLoad
-from raftq.sim.workloads.removing import SIZE_LIMITS, RemovalLoad
-from raftq.sim.workloads.samples import LINKED, SampleLoad
-from raftq.sim.workloads.seeking import SeekLoad
+from raftq.sim.environment.virtual_loop import MICROS
+from raftq.sim.small_bounds import is_deep
+from raftq.sim.workloads.append_load import CRASH_IN_BURSTS, CRASHES, AppendLoad
+from raftq.sim.workloads.deep_load import DeepLoad
+from raftq.sim.workloads.expiry_load import ExpiryLoad
+from raftq.sim.workloads.filter_loads import FilteredSampleLoad, TopicLoad
+from raftq.sim.workloads.pipeline_load import PACE, PipelineLoad
+from raftq.sim.workloads.plain_programs import PlainLoad
+from raftq.sim.workloads.removal_load import SIZE_LIMITS, RemovalLoad
+from raftq.sim.workloads.sample_queues import LINKED, ChosenLoad, SampleLoad, WakeLoad
+from raftq.sim.workloads.seek_load import SeekLoad
 from raftq.sim.workloads.side_load import SideLoad, watched
-from raftq.sim.workloads.topic import TopicLoad
-from raftq.sim.workloads.waking import WakeLoad
 
 WORKLOAD_TURNS: Final = (APPENDS, PIPELINE, REMOVAL, LIMITS, REMOVAL, PIPELINE, None)
 ACTION_TURNS: Final = (*ON_A_COPY, None, None, *ON_A_COPY, None, None, None)
@@ -109,7 +104,7 @@ class FeatureMix(NamedTuple):
     changes_filters: bool = False
     """Whether those filters are replaced now and then."""
     is_deep: bool = False
-    """Whether the state machine's thresholds are shrunk (`bounds.py`), and queues are added that exceed them."""
+    """Whether the state machine's thresholds are shrunk (`small_bounds.py`), and queues are added that exceed them."""
     has_wakes: bool = False
     """Whether delayed messages of all queues are woken early."""
     has_chosen_messages: bool = False

@@ -15,17 +15,17 @@ from raftq.base.ids import METADATA_GROUP, GroupId, Index
 from raftq.base.limits import KIB, SECOND
 from raftq.broker.metadata import MetadataMachine
 from raftq.client.client import AsyncClient
-from raftq.log.host.snapshots import passing
+from raftq.log.host.snapshots import truncation
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.checks.stored import check_stored
-from raftq.sim.deployment.cluster import RESERVE_BYTES, SimCluster
+from raftq.log.storage.disk_space import Sizes
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.checks.stored_messages import check_stored
+from raftq.sim.deployment.sim_cluster import RESERVE_BYTES, SimCluster
 from raftq.sim.environment.entropy import generator
-from raftq.sim.final import has_converged
-from raftq.sim.operators.scaling import retry_change
-from raftq.sim.run import SimResult, simulation, violations_of, wait_until
+from raftq.sim.final_checks import has_converged
+from raftq.sim.operators.reshaping import retry_change
 from raftq.sim.scenario import ScenarioDriver
+from raftq.sim.simulation import SimResult, simulation, violations_of, wait_until
 from raftq.sim.workloads.side_load import watched
 
 BACKLOG: Final = "backlog"
@@ -161,9 +161,9 @@ class OutagePlan(NamedTuple):
 
 def run_outages(seed: int, plan: OutagePlan, *, table: bool = False) -> SimResult:
     """Run one seed of a scenario, which varies its order of nodes and its timing."""
-    choose = passing.choose if plan.is_passing else lambda *_, **__: Index(0)
+    choose = truncation.choose_passing_point if plan.is_passing else lambda *_, **__: Index(0)
     with (
-        mock.patch.object(passing, "choose", choose),
+        mock.patch.object(truncation, "choose", choose),
         simulation(seed, table=table, small_cache=True, short_pins=True) as loop,
     ):
         cluster = SimCluster(loop, seed, nodes=3, clients=1, groups=plan.groups, tuning=_TUNING)

@@ -10,16 +10,14 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftq.base.task_groups import together
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.deployment.setup import ClusterSetup
+from raftq.sim.deployment.cluster_setup import ClusterSetup
+from raftq.sim.deployment.sim_cluster import SimCluster
 from raftq.sim.environment.entropy import generator
-from raftq.sim.programs.activities import ACTIVITIES
-from raftq.sim.programs.closing import collecting_warnings
-from raftq.sim.programs.load import PROGRAM_HOSTS, TIMEOUTS, ProgramLoad
-from raftq.sim.programs.model import Disruption
-from raftq.sim.programs.program import BURST_SECONDS, BURSTS, HANG_SECONDS, Activity, draw_pause
-from raftq.sim.run import SimResult, simulation, violations_of, wait_until
+from raftq.sim.programs.client_program import ACTIVITIES, BURST_SECONDS, BURSTS, HANG_SECONDS, Activity, draw_pause
+from raftq.sim.programs.program_load import PROGRAM_HOSTS, TIMEOUTS, ProgramLoad
+from raftq.sim.programs.program_model import Disruption, collecting_warnings
 from raftq.sim.scenario import ScenarioDriver
+from raftq.sim.simulation import SimResult, simulation, violations_of, wait_until
 from raftq.sim.workloads.side_load import watched
 
 RoundFault = Callable[[ScenarioDriver, ProgramLoad], Awaitable[None]]

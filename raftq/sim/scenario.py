@@ -2,7 +2,7 @@
 
 A scenario is a coroutine that runs outside all simulated processes. An ordinary run draws its faults at
 random; a scenario follows the steps of one counterexample, and the seed varies their timing. The run calls
-`heal` when the scenario ends, which undoes its faults. Most scenarios are in `bugs.py`.
+`heal` when the scenario ends, which undoes its faults. Most scenarios are in `bugs.py` and `bug_scenarios.py`.
 """
 
 import asyncio
@@ -14,9 +14,9 @@ from typing import Any
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros
 from raftq.log.raft import Role
 from raftq.log.storage.group_log import Condition
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.environment.loop import MICROS
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.environment.virtual_loop import MICROS
 
 LEADER_SECONDS_MAX = 10
 POLL_SECONDS = 0.01

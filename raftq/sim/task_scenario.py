@@ -17,14 +17,14 @@ from unittest.mock import patch
 
 from raftq.base.task_groups import together
 from raftq.jobs import handler
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.encryption import KEYS
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.deployment.cluster_setup import KEYS
 from raftq.sim.environment.entropy import generator
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.threads import simulated_threads
-from raftq.sim.run import SimResult, simulation, violations_of, wait_until
-from raftq.sim.tasks.application import ROW_SECONDS, Recorder
-from raftq.sim.tasks.model.catalog import (
+from raftq.sim.environment.sim_threads import simulated_threads
+from raftq.sim.environment.virtual_loop import SimLoop
+from raftq.sim.simulation import SimResult, simulation, violations_of, wait_until
+from raftq.sim.tasks.model.judge import judge
+from raftq.sim.tasks.model.task_history import (
     CHANGED_VERSION,
     DAY,
     FIRST_VERSION,
@@ -34,12 +34,14 @@ from raftq.sim.tasks.model.catalog import (
     TIME_LIMIT,
     TOLERANT_VERSION,
     VISIBILITY_TIMEOUT,
+    Call,
+    CommandKind,
     Configuration,
+    History,
 )
-from raftq.sim.tasks.model.history import Call, CommandKind, History
-from raftq.sim.tasks.model.judge import judge
-from raftq.sim.tasks.operations import Operations
-from raftq.sim.tasks.users import Users
+from raftq.sim.tasks.task_operations import Operations
+from raftq.sim.tasks.task_services import ROW_SECONDS, Recorder
+from raftq.sim.tasks.task_users import Users
 from raftq.sim.workloads.side_load import watched
 
 _USERS_HOST: Final = "users"

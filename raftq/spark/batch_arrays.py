@@ -1,7 +1,8 @@
 """Decodes many stored message batches at once into numpy and Arrow arrays, without Python work for each batch.
 
 The data source's tables, the live source and the analysis use it. It reads the format of `raftq.base.batch`
-directly, which already stores a batch column by column.
+directly, which already stores a batch column by column. Spark has no unsigned columns, so `signed` converts
+64-bit numbers for them.
 """
 
 from collections.abc import Sequence
@@ -27,6 +28,7 @@ from raftq.errors import ProtocolError
 
 _HEADER: Final = np.dtype(list(zip(Header._fields, ["S4", *"BBHIIIIQIIQ", *"Q" * 8, *"IBQ"], strict=True)), align=True)
 """Times are unsigned here, so that a negative one exceeds its limit."""
+
 assert _HEADER.itemsize == HEADER_BYTES
 TIMESTAMP: Final = pa.timestamp("us", tz="UTC")
 _MANY: Final = 32
@@ -196,3 +198,8 @@ def binary_array(lengths: np.ndarray, data: Buffer, *, empty_is_null: bool = Tru
     valid = pa.py_buffer(np.packbits(lengths > 0, bitorder="little")) if empty_is_null else None
     buffers = [valid, pa.py_buffer(ends), pa.py_buffer(data)]
     return pa.Array.from_buffers(pa.binary(), len(lengths), buffers)
+
+
+def signed(value: int) -> int:
+    """An unsigned 64-bit number as the BIGINT with the same bits."""
+    return value - (1 << 64) if value >> 63 else value

@@ -14,18 +14,23 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby
+from itertools import count, groupby
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
 
 from raftq.base.limits import MIB
-from raftq.spark.routing import route_of, routed
 from raftq.spark.task_errors import task_errors
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
+
+_ROUTED_PARTS: Final = 3
+_PRIME: Final = 1_000_003
+_WORD: Final = 1 << 32
 
 Keyed = Iterable[tuple[Any, Any]]
 """Values, each after the key by which it is selected, grouped and sorted: a number, or a tuple of several."""
@@ -38,6 +43,47 @@ _BATCH_BYTES: Final = MIB
 """Small values go to the JVM together, because each Arrow batch has a fixed cost."""
 _ARROW_ROWS_MAX: Final = 1_000
 """A larger table travels as Parquet, which takes twice the CPU but a third of the executors' disks."""
+
+_ZERO: Final = pa.scalar(0, pa.int64())
+
+
+def route_of(key: Sequence[int]) -> int:
+    """Keys that count up in one of their first three parts take turns among the tasks. Further parts only sort."""
+    route = 0
+    for part in key[:_ROUTED_PARTS]:
+        route = route * _PRIME + int(part)
+    return route % (1 << 63)
+
+
+def routed(rows: "DataFrame", route: str, tasks: int) -> "DataFrame":
+    """Divide the rows among this many tasks, by the SQL expression `route`.
+
+    Spark would hash the keys. Of N numbers hashed into N tasks, over a third collide, and as many tasks stay idle.
+    Here each row has a *route*, and goes to the task whose number is the route modulo the number of tasks.
+    """
+    from pyspark.sql.functions import expr  # noqa: PLC0415 - this process needs no pyspark.
+
+    # Spark 4.0 has no `repartitionById`, so each task gets a label that Spark hashes to it.
+    labels: dict[int, int] = {}
+    candidates = count()
+    while len(labels) < tasks:
+        label = next(candidates)
+        labels.setdefault(_spark_hash(label) % tasks, label)
+    listed = ", ".join(str(labels[task]) for task in range(tasks))
+    return rows.repartition(tasks, expr(f"array({listed})[int(pmod({route}, {tasks}))]"))
+
+
+def _spark_hash(number: int) -> int:
+    """Spark's `hash` of an INT, which is 32-bit MurmurHash3 with the seed 42. Stored bucketed tables fix it."""
+    block = _rotated(number * 0xCC9E2D51 % _WORD, 15) * 0x1B873593 % _WORD
+    state = (_rotated(42 ^ block, 13) * 5 + 0xE6546B64) % _WORD ^ 4
+    for shift, factor in ((16, 0x85EBCA6B), (13, 0xC2B2AE35), (16, 1)):
+        state = (state ^ state >> shift) * factor % _WORD
+    return state - _WORD if state >= _WORD // 2 else state
+
+
+def _rotated(word: int, bits: int) -> int:
+    return (word << bits | word >> 32 - bits) % _WORD
 
 
 @dataclass(frozen=True)
@@ -239,9 +285,7 @@ def _dump(value: Any) -> bytes:
 def _pickle_table(table: pa.Table) -> tuple[Callable[[bytes], pa.Table], tuple[bytes]]:
     """Arrow's own pickle is not compressed, and that of a slice has the whole table."""
     if len(table) > _ARROW_ROWS_MAX:
-        from raftq.spark import parquet_bytes  # noqa: PLC0415 - it loads pandas, which audits spare.
-
-        return parquet_bytes.unpack, (parquet_bytes.pack(table),)
+        return unpack_tables, (pack_tables(table),)
     sink = io.BytesIO()
     options = pa.ipc.IpcWriteOptions(compression="zstd", use_threads=False)
     with pa.ipc.new_stream(sink, table.schema, options=options) as stream:
@@ -255,3 +299,61 @@ def _read_stream(data: bytes) -> pa.Table:
 
 def _load(data: bytes) -> Any:
     return pickle.loads(data)  # noqa: S301 - this job made it. Saved tables are never pickles.
+
+
+def encode_parquet(table: pa.Table, *, with_statistics: bool = False) -> bytes:
+    """The table as a Parquet file. Statistics let a query skip a file, but would be much of a small one's bytes.
+
+    Offsets and times rise in small steps, so they are stored as differences. Texts repeat, and get a dictionary.
+    """
+    numbers = [field.name for field in table.schema if _is_whole_number(field.type)]
+    sink = io.BytesIO()
+    pq.write_table(
+        table,
+        sink,
+        compression="zstd",
+        use_dictionary=[name for name in table.column_names if name not in numbers],
+        column_encoding=dict.fromkeys(numbers, "DELTA_BINARY_PACKED"),
+        write_statistics=with_statistics,
+    )
+    return sink.getvalue()
+
+
+def decode_parquet(data: bytes) -> pa.Table:
+    return pq.ParquetFile(pa.BufferReader(data)).read(use_threads=False)
+
+
+def pack_tables(table: pa.Table) -> bytes:
+    """Serialize a table into fewer bytes than `encode_parquet` does, in a form that only `unpack_tables` can read.
+
+    The times in a row are close together or equal, so each is stored relative to the one before it.
+    """
+    previous = _ZERO
+    for place in _time_columns(table):
+        times = table.column(place).cast(pa.int64())
+        table = _with_times(table, place, pc.subtract(times, previous))
+        previous = pc.coalesce(times, previous)
+    return encode_parquet(table)
+
+
+def unpack_tables(data: bytes) -> pa.Table:
+    table = decode_parquet(data)
+    previous = _ZERO
+    for place in _time_columns(table):
+        times = pc.add(table.column(place).cast(pa.int64()), previous)
+        table = _with_times(table, place, times)
+        previous = pc.coalesce(times, previous)
+    return table
+
+
+def _time_columns(table: pa.Table) -> list[int]:
+    return [place for place, kind in enumerate(table.schema.types) if pa.types.is_timestamp(kind)]
+
+
+def _with_times(table: pa.Table, place: int, times: pa.ChunkedArray) -> pa.Table:
+    field = table.field(place)
+    return table.set_column(place, field, times.cast(field.type))
+
+
+def _is_whole_number(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_integer(kind) or pa.types.is_timestamp(kind))

@@ -1,21 +1,30 @@
-"""Decodes the CBOR headers of many messages at once, for queues in which each has its own, such as a trace id.
+"""Decodes message headers in bulk for Spark: as a column of maps, and to find redriven dead letters.
 
-It takes one step for each name and value, in all messages together. Whatever is malformed or rare is left to
-`raftq.base.batch.decode_headers`, which defines the format.
+A dead letter that returns to its queue has a marker header, which names the one subscription that it is for.
 """
 
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from raftq.base import batch
+from raftq.base.batch.returned import addressee_of
+from raftq.base.filters.near_misses import header_text
 from raftq.base.limits import MAX_HEADERS_BYTES
+from raftq.base.reserved_names import RETURNED_HEADER
+from raftq.errors import ProtocolError
 
 _UNSIGNED, _NEGATIVE, _BYTES, _TEXT, _MAP, _SIMPLE = 0, 1, 2, 3, 5, 7
 _FALSE, _TRUE, _NULL = 0xF4, 0xF5, 0xF6
 _ARGUMENT_BYTES: Final = np.array([0] * 24 + [1, 2, 4, 8] + [MAX_HEADERS_BYTES + 1] * 4)
 """By the low bits of an item's first byte. An indefinite length overruns any message."""
+
+HEADERS: Final = pa.map_(pa.string(), pa.string())
+_MANY: Final = 100
+"""Fewer headers are decoded faster one by one."""
 
 
 class _Items(NamedTuple):
@@ -27,7 +36,11 @@ class _Items(NamedTuple):
 
 
 def text_maps(raw: pa.Array) -> pa.Array | None:
-    """Convert headers to maps of strings, as `header_text` does. Returns None if it cannot do so for all."""
+    """Convert headers to maps of strings, as `header_text` does. Returns None if it cannot do so for all.
+
+    It takes one step for each name and value, in all messages together. Whatever is malformed or rare is left to
+    `raftq.base.batch.decode_headers`, which defines the format.
+    """
     _, ends_buffer, data_buffer = raw.buffers()
     ends = np.frombuffer(ends_buffer, np.int32, len(raw) + 1, 4 * raw.offset).astype(np.int64)
     rows = np.flatnonzero(np.diff(ends))
@@ -97,3 +110,37 @@ def _texts(data: pa.Buffer, items: _Items) -> pa.Array:
         flags = pa.array(items.firsts == _TRUE, mask=items.firsts == _NULL)
         texts = pc.if_else(majors == _SIMPLE, flags.cast(pa.string()), texts)
     return texts
+
+
+class Addressee(NamedTuple):
+    """The only subscription that a redriven dead letter is for, as long as it is in this queue."""
+
+    queue: str
+    subscription: str
+
+
+def addressees(raw: pa.Array, times_us: np.ndarray) -> dict[int, Addressee]:
+    """Find the redriven dead letters, by row. A marker counts only if it has its message's timestamp.
+
+    The headers of messages without a marker are not decoded.
+    """
+    found = {}
+    for row in pc.indices_nonzero(pc.match_substring(raw, RETURNED_HEADER)).to_pylist():
+        with suppress(ProtocolError):
+            headers = batch.decode_headers(raw[row].as_py())
+            queue, _, _ = str(headers.get(RETURNED_HEADER)).partition(" ")
+            if subscription := addressee_of(headers, queue=queue, time_us=int(times_us[row])):
+                found[row] = Addressee(queue, subscription)
+    return found
+
+
+def header_maps(raw: pa.Array) -> pa.Array:
+    """Convert CBOR headers to maps of strings. Equal headers are decoded once."""
+    distinct = raw.dictionary_encode(null_encoding="encode")
+    if len(distinct.dictionary) >= _MANY and (in_bulk := text_maps(distinct.dictionary)) is not None:
+        return in_bulk.take(distinct.indices)
+    maps = [
+        [(name, header_text(value)) for name, value in batch.decode_headers(encoded or b"").items()]
+        for encoded in distinct.dictionary.to_numpy(zero_copy_only=False)
+    ]
+    return pa.array(maps, HEADERS).take(distinct.indices)

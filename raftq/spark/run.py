@@ -17,17 +17,14 @@ from typing import TYPE_CHECKING, Final, Protocol
 from raftq.archive.repository import ArchiveRepository
 from raftq.base.text.parsing import Duration, normalize_choice
 from raftq.errors import InvalidArgument
+from raftq.spark.audit_report import AUDITS, AuditReport, AuditSummary, Finding, Scope
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.audits.scanned_logs import ScannedLogs
-from raftq.spark.backups.location import BackupLocation
-from raftq.spark.engines import engine_for_master, engine_for_session
+from raftq.spark.backups.backup_location import BackupLocation
 from raftq.spark.java import SparkUnavailableError
-from raftq.spark.opening import open_source
-from raftq.spark.paths import local_path, source_path
-from raftq.spark.report import AUDITS, AuditReport, AuditSummary, Finding
-from raftq.spark.scope import Scope
 from raftq.spark.session import is_local, session
-from raftq.spark.tasks import IN_PROCESS, TaskRunner, no_progress
+from raftq.spark.source_paths import local_path, open_source, source_path
+from raftq.spark.task_runner import IN_PROCESS, TaskRunner, engine_for_master, engine_for_session, no_progress
 from raftq.spark.time_span import Moment
 
 if TYPE_CHECKING:
@@ -277,7 +274,7 @@ def _ledgers(request: _AuditRequest) -> "Ledgers | None":
 
 
 def _archive_audit(repository: ArchiveRepository, request: _AuditRequest) -> _SourceAudit:
-    from raftq.spark.audits.archives.audit import ArchiveAudit  # noqa: PLC0415 - optional dependencies.
+    from raftq.spark.audits.archives.archive_audit import ArchiveAudit  # noqa: PLC0415 - optional dependencies.
 
     return ArchiveAudit(
         repository,
@@ -292,7 +289,7 @@ def _archive_audit(repository: ArchiveRepository, request: _AuditRequest) -> _So
 
 
 def _backup_audit(location: BackupLocation, request: _AuditRequest) -> _SourceAudit:
-    from raftq.spark.backups.audit import BackupAudit, LedgerClaims, chosen_audits  # noqa: PLC0415
+    from raftq.spark.backups.backup_audit import BackupAudit, LedgerClaims, chosen_audits  # noqa: PLC0415
 
     chosen = chosen_audits(_names(request.only or ()))
     claims = LedgerClaims(
@@ -304,11 +301,10 @@ def _backup_audit(location: BackupLocation, request: _AuditRequest) -> _SourceAu
 @contextmanager
 def _opened_logs(request: _AuditRequest) -> Iterator[_SourceAudit]:
     """Open the logs of local or remote nodes. A running cluster keeps its files until the block ends."""
-    from raftq.spark.audits.log_audit import LogAudit  # noqa: PLC0415 - optional dependencies.
-    from raftq.spark.audits.runner import AuditOptions  # noqa: PLC0415
-    from raftq.spark.connection import Connection  # noqa: PLC0415
-    from raftq.spark.logs.nodes import open_nodes  # noqa: PLC0415
-    from raftq.spark.logs.plan import catalog_of  # noqa: PLC0415
+    from raftq.spark.audits.log_audit import AuditOptions, LogAudit  # noqa: PLC0415 - optional dependencies.
+    from raftq.spark.cluster_connection import Connection  # noqa: PLC0415
+    from raftq.spark.logs.node_source import open_nodes  # noqa: PLC0415
+    from raftq.spark.logs.read_plan import catalog_of  # noqa: PLC0415
 
     chosen = _chosen(request.only)
     if bool(request.directories) == bool(request.url):

@@ -2,7 +2,7 @@
 
 Each function given to `map` adds items to a `ShuffleOutput`, and returns a result. `reduce` then passes on all
 items, grouped by key. With a Spark session, blocks of pickled items are the values of a `Dataset`. Without one,
-`sorted_blocks.py` sorts them on disk.
+`SortedBlocks` sorts them on disk, in bounded memory.
 
 When an executor is lost, Spark runs its functions again for their blocks, and nobody sees the new results.
 A function whose input has changed or gone would then leave items out unnoticed. So each block has the number
@@ -10,9 +10,10 @@ of its function, the *sender*, and `reduce` checks that as many items arrive as 
 """
 
 import pickle
+import sqlite3
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial, reduce
 from itertools import groupby
 from operator import itemgetter
@@ -20,11 +21,15 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.errors import Busy
 from raftq.spark.datasets import Dataset, Keyed, kept_by_driver, yielded_by
-from raftq.spark.sorted_blocks import Key, ShuffleBlock, SortedBlocks
 from raftq.spark.task_errors import outcome_of, results_of, task_errors
-from raftq.spark.tasks import TaskRunner
+from raftq.spark.task_runner import TaskRunner
 
 __all__ = ["Key", "Shuffle", "ShuffleOutput"]
+
+Key = tuple[int, int, int]
+"""What a shuffle groups and sorts by. Each caller gives the parts a meaning; none may be negative."""
+
+_CACHE_KIB: Final = 16 * 1024
 
 Result = TypeVar("Result")
 _Reducer = Callable[[Iterable[tuple[Key, list[Any]]]], Result]
@@ -35,6 +40,62 @@ _ITEMS_UNPACKED: Final = 20_000
 """A task pickles its items whenever it has this many, because objects take far more memory than pickles."""
 _TASK_ITEMS_MIN: Final = 20_000
 _TASK_ITEMS_MAX: Final = 200_000
+
+
+class ShuffleBlock(NamedTuple):
+    """Some of the items of one key."""
+
+    key: Key
+    data: bytes
+    """A pickled list of the items."""
+
+
+class SortedBlocks:
+    """Blocks in a temporary SQLite database.
+
+    SQLite creates its file only when the cache is full, and unlinks it at once. So a small audit
+    writes nothing, and a killed one leaves nothing behind.
+    """
+
+    def __init__(self) -> None:
+        self._database = sqlite3.connect("")
+        self._database.executescript(
+            f"""
+            PRAGMA cache_size = -{_CACHE_KIB};
+            PRAGMA journal_mode = OFF;
+            CREATE TABLE blocks (a INTEGER, b INTEGER, c INTEGER, data BLOB);
+            CREATE INDEX by_key ON blocks (a, b, c);
+            """
+        )
+
+    def extend(self, blocks: Iterable[ShuffleBlock]) -> None:
+        """Store the blocks. Raises OSError if the temporary file cannot be written."""
+        rows = ((*block.key, block.data) for block in blocks)
+        with _file_errors():
+            self._database.executemany("INSERT INTO blocks VALUES (?, ?, ?, ?)", rows)
+
+    def __iter__(self) -> Iterator[ShuffleBlock]:
+        """All blocks, by key. Raises: OSError."""
+        with _file_errors():
+            cursor = self._database.execute("SELECT a, b, c, data FROM blocks ORDER BY a, b, c")
+            # `yield from` would close the cursor of an abandoned read, which fails once the
+            # database is closed.
+            while row := cursor.fetchone():
+                a, b, c, data = row
+                yield ShuffleBlock(key=(a, b, c), data=data)
+
+    def close(self) -> None:
+        self._database.close()
+
+
+@contextmanager
+def _file_errors() -> Iterator[None]:
+    try:
+        yield
+    except sqlite3.OperationalError as error:
+        raise OSError(
+            f"the audit cannot use its temporary file: {error}; set TMPDIR to a directory with free space"
+        ) from error
 
 
 class _TaskReport(NamedTuple):

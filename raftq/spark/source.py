@@ -23,12 +23,12 @@ from pyspark.sql.types import StructType
 
 from raftq.errors import InvalidArgument
 from raftq.spark import time_zones
-from raftq.spark.files.options import parse_options
-from raftq.spark.files.reader import RaftqReader
-from raftq.spark.options import DataSourceOptions, is_live
+from raftq.spark.files.file_options import parse_options
+from raftq.spark.files.table_reader import RaftqReader
 from raftq.spark.pipeline import live
-from raftq.spark.pipeline.writing import identity, sink
-from raftq.spark.tables import WITH_BODY, arrow_schema, schema_of
+from raftq.spark.pipeline.writing import sink
+from raftq.spark.source_options import DataSourceOptions, is_live
+from raftq.spark.table_schemas import WITH_BODY, arrow_schema, schema_of
 from raftq.spark.versions import check_streams
 
 __all__ = ["FORMAT", "RaftqDataSource", "RaftqReader", "arrow_schema", "read_table", "register"]
@@ -124,7 +124,7 @@ def register(spark: SparkSession) -> None:
     _hide_secrets(spark)
     zone = str(spark.conf.get(time_zones.SETTING))
     spark.conf.set(time_zones.SETTING, zone)  # Tasks are not told a default.
-    identity.tag_requests(spark)
+    sink.tag_requests(spark)
 
     class Registered(RaftqDataSource):
         """Spark pickles a local class with its attributes."""

@@ -11,8 +11,7 @@ from typing import Final, NamedTuple, Self
 
 from raftq.base.env.clock import RealClock
 from raftq.base.limits import SECOND
-from raftq.base.text.parsing import Duration, parse_duration, parse_timestamp
-from raftq.base.text.units import parse_recent_timestamp
+from raftq.base.text.parsing import Duration, parse_duration, parse_recent_timestamp, parse_timestamp
 from raftq.errors import InvalidArgument
 
 Moment = datetime | float | str

@@ -13,10 +13,10 @@ from pyspark.sql import functions as sql
 from raftq.base.security.permissions import USAGE_QUEUE
 from raftq.base.text.parsing import parse_choice
 from raftq.errors import InvalidArgument, QueueNotFound
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.connection import iterate
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.cluster_connection import iterate
 from raftq.spark.pipeline.recordings.recording import Recording, RecordingCursor
-from raftq.spark.pipeline.recordings.sources import Source, open_recording
+from raftq.spark.pipeline.recordings.recording_sources import Source, open_recording
 
 COUNTERS: Final = ("sent", "sent_bytes", "received", "received_bytes", "throttled")
 PERIODS: Final = {"minute": 60, "hour": 3_600, "day": 86_400}

@@ -1,7 +1,7 @@
 """Reads a data directory without changing it. docs/STORAGE_FORMAT.md describes what it returns."""
 
-from raftq.log.storage.offline import OfflineFile, OpenFile
-from raftq.log.storage.reader import (
+from raftq.log.storage.file_access import OfflineFile, OpenFile
+from raftq.log.storage.offline_reader import (
     OPEN_FILES,
     FileScan,
     FileSummary,

@@ -8,60 +8,44 @@ event loop does all I/O with the cluster, so that a busy handler cannot delay ac
                  (`raftq.client.consuming.scheduler` decides what starts)
     handlers     on the application's threads or event loop: calls the function
     hooks        middleware, `on_start` and `on_stop`
-    threads      the threads of plain handlers
-    async_steps  the async parts of a job that runs on a thread
     main_thread  gives the main thread to the handler of a process with one slot
     jobs         options for single jobs, and the hook that stores their results
-    retries      the pause before the next attempt, and the limit on attempts
-    failures     logs failures, and reports them to error trackers
+    retry_rules  the pause before the next attempt, and the limit on attempts
     soft_limits  interrupts a job at its soft time limit
     burst        decides when a worker with `burst` stops
     loading      imports a handler or a hook by name
+    grants       checks an action's grants before its first write
     new_subscription  warns that a command creates a subscription
     flags        parses the text of command-line flags
-    logs         escapes the text of exceptions
-    locations    the line of the application's code at which a job has failed
-    health       counts of jobs, and the rules of liveness and readiness
+    worker_log   the logger, and the records of failures for it and for error trackers
+    health       counts of jobs, and liveness and readiness, also for systemd
     admin        serves them over HTTP
-    notifying    readiness and heartbeats for systemd
 
 Aborts and progress:
-
     control      what a running task shares with its worker
-    monitoring   on the client's thread: stops and cancels aborted jobs
-    progress     paces the writes of one attempt's reports
-    relay        the control of a job in a handler process
-    loss_relay   tells a handler process that its message is lost
+    monitoring   on the client's thread: stops and cancels aborted jobs, and stores reports
 
 Recurring messages:
-
     schedule     the public class: when a message is due, and what it contains
     timing       computes when a schedule fires
-    grants       checks an action's grants before its first write
-    ticks        which tick (scheduled run) to send next
+    recurring    on the client's thread: chooses the next tick (scheduled run), and sends it
     schedule_records  claims and confirms ticks in the cluster's record of their schedule
     past_ticks   finds the ticks that no record has
     legacy       reads the notes of schedules that earlier releases have written
-    recurring    on the client's thread: checks the queue and the clock, and sends
-    tick_filter  warns if the worker's own filter drops them
 
 With `--reload`:
-
     reloading    restarts the worker in a child process
     source_files notices changes of the application's files
 
 With `processes`, the worker keeps the connections and the messages, and only handlers run elsewhere:
-
     pool         assigns messages to processes, restarts them, and decides which message is at fault
-    process      the worker's end of one handler process
+    handler_process  the worker's end of one handler process
     child        the program of a handler process
-    recycling    `max_tasks` and `max_memory`
     channel      what the two send each other
+    job_relay    keeps a job in a handler process in step with the worker
 
 Ending, whatever a handler is doing:
-
     shutdown     stop signals, and the deadlines that follow them
-    forks        default signal handling for a handler's forked children
     watchdog     a small process that kills what cannot end by itself
 """
 

@@ -12,18 +12,18 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from raftq.base.addresses import Address
-from raftq.base.env.descriptors import open_file_limit
 from raftq.base.env.network import RealNetwork
+from raftq.base.env.process import open_file_limit
 from raftq.base.env.service_output import dropped_lines
 from raftq.base.limits import SECOND
 from raftq.base.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse, health_pages
-from raftq.base.observability.dropped_lines import DroppedLinesCollector
+from raftq.base.observability.collectors import DroppedLinesCollector
 from raftq.base.observability.histogram import BOUNDS_US
 from raftq.base.security.pending_connections import small_port_limit
-from raftq.client.internal.threads import Bridge
+from raftq.client.internal.client_thread import Bridge
 from raftq.errors import InvalidArgument
 from raftq.worker.health import EndedJobs, WorkerHealth
-from raftq.worker.logs import log
+from raftq.worker.worker_log import log
 
 
 @contextmanager

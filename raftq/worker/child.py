@@ -30,24 +30,22 @@ from raftq.base.installation import require_own_parent
 from raftq.base.text.display import escape
 from raftq.base.text.parsing import Duration
 from raftq.client import tracing
-from raftq.client.internal.messages import BaseMessage, CopiedSource, NackOptions, Settler
-from raftq.client.internal.threads import Bridge
+from raftq.client.internal.client_thread import Bridge
+from raftq.client.internal.message_copies import BaseMessage, CopiedSource, NackOptions, Settler
 from raftq.errors import RaftqError
-from raftq.federation.internal.messages import on_cluster
+from raftq.federation.internal.message_cluster import on_cluster
 from raftq.worker import channel
 from raftq.worker.dispatch import DispatchedJob, Outcome, settle_span
-from raftq.worker.forks import default_signals_in_forks
 from raftq.worker.handlers import CrossLoopSettler, HandlerRunner, Submit, clean_up_loop, run_loop
 from raftq.worker.hooks import Hooks
+from raftq.worker.job_relay import RelayedControl, StatusReceiver
 from raftq.worker.jobs import JobOptions, JobReport, allows_async_middleware
 from raftq.worker.loading import Handler, NamedHandler, check_handler, is_async, loaded
-from raftq.worker.logs import log_to_stderr, logs_json
-from raftq.worker.loss_relay import StatusReceiver
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, uninterrupted
-from raftq.worker.relay import RelayedControl
 from raftq.worker.soft_limits import before_expiry
 from raftq.worker.watchdog import STOP_SIGNALS, descendants, kill_session
-from raftq.worker.worker import refusing_workers
+from raftq.worker.worker import default_signals_in_forks, refusing_workers
+from raftq.worker.worker_log import log_to_stderr, logs_json
 
 _FLUSH_SECONDS: Final = 0.3
 _REPORT_SECONDS: Final = 1.0

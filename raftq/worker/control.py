@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
 from raftq.base.env.threads import Promise
-from raftq.client.internal.messages import BaseMessage
+from raftq.client.internal.message_copies import BaseMessage
 
 Result = TypeVar("Result")
 

@@ -15,18 +15,17 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq import Consumer
 from raftq.base.env import ambient
-from raftq.base.failures import OVERDUE
+from raftq.base.failure_texts import OVERDUE, WORKER_DIED
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import cancel_all
 from raftq.base.text.display import escape
 from raftq.base.text.parsing import duration_us
-from raftq.base.worker_errors import WORKER_DIED
 from raftq.client import tracing
-from raftq.client.internal.deliveries import MessageScheduler
-from raftq.client.internal.messages import BaseMessage, NackOptions, check_nack
+from raftq.client.internal.external_deliveries import MessageScheduler
+from raftq.client.internal.message_copies import BaseMessage, NackOptions, check_nack
 from raftq.errors import RaftqError, StaleReceipt
-from raftq.federation.internal.workers import PolledParts
-from raftq.worker import failures
+from raftq.federation.internal.worker_client import PolledParts
+from raftq.worker import worker_log
 from raftq.worker.burst import BurstWaiter
 from raftq.worker.control import JobControl
 from raftq.worker.health import QueueJobs, WorkerHealth
@@ -42,11 +41,11 @@ from raftq.worker.jobs import (
     options_of,
     runs_alone,
 )
-from raftq.worker.logs import describe, log
 from raftq.worker.monitoring import AbortsAndProgress, queue_of
 from raftq.worker.recurring import ScheduleSender
-from raftq.worker.retries import queue_limit, queue_pause, with_spared_limit, worker_backoff
+from raftq.worker.retry_rules import queue_limit, queue_pause, with_spared_limit, worker_backoff
 from raftq.worker.shutdown import ShutdownDeadline
+from raftq.worker.worker_log import describe, log
 
 ISOLATION_SECONDS: Final = 20.0
 """How long a suspect, or a handler that it waits for, may keep a worker's other slots idle."""
@@ -148,10 +147,10 @@ class DispatchedJob:
         return escape(self.options.name[:_NAME_LENGTH_MAX])
 
     @property
-    def label(self) -> failures.JobLabel:
+    def label(self) -> worker_log.JobLabel:
         """How log lines name this attempt."""
         job_id = "" if self.supervised is None else self.supervised.job_id(self.message)
-        return failures.JobLabel(self.message, self.name, escape(job_id), self.delivery_limit)
+        return worker_log.JobLabel(self.message, self.name, escape(job_id), self.delivery_limit)
 
     @property
     def overdue_reason(self) -> str:
@@ -420,7 +419,7 @@ class JobDispatcher:
         if self._policy.slots > 1:
             handler = self._policy.supervised
             job_id = "" if handler is None else handler.job_id(suspect)
-            failures.log_isolation(failures.JobLabel(suspect, job_id=escape(job_id)), ISOLATION_SECONDS)
+            worker_log.log_isolation(worker_log.JobLabel(suspect, job_id=escape(job_id)), ISOLATION_SECONDS)
 
     def _start(self, consumer: PolledConsumer, message: BaseMessage) -> None:
         seconds = self._policy.max_handling_time or consumer.info.max_handling_us / SECOND
@@ -453,7 +452,7 @@ class JobDispatcher:
         if self._monitoring is not None:
             self._monitoring.begin(job.message, job.control)
         if job.message.source.suspicion and not (job.options.is_lost or job.control.is_aborted):
-            failures.log_return(job.label)
+            worker_log.log_return(job.label)
 
     async def _handle(
         self, consumer: PolledConsumer, job: DispatchedJob, outcome: asyncio.Future[Outcome] | None
@@ -500,7 +499,7 @@ class JobDispatcher:
                 jobs.stuck += 1
             # A nack would let another worker run the task's key beside it.
             if is_stuck and job.supervised is not None and consumer.info.is_by_key:
-                failures.log_held_key(job.label, job.overdue_reason)
+                worker_log.log_held_key(job.label, job.overdue_reason)
             # An aborted job must not be shown as cancelled while it is still running.
             elif is_stuck and not job.control.is_aborted:
                 self._count(jobs, job, "failed", began)
@@ -533,7 +532,7 @@ class JobDispatcher:
 
     async def _fail_stuck(self, consumer: PolledConsumer, job: DispatchedJob) -> None:
         loss = TimeoutError(job.overdue_reason)
-        failures.log_loss(job.label, loss, is_running=True)
+        worker_log.log_loss(job.label, loss, is_running=True)
         self._scheduler.overdue(job.message)
         self._schedule_soon()
         await self._end(consumer, job, KilledOutcome.by(loss), is_stuck=True)
@@ -595,7 +594,7 @@ class JobDispatcher:
         if job.own_nack is None:
             job.own_nack = how
             if _is_fatal(consumer, job, how):
-                failures.log_death(job.label, _reason_of(how), is_rejected=how["reject"])
+                worker_log.log_death(job.label, _reason_of(how), is_rejected=how["reject"])
             elif how["count"]:
                 _log_retry(consumer, job, _reason_of(how), delay)
         return _is_fatal(consumer, job, job.own_nack) and job.supervised.job_dying(message) is not None
@@ -703,7 +702,7 @@ def _outcome_without_run(consumer: PolledConsumer, job: DispatchedJob) -> Outcom
         return NOT_STARTED
     if options.is_lost:  # Its worker died during its last attempt.
         loss = ProcessDied(WORKER_DIED)
-        failures.log_loss(job.label, loss)
+        worker_log.log_loss(job.label, loss)
         return KilledOutcome.by(loss)
     if has_expired(job.message, options, consumer.info.config):
         job.report.retry_delay = 1 / SECOND  # The queue's timers run before it can return.
@@ -739,17 +738,17 @@ def _log_ending(consumer: PolledConsumer, job: DispatchedJob, report: JobReport,
     if job.own_nack is not None:
         is_final = _is_fatal(consumer, job, job.own_nack)
         if is_final and reason is None:
-            failures.tell_trackers(job.label, failures.JobDied(_reason_of(job.own_nack)))
+            worker_log.tell_trackers(job.label, worker_log.JobDied(_reason_of(job.own_nack)))
         return is_final
     if not reason:
         return False
     is_dead = bool(_dead_reason(consumer, job, report))
     if not consumer.is_unsettled(job.message):
-        failures.log_late_failure(job.label, reason)
+        worker_log.log_late_failure(job.label, reason)
     elif is_dead:
-        failures.log_death(job.label, reason, is_rejected=report.is_rejected)
+        worker_log.log_death(job.label, reason, is_rejected=report.is_rejected)
     if is_dead and report.retry_delay is not None:
-        failures.tell_trackers(job.label, failures.JobDied(reason))
+        worker_log.tell_trackers(job.label, worker_log.JobDied(reason))
     return is_dead
 
 
@@ -757,6 +756,6 @@ def _log_retry(consumer: PolledConsumer, job: DispatchedJob, reason: str, delay:
     """Log when the failed job runs again. With a `delay` of 0, the queue chooses the backoff and its jitter."""
     of_queue = queue_pause(consumer.info.config, job.message)
     if delay or not of_queue:
-        failures.log_retry(job.label, reason, delay, is_exact=True)
+        worker_log.log_retry(job.label, reason, delay, is_exact=True)
     else:
-        failures.log_retry(job.label, reason, of_queue, is_exact=False)
+        worker_log.log_retry(job.label, reason, of_queue, is_exact=False)

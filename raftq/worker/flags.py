@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from raftq.base.text.units import parse_duration_with_unit
+from raftq.base.text.parsing import parse_duration_with_unit
 from raftq.errors import InvalidArgument
 from raftq.worker.loading import NamedHandler
 from raftq.worker.schedule import Schedule

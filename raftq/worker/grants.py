@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftq.base.single_flight import SingleFlight
-from raftq.base.text.commands import raftq_command
-from raftq.client.internal.requests import BaseClient
+from raftq.base.coalescing import SingleFlight
+from raftq.base.text.shell_commands import raftq_command
+from raftq.client.internal.control_requests import BaseClient
 from raftq.errors import AccessDenied
 
 

@@ -2,18 +2,24 @@
 
 The handler never runs on the client's thread, which must stay free to extend the messages' visibility timeouts.
 A worker without processes uses `HandlerRunner` directly, and otherwise each handler process has one.
+
+There are two thread pools: one for plain (not async) handlers, and one for what async ones pass to `to_thread`.
 """
 
 import asyncio
 import inspect
 import os
+import sysconfig
 import threading
+import traceback
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, nullcontext, suppress
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
+from queue import SimpleQueue
+from types import FrameType
 from typing import Any, Final, TypeVar, Unpack
 
 from raftq import BlockingMessage, Message
@@ -23,20 +29,22 @@ from raftq.base.env.threads import is_patched
 from raftq.base.text.display import escape
 from raftq.base.text.parsing import Duration
 from raftq.client import tracing
-from raftq.client.internal.messages import BaseMessage, NackOptions, Settler
-from raftq.client.internal.threads import nack_async
-from raftq.worker.async_steps import AsyncSteps
+from raftq.client.internal.client_thread import nack_async
+from raftq.client.internal.message_copies import BaseMessage, NackOptions, Settler
 from raftq.worker.control import is_abort
 from raftq.worker.dispatch import NOT_STARTED, DispatchedJob, Outcome
-from raftq.worker.failures import log_error, log_superseded
-from raftq.worker.hooks import Hooks, Lifespan
+from raftq.worker.hooks import AsyncSteps, Hooks, Lifespan
 from raftq.worker.jobs import Postponed, allows_async_middleware, around_job, as_supervised
 from raftq.worker.loading import Handler, is_async
-from raftq.worker.locations import location_of
-from raftq.worker.logs import describe, enable_loggers, log
 from raftq.worker.monitoring import ABORTED
 from raftq.worker.shutdown import flush_output
-from raftq.worker.threads import HandlerThreads, TrackingExecutor, thread_calls
+from raftq.worker.worker_log import describe, enable_loggers, log, log_error, log_superseded
+
+thread_calls: Final[ContextVar[set[Future[Any]] | None]] = ContextVar("raftq_thread_calls", default=None)
+"""The unfinished calls that the current job has passed to the default executor, if it keeps track of them."""
+
+_LENGTH_MAX: Final = 300
+_STANDARD_LIBRARY: Final = (sysconfig.get_path("stdlib"), "<frozen ")
 
 UserHandler = Callable[[Message], object] | Callable[[BlockingMessage], object]
 Submit = Callable[[Callable[[], None]], None]
@@ -44,6 +52,105 @@ Result = TypeVar("Result")
 
 CANCEL_SECONDS: Final = 1.0
 """How long a cancelled handler gets to clean up."""
+
+
+class TrackingExecutor(ThreadPoolExecutor):
+    """The default executor of the handlers' event loop. It notes each call in the caller's `thread_calls`."""
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future = super().submit(fn, *args, **kwargs)
+        if (calls := thread_calls.get()) is not None:
+            calls.add(future)
+            future.add_done_callback(calls.discard)
+        return future
+
+
+class HandlerThreads:
+    """A pool of at most `size` threads. They are daemons, so a hung handler cannot keep the process alive.
+
+    The last idle thread starts another when it takes work. `submit` starts none, because that waits
+    for busy threads, and its caller must keep extending visibility timeouts meanwhile.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._work: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self._counting = threading.Lock()
+        self._started = 0
+        self._busy = 0
+        self._start_thread()
+
+    def submit(self, work: Callable[[], None]) -> None:
+        self._work.put(work)
+
+    def close(self) -> None:
+        """Let each thread end once it is idle."""
+        self._work.put(None)
+
+    def _start_thread(self) -> None:
+        name = f"raftq-worker-{self._started}"
+        threading.Thread(target=self._serve, name=name, daemon=True).start()
+        self._started += 1
+
+    def _serve(self) -> None:
+        while work := self._work.get():
+            if self._started == self._size:
+                work()
+                continue
+            self._keep_one_idle()
+            work()
+            with self._counting:
+                self._busy -= 1
+        self.close()  # Passes the signal on to the next thread.
+
+    def _keep_one_idle(self) -> None:
+        with self._counting:
+            self._busy += 1
+            if self._busy == self._started < self._size:
+                try:
+                    self._start_thread()
+                except RuntimeError as error:
+                    log.warning("only %d handlers can run at once: %s", self._started, error)
+
+
+def location_of(error: BaseException, task_name: str) -> str:
+    """Return text like "/app/shop.py:17 in charge", or "" if only raftq's own code has run.
+
+    It is the application's innermost frame. That of a library would be the same for all its callers.
+    """
+    frames = _frames(error)
+    # A time limit cancels an async task. That cancellation has the line that it was waiting in.
+    while not frames and isinstance(error, TimeoutError) and error.__context__ is not None:
+        error = error.__context__
+        frames = _frames(error)
+    if not frames:
+        return ""
+    package = task_name.partition(".")[0]
+    own = [each for each in frames if _package(each[0]) == package or not _is_installed(each[0])]
+    frame, line = (own or frames)[-1]
+    return escape(f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}")[-_LENGTH_MAX:]
+
+
+def _frames(error: BaseException) -> list[tuple[FrameType, int]]:
+    return [
+        (frame, line)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if _package(frame) != "raftq" and not _is_standard(frame)
+    ]
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _is_installed(frame: FrameType) -> bool:
+    path = frame.f_code.co_filename
+    # Libraries generate functions, such as a dataclass's `__init__`, under the name "<string>".
+    return "site-packages" in path or "dist-packages" in path or path == "<string>"
+
+
+def _is_standard(frame: FrameType) -> bool:
+    return frame.f_code.co_filename.startswith(_STANDARD_LIBRARY) and not _is_installed(frame)
 
 
 async def run_on(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Result]) -> Result:

@@ -13,12 +13,12 @@ from raftq import QueueClient
 from raftq.base.env import ambient
 from raftq.base.env.clock import mocked_offset
 from raftq.base.limits import SECOND
-from raftq.client.internal.messages import BaseMessage, NackOptions
+from raftq.client.internal.message_copies import BaseMessage, NackOptions
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
 from raftq.worker.loading import Handler, NamedHandler, is_async
-from raftq.worker.logs import log
 from raftq.worker.monitoring import JobMonitor
+from raftq.worker.worker_log import log
 
 
 class ProcessDied(Exception):

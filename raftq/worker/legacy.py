@@ -6,9 +6,9 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from raftq.base.limits import KIB, SECOND
-from raftq.base.schedules import ScheduleRecord, key_of
+from raftq.base.schedule_records import ScheduleRecord, key_of
+from raftq.client.internal.control_requests import BaseClient
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
-from raftq.client.internal.requests import BaseClient
 
 NOTES_LOG: Final = "raftq-schedules"
 """It follows the prefix of an application."""

@@ -18,9 +18,9 @@ from raftq.base.env.threads import Promise, is_patched
 from raftq.worker.handlers import run_loop
 from raftq.worker.hooks import Hooks
 from raftq.worker.loading import Handler, is_async
-from raftq.worker.logs import log
 from raftq.worker.shutdown import exit_without_main_thread
 from raftq.worker.watchdog import STOP_SIGNALS
+from raftq.worker.worker_log import log
 
 Item = TypeVar("Item")
 

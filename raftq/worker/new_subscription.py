@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq import QueueDescription
-from raftq.base.text.commands import raftq_command
+from raftq.base.text.shell_commands import raftq_command
 from raftq.errors import RaftqError
 
 _LOOK_SECONDS: Final = 2.0

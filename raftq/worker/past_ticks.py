@@ -11,15 +11,15 @@ from functools import partial
 from typing import Final
 
 from raftq import AsyncClient, AsyncFederatedClient
+from raftq.base.coalescing import SingleFlight
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import SCHEDULE_HEADER
-from raftq.base.schedules import ScheduleRecord, Tick
-from raftq.base.single_flight import SingleFlight
+from raftq.base.schedule_records import ScheduleRecord, Tick
+from raftq.client.internal.control_requests import ControlRequests
+from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import ControlRequests
 from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound
-from raftq.federation.internal.requests import on_available_parts
+from raftq.federation.internal.part_requests import on_available_parts
 from raftq.worker import legacy
 from raftq.worker.schedule import Schedule
 

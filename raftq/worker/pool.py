@@ -29,21 +29,20 @@ from typing import Any, Final, Protocol
 
 from raftq.base.backoff import Backoff
 from raftq.base.env.service_output import count_dropped_by_child
+from raftq.base.failure_texts import HANDLER_DIED
 from raftq.base.text.display import escape
-from raftq.base.worker_errors import HANDLER_DIED
-from raftq.client.internal.deliveries import DeliveryWatch
-from raftq.client.internal.messages import BaseMessage
+from raftq.client.internal.external_deliveries import DeliveryWatch
+from raftq.client.internal.message_copies import BaseMessage
 from raftq.errors import InvalidArgument, StaleReceipt, UnsupportedVersion
 from raftq.worker import channel
 from raftq.worker.control import Report
 from raftq.worker.dispatch import ISOLATION_SECONDS, NOT_STARTED, DispatchedJob, KilledOutcome, Outcome
-from raftq.worker.failures import log_loss
+from raftq.worker.handler_process import HandlerProcess, describe_exit
 from raftq.worker.handlers import CANCEL_SECONDS
 from raftq.worker.jobs import ProcessDied
-from raftq.worker.logs import FIELDS, log
 from raftq.worker.monitoring import ABORTED
-from raftq.worker.process import HandlerProcess, describe_exit
 from raftq.worker.watchdog import ProcessWatchdog
+from raftq.worker.worker_log import FIELDS, log, log_loss
 
 _RESTART_SECONDS: Final = Backoff(first=0.1, limit=10.0)
 _CRASH_RESTART_SECONDS_MAX: Final = 1.0

@@ -9,37 +9,43 @@ A tick is one scheduled time. Every worker sends every tick, with a dedup id, so
    clock, a pause nor a shortened window makes it send a tick whose id the queue has forgotten.
 3. On a federated queue, a tick's id or key selects its part, and only that part can tell whether it was sent. So a tick
    never goes to another. Each range of ids has a loop of its own, or one part's outage would stop all ticks.
+4. Before each send, the worker warns if the header filter of its own subscription would drop the tick.
+
+`PendingTicks` decides which tick is sent next, including catch-up after a start. Times are microseconds since 1970.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from raftq import AsyncClient, AsyncFederatedClient, FederatedQueue, QueueSummary
 from raftq.base.backoff import Backoff
 from raftq.base.env.clock import mocked_offset
-from raftq.base.filters import FilterValue
+from raftq.base.filters import FilterValue, Matcher, describe_filter
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, SECOND
 from raftq.base.reserved_names import SCHEDULE_HEADER, SCHEDULED_AT_HEADER
-from raftq.base.schedules import Tick
+from raftq.base.schedule_records import Tick
 from raftq.base.task_groups import together
-from raftq.base.text.commands import queue_command
 from raftq.base.text.display import escape
+from raftq.base.text.shell_commands import queue_command
 from raftq.base.wire import operations as ops
-from raftq.client.internal.deliveries import Reconnector
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.settings import ClientOptions
-from raftq.client.internal.state import keyring_of, outside_of
+from raftq.client.internal.client_state import keyring_of, outside_of
+from raftq.client.internal.control_requests import BaseClient
+from raftq.client.internal.external_deliveries import Reconnector
+from raftq.client.internal.setting_checks import ClientOptions
 from raftq.errors import InvalidArgument, QueueFull, RaftqError, Timeout
-from raftq.federation.internal.requests import call_any_part, key_ranges, on_available_parts
-from raftq.federation.internal.workers import ClusterOptions
+from raftq.federation.internal.part_requests import call_any_part, key_ranges, on_available_parts
+from raftq.federation.internal.worker_client import ClusterOptions
 from raftq.worker.grants import check_may_send
-from raftq.worker.logs import log
 from raftq.worker.past_ticks import PastTicks
 from raftq.worker.schedule import Schedule
 from raftq.worker.schedule_records import IN_FLIGHT_US, SEND_SECONDS, TickLedger
-from raftq.worker.tick_filter import TickFilterWarning
-from raftq.worker.ticks import PendingTicks, first_start
+from raftq.worker.worker_log import log
+
+_RETRY_US_MIN: Final = 60 * SECOND
+"""Even with a `catch_up` of 0, a tick outlasts a failover."""
+_RANGES_MAX: Final = 1_000
 
 _CHECK_US: Final = 30 * SECOND
 """A long wait reads the cluster's time this often, in case a clock has stepped."""
@@ -47,6 +53,105 @@ _CHECK_US: Final = 30 * SECOND
 _RETRY_SECONDS: Final = Backoff(first=0.1, limit=5.0)
 _LOG_EVERY_US: Final = 60 * SECOND
 _WRONG_CLOCK_US: Final = 10 * SECOND
+
+
+def first_start(schedule: Schedule, now: int, done_until: int | None) -> int:
+    """Return the time after which a starting worker sends ticks: of those that are missed, at most the latest.
+
+    Without the `done_until` of a record, only the queue's dedup window keeps that tick from being repeated.
+    """
+    latest = schedule.timing.latest_tick(now)
+    has_limit = schedule.limits_catch_up or done_until is None
+    is_too_old = has_limit and now - latest >= schedule.catch_up_us
+    return max(latest if is_too_old else latest - 1, done_until or 0)
+
+
+class PendingTicks:
+    """The ticks after `start` that one worker has yet to send.
+
+    It keeps ranges of sent ticks instead of the latest one, because its clock may step. After a step
+    back it repeats nothing, and after a step forward that is undone it continues where it was.
+    Only if the clock steps across hundreds of gaps can it reach a range that has been forgotten.
+
+    `is_own` selects some of the schedule's ticks. It must select one sooner or later.
+    """
+
+    def __init__(self, schedule: Schedule, start: int, is_own: Callable[[int], bool] = lambda _tick: True) -> None:
+        self.awaited: int | None = None
+        """The tick that the sender has last announced, until it is sent."""
+        self.has_record = False
+        """Whether the cluster can tell if a tick of any age was sent."""
+        self._schedule = schedule
+        self.is_own = is_own
+        self._age_max = max(schedule.catch_up_us, _RETRY_US_MIN)
+        self._sent: list[tuple[int, int]] = []
+        """The first and last tick of each range, in order."""
+        self._start = self._origin = start
+        """Only later ticks are sent. After the clock has stepped back before `_origin`, this follows the clock."""
+
+    def _after(self, time: int) -> int:
+        tick = self._schedule.tick_after(time)
+        while not self.is_own(tick):
+            tick = self._schedule.tick_after(tick)
+        return tick
+
+    def given_up_until(self, now: int) -> int:
+        """The time up to which this worker sends no tick any more."""
+        self._start = min(self._start, now) if now < self._origin else self._origin
+        too_old = now - self._age_max
+        if self.has_record and not self._schedule.limits_catch_up:
+            too_old = min(too_old, self._schedule.timing.latest_tick(now) - 1)
+        return max(self._start, too_old)
+
+    def next(self, now: int) -> int:
+        """The oldest tick that is still to be sent. It may be in the future."""
+        tick = self._after(self.given_up_until(now))
+        for first, last in self._sent:
+            if first <= tick <= last:
+                tick = self._after(last)
+        return tick
+
+    def sent(self, tick: int) -> None:
+        self.awaited = None
+        at = bisect_left(self._sent, (tick, tick))
+        if at and self._after(self._sent[at - 1][1]) == tick:
+            self._sent[at - 1] = self._sent[at - 1][0], tick
+        else:
+            self._sent.insert(at, (tick, tick))
+        if len(self._sent) > _RANGES_MAX:
+            # After a step back, the earliest range may be the one in use.
+            farthest = 0 if at > _RANGES_MAX // 2 else -1
+            del self._sent[farthest]
+
+
+class TickFilterWarning:
+    """Checks each schedule against the subscription's filter, and warns once for each filter.
+
+    `wanted` is the text of the worker's own `filter`, with which it creates a missing subscription.
+    """
+
+    def __init__(self, queues: Sequence[str], subscription: str, wanted: str) -> None:
+        self._queues = queues
+        self._subscription = subscription
+        self._wanted = wanted
+        self._checked: dict[tuple[str, str], str] = {}
+        """By queue and schedule, the last filter that was checked, so that each warning comes once."""
+
+    def check(self, schedule: Schedule, headers: Mapping[str, FilterValue], filters: Mapping[str, str]) -> None:
+        """Compare a tick's headers with the filter. `filters` are those of its queue, by subscription."""
+        text = filters.get(self._subscription, self._wanted)
+        identity = schedule.queue, schedule.name
+        if schedule.queue not in self._queues or self._checked.get(identity) == text:
+            return
+        self._checked[identity] = text
+        if not Matcher([text]).match(headers):
+            log.warning(
+                "this worker sends the ticks of schedule %r, but will not get them: the subscription "
+                "%r has the filter %s. Give the raftq.Schedule headers that match, or another queue",
+                schedule.name,
+                self._subscription,
+                describe_filter(text),
+            )
 
 
 class ScheduleSender:

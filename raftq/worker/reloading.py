@@ -16,7 +16,7 @@ from typing import Final
 
 from raftq.base.env.threads import RealThread
 from raftq.base.text.display import escape
-from raftq.base.text.plurals import abridged
+from raftq.base.text.quantities import abridged
 
 _PARENT: Final = "RAFTQ_RELOADER_PID"
 _POLL_SECONDS: Final = 0.5

@@ -6,10 +6,10 @@ from typing import Any, Final
 
 from raftq import QueueSummary
 from raftq.base.limits import DEDUP_US_MAX, SECOND
-from raftq.base.schedules import ScheduleRecord, key_of
+from raftq.base.schedule_records import ScheduleRecord, key_of
 from raftq.base.text.parsing import Duration, duration_us, shown
-from raftq.base.wire.control import check_queue_name
-from raftq.client.internal.sending import check_send
+from raftq.base.wire.names import check_queue_name
+from raftq.client.internal.own_sends import check_send
 from raftq.errors import InvalidArgument
 from raftq.worker.timing import Timing, micros_of
 

@@ -19,17 +19,22 @@ from msgspec.structs import replace
 from raftq import AsyncClient, AsyncFederatedClient, Receipt
 from raftq.base import levels
 from raftq.base.limits import SECOND
-from raftq.base.schedules import ScheduleRecord, Tick
+from raftq.base.schedule_records import ScheduleRecord, Tick
 from raftq.base.text.display import escape
-from raftq.client.internal.requests import BaseClient, ControlRequests
-from raftq.client.internal.schedules import find_record, list_records, put_record
-from raftq.client.internal.state import outside_of
+from raftq.client.internal.client_state import outside_of
+from raftq.client.internal.control_requests import (
+    BaseClient,
+    ControlRequests,
+    find_schedule_record,
+    list_schedule_records,
+    put_schedule_record,
+)
 from raftq.errors import QueueNotFound, RaftqError
-from raftq.federation.internal.workers import home_of
-from raftq.worker.logs import log
+from raftq.federation.internal.worker_client import home_of
 from raftq.worker.past_ticks import PastTicks
 from raftq.worker.schedule import TOLERANCE_US, Schedule
 from raftq.worker.timing import Timing
+from raftq.worker.worker_log import log
 
 SEND_SECONDS: Final = 30.0
 """The timeout of a send. A longer one could retry a tick after its id has left the window."""
@@ -66,12 +71,12 @@ async def mark_removed(
     used = {*queues, *(each.queue for each in schedules)}
     requests, now = ControlRequests(client), outside_of(client).clock.wall()
     with suppress(RaftqError):
-        for record in await list_records(client):
+        for record in await list_schedule_records(client):
             is_own = record.application == application and record.queue in used
             if is_own and has_vanished(record, schedules) and (await client.whoami()).may("send", record.queue):
                 is_stale = 0 < record.removed_at < now - _REMOVED_US and is_overdue(record, now - _REMOVED_US)
                 removed_at = record.removed_at if record.removed_at >= record.done_until else now
-                await put_record(requests, record, replace(record, removed_at=removed_at), forget=is_stale)
+                await put_schedule_record(requests, record, replace(record, removed_at=removed_at), forget=is_stale)
 
 
 class TickLedger:
@@ -176,7 +181,7 @@ class TickLedger:
                 claim = replace(tick, claimed_at=self._now())
             elif last is not None and last.queue != tick.queue:
                 claim = replace(tick, claimed_at=now)
-            if await put_record(self._requests, self._schedule.declared, self._with_tick(record, claim)):
+            if await put_schedule_record(self._requests, self._schedule.declared, self._with_tick(record, claim)):
                 return claim
 
     async def _find(self, tick: Tick, own_end: int | None, *, is_claimed: bool) -> Tick | None:
@@ -237,7 +242,7 @@ class TickLedger:
         schedule = self._schedule
         stored = await self._read()
         while (record := change(self._up_to_date(stored))) != stored:
-            is_stored = await put_record(self._requests, schedule.declared, record)
+            is_stored = await put_schedule_record(self._requests, schedule.declared, record)
             if is_stored and record.skipped and record.skipped[1] > (stored.done_until if stored else 0):
                 first, last = (schedule.local_time(each).isoformat() for each in record.skipped)
                 log.warning("schedule %r has skipped its ticks from %s to %s", schedule.name, first, last)
@@ -257,7 +262,7 @@ class TickLedger:
         return self._with_tick(record, sent) if is_newer else record
 
     async def _read(self) -> ScheduleRecord | None:
-        return await find_record(self._requests, self._schedule.declared)
+        return await find_schedule_record(self._requests, self._schedule.declared)
 
     async def _may_have_record(self) -> bool:
         if not await self._requests.applies(levels.SCHEDULES):

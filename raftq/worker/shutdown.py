@@ -23,11 +23,10 @@ from functools import partial
 from typing import Final, NoReturn
 
 from raftq.base.env import ambient
-from raftq.base.env.log_buffer import is_writable
-from raftq.base.env.service_output import STANDARD_ERROR, exit_at_once
+from raftq.base.env.service_output import STANDARD_ERROR, exit_at_once, is_writable
 from raftq.base.env.threads import Promise, RealThread
-from raftq.worker.logs import log
 from raftq.worker.watchdog import STOP_SIGNALS, ProcessWatchdog, descendants, kill
+from raftq.worker.worker_log import log
 
 _CLOSE_SECONDS: Final = 2.0
 _CLOSE_SECONDS_MAX: Final = 10.0

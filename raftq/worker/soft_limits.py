@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 
 from raftq.base.env.threads import is_patched
 from raftq.base.text.display import escape
-from raftq.worker.logs import log
+from raftq.worker.worker_log import log
 
 Result = TypeVar("Result")
 

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim
 
 from raftq.base.limits import SECOND
-from raftq.base.schedules import ScheduleRecord
+from raftq.base.schedule_records import ScheduleRecord
 from raftq.base.text.parsing import Duration, duration_us, shown
 from raftq.errors import InvalidArgument
 

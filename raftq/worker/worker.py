@@ -1,6 +1,9 @@
 """The public `Worker`: its options, its client thread and its event loop."""
 
 import asyncio
+import os
+import signal
+import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from contextvars import ContextVar
@@ -16,15 +19,16 @@ from raftq.base.limits import BACKOFF_US_MAX, SECOND
 from raftq.base.platforms import require_posix
 from raftq.base.task_groups import cancel_all, together
 from raftq.base.text.parsing import Duration, Size, duration_us, shown
-from raftq.client.internal.messages import Settler
-from raftq.client.internal.requests import BaseClient, ControlRequests, announce_outages
-from raftq.client.internal.settings import ClientOptions
-from raftq.client.internal.threads import Bridge
+from raftq.client.internal.client_thread import Bridge
+from raftq.client.internal.control_requests import BaseClient, ControlRequests, announce_outages
+from raftq.client.internal.message_copies import Settler
+from raftq.client.internal.setting_checks import ClientOptions
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.federation.internal.workers import ClusterOptions, WorkerClient
+from raftq.federation.internal.worker_client import ClusterOptions, WorkerClient
 from raftq.worker.burst import BurstWaiter
+from raftq.worker.channel import ProcessLimits
 from raftq.worker.dispatch import DispatchOptions, JobDispatcher, JobRunner, PolledConsumer, WorkerStats
-from raftq.worker.forks import default_signals_in_forks
+from raftq.worker.handler_process import pickled, setup_for
 from raftq.worker.handlers import (
     CANCEL_SECONDS,
     CrossLoopSettler,
@@ -34,27 +38,70 @@ from raftq.worker.handlers import (
     clean_up_loop,
     run_loop,
 )
-from raftq.worker.health import WorkerHealth
+from raftq.worker.health import WorkerHealth, WorkerNotifier
 from raftq.worker.hooks import Hook, Hooks, Middleware
 from raftq.worker.jobs import SupervisedHandler, WorkerFacts, allows_async_middleware, runs_alone
 from raftq.worker.loading import check_handler, is_async
-from raftq.worker.logs import log
 from raftq.worker.main_thread import MainThread, gets_main_thread, saved_signals, suits_main_thread
 from raftq.worker.new_subscription import describe_new, is_missing
-from raftq.worker.notifying import WorkerNotifier
 from raftq.worker.pool import ProcessPool
-from raftq.worker.process import pickled, setup_for
-from raftq.worker.recurring import ScheduleSender
-from raftq.worker.recycling import ProcessLimits
+from raftq.worker.recurring import ScheduleSender, TickFilterWarning
 from raftq.worker.schedule import Schedule, check_schedules
 from raftq.worker.shutdown import ShutdownDeadline, StopSignals, kill_subprocesses, limit_exit
-from raftq.worker.tick_filter import TickFilterWarning
+from raftq.worker.worker_log import log
+
+_DEFAULTS: Final[dict[int, Any]] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 
 CONCURRENCY_MAX: Final = 1_000
 """A consumer that sizes its own prefetch must be able to fill this many slots."""
 PROCESSES_MAX: Final = 256
 
 _is_refused = ContextVar("raftq_worker_is_refused", default=False)
+
+if hasattr(signal, "SIGHUP"):  # Programs on Windows import this package for `Schedule`.
+    _DEFAULTS[signal.SIGHUP] = signal.SIG_DFL
+
+_users: list[None] = []
+_forking = threading.local()
+
+
+@contextmanager
+def default_signals_in_forks() -> Iterator[None]:
+    """Apply to every fork of this process during the block.
+
+    A forked child inherits the worker's signal handlers and its wakeup descriptor. It would ignore
+    SIGTERM, and report it to the worker as the worker's own. The signals are blocked during the fork,
+    because a child can be signalled before it has reset them.
+    """
+    _users.append(None)
+    try:
+        yield
+    finally:
+        del _users[-1:]
+
+
+def _block() -> None:
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _DEFAULTS) if _users else None
+
+
+def _unblock() -> None:
+    if (mask := getattr(_forking, "mask", None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _reset() -> None:
+    if getattr(_forking, "mask", None) is None:
+        return
+    _users.clear()
+    signal.set_wakeup_fd(-1)
+    for number, default in _DEFAULTS.items():
+        if callable(signal.getsignal(number)):
+            signal.signal(number, default)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_block, after_in_parent=_unblock, after_in_child=_reset)
 
 
 class Worker:

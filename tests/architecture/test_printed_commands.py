@@ -1,4 +1,4 @@
-"""A command in a message gets its names from `raftq.base.text.commands`, never from a format string."""
+"""A command in a message gets its names from `raftq.base.text.shell_commands`, never from a format string."""
 
 import ast
 import re

@@ -17,7 +17,7 @@ TOOLS = "raftq.cli raftq.gateway raftq.sim raftq.spark raftq.bench raftq.copies.
 LIBRARIES = "structlog prometheus_client h11 typer rich scramp pydantic opentelemetry"
 SERVER = "raftq.broker raftq.log cryptography"
 WORKER = "raftq.worker.worker raftq.worker.dispatch raftq.jobs.handler raftq.jobs.checking.gather"
-UNUSED_BY_SENDERS = "raftq.jobs.testing raftq.jobs.core.monitor raftq.worker.jobs raftq.worker.schedule cronsim"
+UNUSED_BY_SENDERS = "raftq.jobs.testing raftq.jobs.core.job_monitor raftq.worker.jobs raftq.worker.schedule cronsim"
 TASKS = "raftq.jobs raftq.jobs.calls raftq.worker"
 
 FORBID_IMPORTS = """

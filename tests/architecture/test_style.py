@@ -35,7 +35,7 @@ OUTSIDE = (
 EXCEPTIONS: dict[str, dict[str, str]] = {
     "raftq/embedded/runtime.py": {"asyncio.wait": "it runs on real disks and sockets, never in the simulator"},
     "raftq/base/observability/logs.py": {"datetime.datetime.now": "nothing depends on the timestamp of a log line"},
-    "raftq/base/journal.py": {
+    "raftq/base/systemd_journal.py": {
         "os": "nothing depends on the priority of a log line",
         "threading": "it starts no thread, and only prints their uncaught exceptions",
     },

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from support.waiting import until, until_async
 
-from raftq.sim.environment.loop import SimLoop
+from raftq.sim.environment.virtual_loop import SimLoop
 
 
 @pytest.fixture

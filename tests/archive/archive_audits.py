@@ -1,10 +1,10 @@
 """Audits a simulated cluster's log archive without a JVM."""
 
 from raftq.archive.repository import ArchiveRepository
-from raftq.spark.audits.archives.audit import ArchiveAudit
+from raftq.spark.audit_report import AUDITS
+from raftq.spark.audits.archives.archive_audit import ArchiveAudit
 from raftq.spark.audits.archives.expectations import Expectations
-from raftq.spark.report import AUDITS
-from raftq.spark.tasks import IN_PROCESS, no_progress
+from raftq.spark.task_runner import IN_PROCESS, no_progress
 
 
 def planned(store, now=2**62, only=AUDITS, **options):

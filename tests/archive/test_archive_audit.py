@@ -13,14 +13,14 @@ from support.recovery_world import Disaster
 from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
-from raftq.archive.format import HEAD, NEWEST_PRUNE
+from raftq.archive.group_writer import IntervalSizes
+from raftq.archive.record_format import HEAD, NEWEST_PRUNE
 from raftq.archive.source import Archive
-from raftq.archive.writer import IntervalSizes
 from raftq.copies.backup import credentials
 from raftq.errors import AuthenticationFailed
 from raftq.past.lives import history
-from raftq.sim.backups.store import MemoryStore
-from raftq.spark.audits.html_report import render_html
+from raftq.sim.backups.copy_sites import MemoryStore
+from raftq.spark.audits.audit_html import render_html
 
 TIMES = re.compile(r"gap from 2\S+Z to 2\S+Z")
 
@@ -177,7 +177,7 @@ def test_a_message_in_flight_is_followed_through_a_move(monkeypatch):
     assert (report.verdict, report.messages) == ("passed", 7), report.finding_lines()
     [jobs] = (each for each in report.balance if each.queue_name == "jobs")
     assert (jobs.stored, jobs.acknowledged + jobs.waiting) == (7, 7)
-    monkeypatch.setattr("raftq.spark.audits.moves._check_state", lambda key, *_: [key.finding(1, "")])
+    monkeypatch.setattr("raftq.spark.audits.move_audit._check_state", lambda key, *_: [key.finding(1, "")])
     report = audit(store)
     assert (states(report).count("failed"), states(report, 2)) == (1, ["audited"])
 

@@ -21,9 +21,12 @@ from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 from support.small_segments import SMALL
 
 from raftq import AsyncClient
-from raftq.archive import format as formats
-from raftq.archive import ownership, pruning
-from raftq.archive.format import (
+from raftq.archive import archiver as ownership
+from raftq.archive import pruning
+from raftq.archive import record_format as formats
+from raftq.archive.group_writer import IntervalSizes
+from raftq.archive.journal import JournalPace
+from raftq.archive.record_format import (
     HEAD,
     ArchivedInterval,
     ArchiveRecord,
@@ -32,14 +35,12 @@ from raftq.archive.format import (
     IntervalsPruned,
     LogBreak,
 )
-from raftq.archive.journal import JournalPace
 from raftq.archive.source import Archive
-from raftq.archive.writer import IntervalSizes
 from raftq.broker.server.replicas.relocation import relocated
 from raftq.errors import AccessDenied, Busy, ConnectionFailed, Corrupted, InvalidArgument
 from raftq.log.host.identity import Identity, Member
 from raftq.past.lives import history
-from raftq.spark.audits.archives import results
+from raftq.spark.audits.archives import interval_results
 from raftq.spark.audits.archives.expectations import Expectations
 from raftq.spark.ledger import read_ledgers
 
@@ -594,7 +595,7 @@ def test_a_prune_at_any_point_of_an_audit_leaves_a_verdict(world, store, tmp_pat
     rows += sent(world, path, 2)
     archive(world, store)
     archive(world, pruned := deepcopy(store), keep_for=10)
-    monkeypatch.setattr(results, "_THREADS", 1)
+    monkeypatch.setattr(interval_results, "_THREADS", 1)
     for reads in count():
         racing = deepcopy(store)
         left = iter(range(reads))

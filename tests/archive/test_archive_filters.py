@@ -9,12 +9,12 @@ from support.archive_world import archive, connector, finish
 from support.server_moves import groups_of, move
 from support.server_world import ServerCluster
 
+from raftq.archive.group_writer import IntervalSizes
 from raftq.archive.source import Archive
-from raftq.archive.writer import IntervalSizes
 from raftq.broker.queue.producing import filtering
 from raftq.broker.server.subscriptions import stored_matches
 from raftq.past.lives import history
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 
 ROUNDS = 4
 BATCH = 600

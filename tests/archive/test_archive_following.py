@@ -15,13 +15,13 @@ from support.server_world import SECOND, ServerCluster
 from support.small_segments import SMALL
 
 from raftq.archive import archiver
-from raftq.archive import format as formats
+from raftq.archive import record_format as formats
+from raftq.archive.chain import verify_chain
+from raftq.archive.group_writer import IntervalSizes
 from raftq.archive.journal import JournalPace
-from raftq.archive.metrics import ArchiveCollector
-from raftq.archive.reader import verify_chain
+from raftq.archive.progress_metrics import ArchiveCollector
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.source import Archive
-from raftq.archive.writer import IntervalSizes
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.machine import QueueMachine
 from raftq.copies.backup import credentials
@@ -36,9 +36,9 @@ from raftq.errors import (
 )
 from raftq.past.catalog import Metadata, catalog_from
 from raftq.past.lives import history
-from raftq.past.record import replay_to
+from raftq.past.recorded_log import replay_to
 from raftq.past.states import queue_at
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 
 LIFE = ["published", "delivered", "acknowledged"]
 
@@ -500,7 +500,7 @@ def test_following_waits_for_a_token_file_to_be_renewed(store, monkeypatch, tmp_
 
     path = tmp_path / "token"
     monkeypatch.setenv("RAFTQ_TOKEN_FILE", str(path))
-    monkeypatch.setattr("raftq.archive.retries._RETRY_REFUSALS_US", 0)
+    monkeypatch.setattr("raftq.archive.rounds._RETRY_REFUSALS_US", 0)
     with SecuredWorld("n1", groups=1) as world:
         write_token(expires_in=8)
         with following(world, store) as job:

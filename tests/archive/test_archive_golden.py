@@ -15,7 +15,7 @@ from archive_audits import audit
 
 from raftq.archive.source import Archive
 from raftq.past.lives import history
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "archive"
 

@@ -8,11 +8,11 @@ from archive_audits import audit
 from support.archive_world import catch_up, contents, following, work
 from support.server_world import ServerCluster
 
-from raftq.archive import format as formats
+from raftq.archive import record_format as formats
 from raftq.archive.source import Archive
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.errors import UnsupportedVersion
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 
 
 def test_a_running_archiver_follows_a_rise_which_closes_the_archive_to_the_last_release(monkeypatch):

@@ -16,8 +16,8 @@ from support.server_world import SECOND, ServerCluster
 from support.small_segments import SMALL
 
 from raftq.archive.contents import ArchiveContents
-from raftq.archive.format import HEAD, ArchiveRecord, IntervalsPruned, decode, digest_of
 from raftq.archive.journal import JournalPace
+from raftq.archive.record_format import HEAD, ArchiveRecord, IntervalsPruned, decode, digest_of
 from raftq.past.cluster import parse_entries
 
 KEEP_SECONDS = 40

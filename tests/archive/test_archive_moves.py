@@ -12,8 +12,8 @@ from support.move_faults import importing, lose_dead_letters, moved_once, sendin
 from support.server_moves import groups_of, move
 from support.server_world import ServerCluster
 
-from raftq.archive.writer import IntervalSizes
-from raftq.sim.backups.store import MemoryStore
+from raftq.archive.group_writer import IntervalSizes
+from raftq.sim.backups.copy_sites import MemoryStore
 
 
 def archived_move():

@@ -10,12 +10,12 @@ from support.server_moves import call
 from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 
 from raftq.archive import journal
+from raftq.archive.group_writer import IntervalSizes
 from raftq.archive.rounds import ArchiverRounds
-from raftq.archive.writer import IntervalSizes
 from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
 from raftq.errors import Busy
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 
 HOUR = 3_600
 

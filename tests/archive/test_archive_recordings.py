@@ -17,15 +17,15 @@ from support.server_world import ServerCluster
 from support.small_segments import SMALL
 from typer.testing import CliRunner
 
+from raftq.archive.group_writer import IntervalSizes
 from raftq.archive.source import Archive
-from raftq.archive.writer import IntervalSizes
 from raftq.cli.main import app
 from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, OffsetOutOfRange
 from raftq.past.states import queue_at
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings import export_files
-from raftq.spark.pipeline.recordings.sources import open_recording
+from raftq.spark.pipeline.recordings.recording_sources import open_recording
 from raftq.spark.time_span import TimeSpan
 
 

@@ -12,7 +12,7 @@ from support.server_world import ServerCluster
 from raftq.archive.source import Archive
 from raftq.errors import MomentOutOfRange, QueueNotFound
 from raftq.past.states import queue_at
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 
 NAMES = ("a", "b", "c")
 LIFE_SECONDS = 100

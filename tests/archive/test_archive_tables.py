@@ -19,11 +19,11 @@ from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
 from raftq.archive import archiver
+from raftq.archive.group_writer import IntervalSizes
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.writer import IntervalSizes
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
-from raftq.past.record import utc
-from raftq.sim.backups.store import MemoryStore
+from raftq.past.recorded_log import utc
+from raftq.sim.backups.copy_sites import MemoryStore
 
 TABLES = ("events", "messages")
 
@@ -99,7 +99,7 @@ def test_each_interval_is_a_task_that_does_not_grow_with_the_archive(saved, open
 
 
 def test_tasks_fetch_the_names_of_many_queues_themselves(saved, monkeypatch):
-    monkeypatch.setattr("raftq.spark.archived_logs.names._NAMES_CARRIED", 2)
+    monkeypatch.setattr("raftq.spark.archived_logs.part_selection._NAMES_CARRIED", 2)
     for table in TABLES:
         _, partitions = tasks(saved.archive, table)
         assert b"orders" not in pickle.dumps(partitions[0])
@@ -337,7 +337,7 @@ def test_the_plan_reads_only_the_intervals_around_a_move(tmp_path, opened):
             await asyncio.sleep(0.1)
 
     with ServerCluster("n1", groups=2) as world, pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftq.spark.archived_logs.copies._CLOCK_SKEW_US", 100_000)
+        patch.setattr("raftq.spark.archived_logs.archive_source._CLOCK_SKEW_US", 100_000)
         world.carry_out(scenario)
         archive(world, store := MemoryStore(), sizes=IntervalSizes(interval_entries=2))
         saved = save_both(world, store, tmp_path)

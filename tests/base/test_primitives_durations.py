@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.base.text.durations import rounded_duration
+from raftq.base.text.quantities import rounded_duration
 
 
 @pytest.mark.parametrize(

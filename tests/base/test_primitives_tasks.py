@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftq.base.task_groups import at_most, cancel_all, finish_all, shielded, together
-from raftq.sim.environment.loop import SimLoop
+from raftq.sim.environment.virtual_loop import SimLoop
 
 
 class Jobs:

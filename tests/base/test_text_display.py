@@ -6,10 +6,10 @@ import unicodedata
 import pytest
 from support.texts import CHARACTERS, MISLEADING, ORDINARY
 
-from raftq.base.failures import cut_to
+from raftq.base.failure_texts import cut_to
 from raftq.base.filters.text import filter_as_text
-from raftq.base.text.commands import quoted
 from raftq.base.text.display import end_of, escape, in_quotes, shortened, start_of
+from raftq.base.text.shell_commands import quoted
 
 
 @pytest.mark.parametrize("text", ORDINARY, ids=ascii)

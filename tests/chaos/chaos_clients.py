@@ -29,12 +29,11 @@ from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.client.producing.receipts import Receipt
 from raftq.errors import RaftqError, StaleReceipt
-from raftq.sim.workloads.consuming import Prefetcher, ReceivingWorker
-from raftq.sim.workloads.producing import BulkSender, ParallelSender, SynchronousSender, WindowedProducer
-from raftq.sim.workloads.queues import QueuePlan
-from raftq.sim.workloads.reading import Replayer
-from raftq.sim.workloads.worker import WorkloadWorker
-from raftq.sim.workloads.workload import Payloads, payload_of
+from raftq.sim.workloads.consuming_workers import Prefetcher, ReceivingWorker
+from raftq.sim.workloads.main_workload import Payloads, WorkloadWorker, payload_of
+from raftq.sim.workloads.queue_plans import QueuePlan
+from raftq.sim.workloads.reading_workers import Replayer
+from raftq.sim.workloads.sending_workers import BulkSender, ParallelSender, SynchronousSender, WindowedProducer
 
 sys.path.insert(0, str(Path(__file__).parent))
 from chaos_history import History, ProbeWriter

@@ -2,7 +2,7 @@
 
 Rules
 
-1. The rules about messages are the simulator's (`raftq.sim.checks.ledger`); here they are told what real
+1. The rules about messages are the simulator's (`raftq.sim.checks.message_ledger`); here they are told what real
    clients saw. Every broken rule is kept, not only the first.
 2. Lost and doubled messages are also counted by comparison of plain sets, so that the figures do not
    depend on the ledger; each is put to the fault that was on when it was sent.
@@ -28,9 +28,9 @@ from chaos_nodes import Nodes, environment
 
 from raftq.base.ids import Offset, PartitionNumber
 from raftq.client.client import AsyncClient
-from raftq.sim.checks.ledger import Delivery, Ledger, Position
-from raftq.sim.checks.replication import ViolationError as LedgerViolationError
-from raftq.sim.workloads.workload import SUBSCRIPTION, payload_of
+from raftq.sim.checks.message_ledger import Delivery, Ledger, Position
+from raftq.sim.checks.replicated_log import ViolationError as LedgerViolationError
+from raftq.sim.workloads.main_workload import SUBSCRIPTION, payload_of
 
 EQUAL_SECONDS = 20.0
 VERIFY_SECONDS = 60.0

@@ -20,7 +20,7 @@ from typing import Any
 from chaos_network import Network
 
 import raftq
-from raftq.client.ports import real_outside
+from raftq.client.environment import real_outside
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import parse_url
 from raftq.embedded.launcher.processes import NodeAddresses, Processes

@@ -17,12 +17,11 @@ from chaos_testbed import RealTestbed, build_network
 from raftq.base.limits import MAX_MESSAGE_BYTES
 from raftq.client.client import DEFAULT_TIMEOUT, AsyncClient
 from raftq.errors import RaftqError
-from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.replicated_log import ViolationError
 from raftq.sim.environment.entropy import generator
-from raftq.sim.progress.calls import CallHistory
 from raftq.sim.progress.conditions import Conditions, bytes_per_second, draw_conditions
-from raftq.sim.progress.exercises import EXERCISES
-from raftq.sim.progress.phases import MAIN, ProgressPhases
+from raftq.sim.progress.exercises import EXERCISES, CallHistory
+from raftq.sim.progress.run_phases import MAIN, ProgressPhases
 
 MACHINE_MBIT = 200.0
 MACHINE_SYNC_SECONDS = 0.02

@@ -24,7 +24,7 @@ from chaos_stage import NANO
 
 from raftq.client.client import AsyncClient
 from raftq.sim.progress.conditions import Conditions, bytes_per_second
-from raftq.sim.progress.phases import BYSTANDER, FAILURE_SECONDS, MAIN, Outcome, TermCounts
+from raftq.sim.progress.run_phases import BYSTANDER, FAILURE_SECONDS, MAIN, Outcome, TermCounts
 
 MACHINES = {MAIN: CLIENTS, BYSTANDER: "bystander"}
 STOP_SECONDS = 5
@@ -50,7 +50,7 @@ def links_of(conditions: Conditions, nodes: tuple[str, ...], *, cut: str = "") -
 
 
 class RealTestbed:
-    """The `Testbed` of `raftq.sim.progress.phases`, with its data in a new directory."""
+    """The `Testbed` of `raftq.sim.progress.run_phases`, with its data in a new directory."""
 
     def __init__(self, conditions: Conditions, network: Network, data: Path, layer: Path) -> None:
         data.mkdir()

@@ -3,7 +3,7 @@
 import logging
 
 from raftq.base.batch import Batch, encode
-from raftq.base.wire.reading import StoredBatch
+from raftq.base.wire.read_requests import StoredBatch
 from raftq.client.message import BatchSource, Message, Target, messages_of
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import (

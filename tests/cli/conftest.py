@@ -6,7 +6,7 @@ import pytest
 from cli_fakes import FakeClient
 from typer.testing import CliRunner
 
-from raftq.cli.framework import connect, default_cluster
+from raftq.cli.framework import connect
 from raftq.cli.main import app
 
 
@@ -31,7 +31,7 @@ def default_ports(monkeypatch):
     async def cluster_at(address):
         return found.get(address.port, 0)
 
-    monkeypatch.setattr(default_cluster, "_cluster_at", cluster_at)
+    monkeypatch.setattr(connect, "_cluster_at", cluster_at)
     return found
 
 

@@ -7,13 +7,11 @@ from collections import Counter
 
 import pytest
 
-from raftq.bench.histogram import Histogram
-from raftq.bench.load.keys import choose_key, hottest_share
-from raftq.bench.load.ledger import ConsumerLedger, Ledger
-from raftq.bench.load.meter import Meter
-from raftq.bench.load.protocol import Share
-from raftq.bench.load.receiving import Handler
-from raftq.bench.load.workload import Workload
+from raftq.bench.load.generator import Handler
+from raftq.bench.load.generator_protocol import Share
+from raftq.bench.load.meter import ConsumerLedger, Ledger, Meter
+from raftq.bench.load.workload import Workload, choose_key, hottest_share
+from raftq.bench.result_rows import Histogram
 
 
 @pytest.mark.parametrize(
@@ -109,7 +107,7 @@ def test_the_handling_time_is_right_on_average_with_an_inexact_timer(monkeypatch
 
 @pytest.mark.parametrize("keys", [1, 2, 10, 100_000])
 def test_the_nth_key_of_zipf_has_an_nth_of_the_messages_of_the_first(monkeypatch, keys):
-    monkeypatch.setattr("raftq.bench.load.keys.random", random.Random(1))
+    monkeypatch.setattr("raftq.bench.load.workload.random", random.Random(1))
     counts = Counter(choose_key("zipf", keys, turn) for turn in range(100_000))
     hottest = 1 / sum(1 / rank for rank in range(1, keys + 1))
     assert hottest_share("zipf", keys) == pytest.approx(hottest)

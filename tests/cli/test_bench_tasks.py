@@ -14,8 +14,8 @@ from bench.postgres_server import find_postgres, postgres_server
 from bench.redis_server import redis_server
 from bench.task_systems.figures import BESIDE_PEERS, OWN_RATIOS, PEERS
 from bench.task_systems.shared_cases import Meter
+from raftq.bench.brokers.broker_processes import costs_of, has_ended
 from raftq.bench.brokers.driver import find_program
-from raftq.bench.brokers.processes import costs_of, has_ended
 from raftq.version import VERSION
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="uses /proc and prctl")

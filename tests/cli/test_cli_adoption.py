@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.cli.replication import federation
+from raftq.cli import federation
 
 
 @pytest.mark.parametrize("command", [("add", "east", "raftq://east.invalid:1"), ("shard", "add", "east")], ids=" ".join)

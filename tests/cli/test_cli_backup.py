@@ -9,13 +9,13 @@ from hashlib import sha256
 
 import pytest
 
-from raftq.cli.backup import commands
-from raftq.cli.framework.next_steps import step_maps
-from raftq.copies.backup import create, manifest, prune, restore
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.backup.manifest import Manifest, SavedQueue
+from raftq.cli.backup import backup
+from raftq.cli.framework.suggestions import step_maps
+from raftq.copies.backup import create, restore
+from raftq.copies.backup import repository as manifest
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.next_steps import NextStep
-from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.repository import BackupRepository, Manifest, SavedQueue
 from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.embedded import Node
 from raftq.embedded.launcher.processes import Processes
@@ -65,7 +65,7 @@ def test_a_restore_continues_with_its_backup_unless_one_is_chosen(tmp_path, run,
     async def restoring(_client, _repository, chosen, **_):
         return restore.RestoreResult(chosen.name)
 
-    monkeypatch.setattr("raftq.cli.backup.commands.interrupted_backup", interrupted)
+    monkeypatch.setattr("raftq.cli.backup.backup.interrupted_backup", interrupted)
     monkeypatch.setattr(restore, "restore", restoring)
     result = run("backup", "restore", tmp_path, *(("--backup", newest.name) if is_chosen else ()))
     assert result.stdout == f"restored backup {(newest if is_chosen else begun).name}\n"
@@ -132,7 +132,7 @@ def test_sigterm_removes_the_lock(tmp_path, run, monkeypatch, command):
             terminate()
 
     monkeypatch.setattr(create, "create", creating)
-    monkeypatch.setattr(prune, "prune", pruning)
+    monkeypatch.setattr(manifest, "prune", pruning)
     assert run("backup", *command, tmp_path).exit_code == 143
     assert list((tmp_path / "locks").iterdir()) == []
     assert signal.getsignal(signal.SIGTERM) == before
@@ -216,7 +216,7 @@ def test_a_terminal_is_asked_about_expired_messages_and_a_script_is_refused(tmp_
         monkeypatch.setattr(ClusterRequests, "catalog", an_hour_later)
         assert "1 unfinished message would expire on arrival (1 in 'q')" in restore("a", answer="shift\n").stderr
 
-        monkeypatch.setattr(commands, "can_ask", lambda: True)
+        monkeypatch.setattr(backup, "can_ask", lambda: True)
         assert '"error": "InvalidArgument"' in restore("a", "--json", answer="shift\n").stderr
         for answer in "yes\n", "":
             assert restore("a", answer=answer).exit_code != 0

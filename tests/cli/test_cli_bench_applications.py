@@ -7,9 +7,9 @@ import pytest
 from cli_process import raftq
 
 from bench import publish
-from raftq.bench.applications import turns
-from raftq.bench.results import Measurement
-from raftq.cli.bench import applications
+from raftq.bench import application_costs
+from raftq.bench.result_rows import Measurement
+from raftq.cli.bench import cases
 from raftq.errors import RaftqError
 
 
@@ -18,28 +18,28 @@ def variant(name, server_seconds, **options):
     times = iter(server_seconds)
 
     async def turn(messages):
-        return turns.TurnCosts(Measurement(messages, 0, seconds=2, client_cpu_seconds=1), next(times))
+        return application_costs.TurnCosts(Measurement(messages, 0, seconds=2, client_cpu_seconds=1), next(times))
 
-    return turns.Variant(name, turn, "1.7.1", **options)
+    return application_costs.Variant(name, turn, "1.7.1", **options)
 
 
 async def measure_pairs(_workloads, plan):
     pair = [variant("raftq", [99, 1, 2, 11]), variant("plain", [99, 1, 0, 1])]
-    await turns.take_turns("transactions", pair, plan)
+    await application_costs.take_turns("transactions", pair, plan)
     plan.skip("sqs-singles", "elasticmq", "not installed: java")
-    await turns.take_turns("sqs-singles", [variant("raftq", [5] * 4, counts_client=False)], plan)
+    await application_costs.take_turns("sqs-singles", [variant("raftq", [5] * 4, counts_client=False)], plan)
 
 
 @pytest.fixture
 def rows():
     rows = []
-    plan = turns.ApplicationBenchPlan(messages=1_000, rounds=3, has_peers=True, begin=str, add=rows.append)
+    plan = application_costs.ApplicationBenchPlan(messages=1_000, rounds=3, has_peers=True, begin=str, add=rows.append)
     asyncio.run(measure_pairs([], plan))
     return rows
 
 
 def test_variants_take_turns_at_going_first_and_the_warm_up_is_not_counted(rows):
-    assert [(row["variant"], row[turns.FIGURE]) for row in rows[:6]] == [
+    assert [(row["variant"], row[application_costs.FIGURE]) for row in rows[:6]] == [
         ("raftq", 2_000),
         ("plain", 2_000),
         ("plain", 1_000),
@@ -50,7 +50,7 @@ def test_variants_take_turns_at_going_first_and_the_warm_up_is_not_counted(rows)
 
 
 def test_the_table_has_paired_ratios_and_says_what_was_not_measured(run, monkeypatch):
-    monkeypatch.setattr(applications, "_measure", measure_pairs)
+    monkeypatch.setattr(cases, "_measure", measure_pairs)
     arguments = ("--messages", 1_000, "--rounds", 3)
     result = run("bench", "applications", *arguments, env={"COLUMNS": "200"})
     assert result.exit_code == 0, result.stderr
@@ -70,9 +70,9 @@ def test_the_published_table_has_the_same_figures(rows):
 
 @pytest.mark.parametrize("numbers", [[0, 2], [0, 1, 1, 2], [0, 1, 1]])
 def test_a_lost_or_repeated_message_fails_the_run(numbers):
-    turns.check_each_once(map(turns.numbered_body, [2, 0, 1]), 3)
+    application_costs.check_each_once(map(application_costs.numbered_body, [2, 0, 1]), 3)
     with pytest.raises(RaftqError, match="the result is wrong"):
-        turns.check_each_once(map(turns.numbered_body, numbers), 3)
+        application_costs.check_each_once(map(application_costs.numbered_body, numbers), 3)
 
 
 @pytest.mark.parametrize("arguments", [("--messages", 0), ("--rounds", 0), ("--only", "all")])
@@ -89,4 +89,4 @@ def test_a_whole_run_without_the_jars_of_elasticmq_measures_the_rest(monkeypatch
     skipped, *measured = map(json.loads, done.stdout.splitlines())
     assert "elasticmq 1." in skipped["not_measured"]
     assert [row["variant"] for row in measured] == ["raftq", "raftq", "plain", "raftq", "sqlite"]
-    assert all(row[turns.FIGURE] > 0 for row in measured)
+    assert all(row[application_costs.FIGURE] > 0 for row in measured)

@@ -5,7 +5,7 @@ import json
 import pytest
 from cli_process import raftq
 
-from raftq.bench import backups
+from raftq.bench import copy_workloads
 from raftq.errors import RaftqError
 
 ROW = {
@@ -25,7 +25,7 @@ def test_results_are_printed_as_a_table(run, monkeypatch):
         assert arguments == (1_000_000, 1_024, 2)
         return ROW
 
-    monkeypatch.setattr(backups, "measure", measure)
+    monkeypatch.setattr(copy_workloads, "measure", measure)
     result = run("bench", "backup", "--size", "1MB", "--partitions", 2, env={"COLUMNS": "200"})
     assert result.exit_code == 0, result.stderr
     lines = dict(line.split() for line in result.stdout.splitlines()[1:])
@@ -39,7 +39,7 @@ def test_impossible_sizes_are_usage_errors(run, arguments):
 
 
 def test_a_send_counts_for_the_time_in_which_it_began():
-    sends = backups._TimedSends([(began, began / 1_000) for began in range(1, 301)], [])
+    sends = copy_workloads._TimedSends([(began, began / 1_000) for began in range(1, 301)], [])
     assert (sends.p99_ms(1, 101), sends.p99_ms(101, 301)) == (100, 299)
     with pytest.raises(RaftqError, match="no send succeeded"):
         sends.p99_ms(400, 500)

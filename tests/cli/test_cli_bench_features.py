@@ -5,7 +5,7 @@ import json
 import pytest
 from cli_process import raftq
 
-from raftq.bench.features import WORKLOADS
+from raftq.bench.cases import FEATURE_WORKLOADS
 
 pytestmark = pytest.mark.cluster
 
@@ -39,7 +39,7 @@ def test_an_unknown_case_is_a_usage_error(run):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("case", WORKLOADS)
+@pytest.mark.parametrize("case", FEATURE_WORKLOADS)
 def test_every_case_measures_something(case):
     done = raftq("bench", "features", case, "--messages", 2_000, "--seconds", 1, "--json")
     assert done.returncode == 0, done.stderr

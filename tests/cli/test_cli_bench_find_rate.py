@@ -12,12 +12,11 @@ from types import SimpleNamespace
 import pytest
 from cli_process import raftq
 
-from raftq.bench.histogram import Histogram
-from raftq.bench.load.bottleneck import NodeStrain, find_bottleneck, strains_between
+from raftq.bench.load.load_report import Report
 from raftq.bench.load.meter import Strain
-from raftq.bench.load.rate_search import Attempt, highest_held, next_rate
-from raftq.bench.load.report import Report
-from raftq.cli.bench import load
+from raftq.bench.load.rate_search import Attempt, NodeStrain, find_bottleneck, highest_held, next_rate, strains_between
+from raftq.bench.result_rows import Histogram
+from raftq.cli.bench import custom_load
 from raftq.embedded.launcher.processes import Processes
 
 GUIDE = Path(__file__).parents[2] / "docs" / "operating" / "capacity.md"
@@ -111,8 +110,8 @@ def modelled(monkeypatch):
         async def cluster(*_, **_options):
             yield SimpleNamespace(client=nullcontext)
 
-        monkeypatch.setattr(load, "_cluster", cluster)
-        monkeypatch.setattr(load, "load_runner", lambda *_: nullcontext(run_load))
+        monkeypatch.setattr(custom_load, "_cluster", cluster)
+        monkeypatch.setattr(custom_load, "load_runner", lambda *_: nullcontext(run_load))
 
     return install
 

@@ -11,12 +11,12 @@ import pytest
 from fake_broker import FakeBroker
 
 from raftq.base.env import loop
-from raftq.bench import jobs
+from raftq.bench import latency_workloads
 from raftq.bench.brokers.job_queue import RaftCounters, job_body, job_numbers
-from raftq.bench.brokers.ours import BALANCING_LOG
+from raftq.bench.brokers.raftq_client import BALANCING_LOG
 from raftq.bench.cases import CASES
-from raftq.bench.child import child
-from raftq.broker.server.controller import leader_balance
+from raftq.bench.client_tasks import child
+from raftq.broker.server.controller import leader_transfers
 from raftq.errors import ConnectionFailed
 
 
@@ -54,7 +54,7 @@ def test_lost_and_duplicated_jobs_are_counted(tmp_path):
             self.entries += 60
             return RaftCounters(self.entries, 0, 0)
 
-    found = loop.run(jobs.jobs(Faulty(), CASES["jobs-5"].work, 0.1))
+    found = loop.run(latency_workloads.jobs(Faulty(), CASES["jobs-5"].work, 0.1))
     assert (found.fields["lost"], found.fields["duplicates"]) == (1, 1)
     assert found.fields["entries_per_message"] == 2
     assert found.measured.messages == len(found.measured.latencies) == 30
@@ -92,4 +92,4 @@ def test_the_failure_of_a_child_is_reported(task, said):
 
 
 def test_the_log_message_that_tells_transfers_from_elections_exists():
-    assert f'"{BALANCING_LOG}"' in inspect.getsource(leader_balance)
+    assert f'"{BALANCING_LOG}"' in inspect.getsource(leader_transfers)

@@ -19,13 +19,11 @@ import pytest
 
 from raftq.base.task_groups import cancel_all
 from raftq.bench.load import generator
-from raftq.bench.load.bodies import read_stamp
+from raftq.bench.load.coordinator import count_messages, own_queues, run_load
+from raftq.bench.load.generator import Handler, receive
+from raftq.bench.load.generator_protocol import Target
 from raftq.bench.load.processes import local_processes
-from raftq.bench.load.protocol import Target
-from raftq.bench.load.queues import count_messages, own_queues
-from raftq.bench.load.receiving import Handler, receive
-from raftq.bench.load.run import run_load
-from raftq.bench.load.workload import Workload
+from raftq.bench.load.workload import Workload, read_stamp
 from raftq.embedded.launcher.processes import Processes
 from raftq.errors import ConnectionFailed, RaftqError, Timeout
 
@@ -202,7 +200,7 @@ def test_a_loss_fails_the_command_and_charts_are_still_drawn(run, tmp_path, monk
         await client.purge_queue(names[0])
         return await count_messages(client, names)
 
-    monkeypatch.setattr("raftq.bench.load.run.count_messages", purge_first)
+    monkeypatch.setattr("raftq.bench.load.coordinator.count_messages", purge_first)
     lossy = "--consumers 0 --rate 200 --seconds 0.2"
     result = run("bench", "load", *lossy.split(), "--plots", tmp_path)
     assert result.exit_code == 1

@@ -4,9 +4,9 @@ import pytest
 
 from raftq.base import batch
 from raftq.base.env import loop
-from raftq.bench.brokers.ours import Raftq
+from raftq.bench.brokers.driver import cluster
+from raftq.bench.brokers.raftq_client import Raftq
 from raftq.bench.cases import CASES
-from raftq.bench.clusters import cluster
 from raftq.log.raft.entry import commands
 from raftq.past.verify import entries_of, verify_logs
 

@@ -5,7 +5,7 @@ import json
 import pytest
 from cli_process import raftq
 
-from raftq.bench import moves
+from raftq.bench import copy_workloads
 
 ROW = {
     "megabytes_per_second": 50.0,
@@ -22,7 +22,7 @@ def test_results_are_printed_as_a_table(run, monkeypatch):
         assert (size, message_bytes) == (1_000_000, 100)
         return ROW
 
-    monkeypatch.setattr(moves, "measure", measure)
+    monkeypatch.setattr(copy_workloads, "measure", measure)
     result = run("bench", "move", "--size", "1MB", "--message-size", "100", env={"COLUMNS": "200"})
     assert result.exit_code == 0, result.stderr
     lines = dict(line.split() for line in result.stdout.splitlines()[1:])
@@ -46,7 +46,7 @@ def test_impossible_sizes_are_usage_errors(run, arguments, text):
 
 @pytest.mark.parametrize(("offsets", "count"), [([], 0), ([4, 5], 0), ([4, 4, 5], 1), ([4, 7], 2)])
 def test_skipped_and_repeated_offsets_are_counted(offsets, count):
-    assert moves._irregular(offsets) == count
+    assert copy_workloads._irregular(offsets) == count
 
 
 @pytest.mark.soak

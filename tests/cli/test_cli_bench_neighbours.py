@@ -8,9 +8,8 @@ import pytest
 from cli_process import raftq
 
 from bench import publish
-from raftq.bench.isolation.kinds import NEIGHBOURS
-from raftq.bench.isolation.measuring import JobTimes, NeighbourSample, figures
-from raftq.cli.bench.tables import print_results
+from raftq.bench.isolation import NEIGHBOURS, JobTimes, NeighbourSample, figures
+from raftq.cli.bench.reporter import print_results
 from raftq.errors import RaftqError
 
 

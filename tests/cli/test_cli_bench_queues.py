@@ -8,9 +8,9 @@ import pytest
 from fake_broker import FakeBroker
 
 from raftq.bench import many_queues
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.brokers.processes import ResourceUsage
-from raftq.cli.bench import compare
+from raftq.bench.brokers.broker_processes import ResourceUsage
+from raftq.bench.brokers.raftq_client import Raftq
+from raftq.cli.bench import cases
 from raftq.errors import Busy, ConnectionFailed
 
 PLAN = many_queues.QueueCountPlan([20, 100, 1_000], time_limit=60, seconds=0.01)
@@ -106,7 +106,7 @@ def test_a_failed_send_does_not_end_the_creates():
 
 
 def test_the_table_has_a_column_for_each_count_and_a_refusal_is_no_error(run, monkeypatch):
-    monkeypatch.setattr(compare, "Raftq", Counting)
+    monkeypatch.setattr(cases, "Raftq", Counting)
     result = run("bench", "queues", "--counts", "1000,20", "--seconds", 0.2, "--no-users")
     assert result.exit_code == 0, result.stderr
     lines = [line.split() for line in result.stdout.splitlines()]
@@ -144,7 +144,7 @@ def test_real_nodes_give_every_figure_with_and_without_users(run, monkeypatch):
 
 @pytest.mark.cluster
 def test_shards_count_every_lookup_once(run, monkeypatch):
-    monkeypatch.setattr(compare, "Raftq", Counting)
+    monkeypatch.setattr(cases, "Raftq", Counting)
     arguments = ("--counts", 30, "--seconds", 0.2, "--no-users", "--shards", 2, "--json")
     result = run("bench", "queues", *arguments)
     assert result.exit_code == 0, result.stderr

@@ -13,12 +13,12 @@ from support.secured_world import verifier
 from raftq.base.limits import LOWEST_LIVE_LEVEL, MIB, SECOND
 from raftq.base.reserved_names import MOVE_GUARD_PREFIX
 from raftq.base.wire import operations as ops
-from raftq.broker.server.access.recent_logins import LOGINS_MAX, RecentLogins
-from raftq.broker.server.stats import queues as queue_stats
+from raftq.broker.server.access.login import LOGINS_MAX, RecentLogins
+from raftq.broker.server.stats import queue_samples as queue_stats
 from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.checks.assess import RULES
-from raftq.checks.remedies import Remedies
-from raftq.client.administration import users
+from raftq.checks.fitness_report import Remedies
+from raftq.client.administration import user_admin
 from raftq.embedded.readiness import not_ready
 from raftq.errors import AuthenticationFailed, StorageFull
 
@@ -113,7 +113,7 @@ def test_a_cluster_that_is_too_slow_to_be_checked_does_not_pass(start, monkeypat
 def test_an_ordinary_token_never_gets_the_id_of_a_dashboard_login(start, monkeypatch):
     site = start(admin_verifier=verifier())
     draws = itertools.count()
-    monkeypatch.setattr(users, "secure_bytes", lambda size: bytes([next(draws)]) * size)
+    monkeypatch.setattr(user_admin, "secure_bytes", lambda size: bytes([next(draws)]) * size)
     site.do(lambda client: client.create_token(expires_in=3600))
     assert site.found() == ["token_expiring"]
 
@@ -246,7 +246,7 @@ def test_an_expired_token_outlasts_the_new_ones_of_others_but_blocks_none(start,
     create("a", "shop")
     create("0", "admin")  # This is the id of a dashboard login.
     assert locked_out() == ["shop"]
-    monkeypatch.setattr("raftq.broker.metadata.users.MAX_CREDENTIALS_PER_USER", 1)
+    monkeypatch.setattr("raftq.broker.metadata.accounts.MAX_CREDENTIALS_PER_USER", 1)
     create("b", "admin")
     assert locked_out() == ["admin", "shop"]
     create("c", "admin")

@@ -8,10 +8,10 @@ from support.secured_world import verifier
 
 from raftq.base.env import FileSystem
 from raftq.base.limits import SECOND
-from raftq.broker.server.admin.cluster_facts import FactsOperation
+from raftq.broker.server.admin.cluster_check import FactsOperation
+from raftq.checks.fitness_report import Remedies
 from raftq.checks.gather import gather
-from raftq.checks.machines import wrong_clock
-from raftq.checks.remedies import Remedies
+from raftq.checks.node_risks import wrong_clock
 
 HOUR = 3_600 * SECOND
 SUBJECTS = [

@@ -16,14 +16,13 @@ from contextlib import suppress
 import pytest
 from fake_broker import FakeBroker
 
+from raftq.bench.brokers.broker_processes import BrokerProcesses, ResourceUsage, costs_of
 from raftq.bench.brokers.driver import NotMeasured, WorkloadParameters
-from raftq.bench.brokers.processes import BrokerProcesses, ResourceUsage, costs_of
-from raftq.bench.brokers.rabbitmq_client import Confirms
+from raftq.bench.brokers.rabbitmq import Confirms
 from raftq.bench.cases import BenchCase
-from raftq.bench.histogram import encode, merged, percentile_ms
 from raftq.bench.metering import CaseResult
-from raftq.bench.results import Measurement
-from raftq.cli.bench import compare
+from raftq.bench.result_rows import Measurement, encode_histogram, merged_histogram, percentile_ms
+from raftq.cli.bench import cases
 from raftq.errors import ConnectionFailed, ProtocolError
 
 
@@ -41,8 +40,8 @@ def fakes(monkeypatch):
         made.append(FakeOurs())
         return made[-1]
 
-    monkeypatch.setattr(compare, "Raftq", make)
-    monkeypatch.setitem(compare.PEERS, "nats", FakeBroker)
+    monkeypatch.setattr(cases, "Raftq", make)
+    monkeypatch.setitem(cases.PEERS, "nats", FakeBroker)
     return made
 
 
@@ -85,7 +84,7 @@ def fixed(monkeypatch):
             raise answer
         return answer
 
-    monkeypatch.setitem(compare.CASES, "publish-1k", BenchCase(WorkloadParameters(1_024, 1, in_flight=1), find))
+    monkeypatch.setitem(cases.CASES, "publish-1k", BenchCase(WorkloadParameters(1_024, 1, in_flight=1), find))
     return found
 
 
@@ -142,8 +141,8 @@ def test_a_missing_extra_is_reported_before_any_broker_starts(fakes, run, monkey
 
 
 def test_latencies_of_rounds_are_added_up():
-    fast, slow = encode([0.001] * 900), encode([0.1] * 100)
-    both = merged([fast, slow])
+    fast, slow = encode_histogram([0.001] * 900), encode_histogram([0.1] * 100)
+    both = merged_histogram([fast, slow])
     assert both.get_total_count() == 1_000
     assert percentile_ms(both, 50) == pytest.approx(1, rel=0.001)
     assert percentile_ms(both, 99) == pytest.approx(100, rel=0.001)
@@ -165,10 +164,10 @@ def test_data_that_is_not_sound_is_kept_and_ends_the_comparison(fakes, fixed, ru
 
 
 def test_a_stalled_workload_is_abandoned(fakes, run, monkeypatch):
-    monkeypatch.setattr("raftq.bench.rounds._STALL_SECONDS", 0.01)
-    monkeypatch.setattr("raftq.bench.rounds._STALL_FACTOR", 0)
+    monkeypatch.setattr("raftq.bench.comparison._STALL_SECONDS", 0.01)
+    monkeypatch.setattr("raftq.bench.comparison._STALL_FACTOR", 0)
     stalled = BenchCase(WorkloadParameters(1_024, 1, in_flight=1), lambda *_: asyncio.Event().wait())
-    monkeypatch.setitem(compare.CASES, "publish-1k", stalled)
+    monkeypatch.setitem(cases.CASES, "publish-1k", stalled)
     rows = compared(run, "--workloads", "publish-1k", "--rounds", 2)
     reasons = [row["not_measured"] for row in rows if row["broker"] == "fake"]
     assert reasons == ["the workload stalled", "the workload stalled in an earlier round"]
@@ -184,7 +183,7 @@ def test_a_broker_that_fails_is_stopped(fakes, fixed, run):
 
 def test_a_workload_that_breaks_off_is_not_measured_in_that_round(fakes, fixed, run, monkeypatch):
     fixed["raftq"] = fixed["fake"] = CaseResult(Measurement(1_000, 0, 1.0, 0.1))
-    find = compare.CASES["publish-1k"].run
+    find = cases.CASES["publish-1k"].run
     broken: list[Exception] = []
 
     async def break_off(broker, work, seconds):
@@ -193,7 +192,7 @@ def test_a_workload_that_breaks_off_is_not_measured_in_that_round(fakes, fixed, 
         return await find(broker, work, seconds)
 
     case = BenchCase(WorkloadParameters(1_024, 1, in_flight=1), break_off)
-    monkeypatch.setitem(compare.CASES, "publish-1k", case)
+    monkeypatch.setitem(cases.CASES, "publish-1k", case)
     options = ("--workloads", "publish-1k", "--rounds", 3)
     broken += [ConnectionFailed("gone"), ConnectionRefusedError("closed")]
     rows = compared(run, *options)
@@ -221,7 +220,7 @@ def test_what_cannot_be_compared_is_a_usage_error(run, options, said):
 
 
 def test_a_missing_broker_is_named_with_what_installs_it(monkeypatch, run):
-    monkeypatch.setattr(compare.PEERS["nats"], "programs", ("no-such-server",))
+    monkeypatch.setattr(cases.PEERS["nats"], "programs", ("no-such-server",))
     result = run("bench", "compare", "--peers", "nats")
     assert result.exit_code == 1
     assert "not installed: no-such-server" in result.stderr
@@ -240,16 +239,16 @@ def test_a_release_is_fetched_once_and_kept_in_the_cache(monkeypatch, run, tmp_p
     assert result.stderr.count("go install github.com/nats-io/nats-server") == 1
     server = tmp_path / "raftq/peers/nats-1/nats-server"
     make = ("install", "-D", "-m", "755", "/dev/null", str(server))
-    for broker in (compare.PEERS["nats-new"], compare.PEERS["nats-synced"]):
+    for broker in (cases.PEERS["nats-new"], cases.PEERS["nats-synced"]):
         monkeypatch.setattr(broker, "install_command", lambda: make)
         monkeypatch.setattr(broker, "server", lambda: str(server))
-    compare.provide([compare.PEERS["nats-new"]], install=True, announce=print)
+    cases.provide([cases.PEERS["nats-new"]], install=True, announce=print)
     assert server.exists()
 
 
 def test_a_missing_installer_is_reported(monkeypatch, run):
-    monkeypatch.setattr(compare.PEERS["nats-new"], "server", lambda: "/no/such/server")
-    monkeypatch.setattr(compare.PEERS["nats-new"], "install_command", lambda: ("no-such-tool", "get"))
+    monkeypatch.setattr(cases.PEERS["nats-new"], "server", lambda: "/no/such/server")
+    monkeypatch.setattr(cases.PEERS["nats-new"], "install_command", lambda: ("no-such-tool", "get"))
     result = run("bench", "compare", "--peers", "nats-new", "--install")
     assert result.exit_code == 1
     assert "no-such-tool is not installed" in result.stderr
@@ -287,22 +286,22 @@ def test_a_child_that_ends_at_its_start_says_why(tmp_path):
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("name", list(compare.PEERS))
+@pytest.mark.parametrize("name", list(cases.PEERS))
 @pytest.mark.filterwarnings("ignore:BlockingConnection is deprecated")  # In pika 1.5.
 def test_the_real_broker(name, tmp_path, monkeypatch):
-    broker = compare.PEERS[name]()
+    broker = cases.PEERS[name]()
     if broker.missing():
         pytest.skip(f"not installed: {', '.join(broker.missing())}")
     if not os.environ.get("RAFTQ_TEST_PEERS"):
         pytest.skip("RAFTQ_TEST_PEERS is not set: other brokers take half a minute to start")
-    monkeypatch.setattr("raftq.bench.warm_up._REPEAT_SECONDS", 0)
+    monkeypatch.setattr("raftq.bench.comparison._REPEAT_SECONDS", 0)
 
     async def main():
         try:
             await broker.start(tmp_path)
             assert broker.version
             found = {}
-            for case_name, case in sorted(compare.CASES.items(), key=lambda c: c[0] == "failover"):
+            for case_name, case in sorted(cases.CASES.items(), key=lambda c: c[0] == "failover"):
                 work = case.sized(2_000).work._replace(in_flight=case.work.in_flight or 1_000)
                 with suppress(NotMeasured):
                     found[case_name] = (await case.run(broker, work, 0.5)).measured.messages

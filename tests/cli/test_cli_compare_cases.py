@@ -9,8 +9,8 @@ import selectors
 import pytest
 from fake_broker import FakeBroker, FakeLink
 
-from raftq.bench import failover, latency, results
-from raftq.bench.brokers import load
+from raftq.bench import failover, latency_workloads, result_rows
+from raftq.bench.brokers import load_generation
 from raftq.bench.cases import CASES
 
 
@@ -48,7 +48,7 @@ def found(name, broker, seconds=0.2):
     case = CASES[name]
     work = case.work._replace(in_flight=case.work.in_flight or 10)
     with asyncio.Runner(loop_factory=Loop) as runner, pytest.MonkeyPatch.context() as patch:
-        for module in (failover, latency, load, results):
+        for module in (failover, latency_workloads, load_generation, result_rows):
             patch.setattr(module, "time", runner.get_loop().clock)
         patch.setattr(asyncio, "to_thread", sleep_without_a_thread)
         answer = runner.run(case.run(broker, work, seconds))
@@ -75,8 +75,8 @@ def test_tuning_is_not_misled_by_the_first_window(monkeypatch):
     monkeypatch.setattr(FakeLink, "send", send)
     monkeypatch.setattr(FakeBroker, "shapes", lambda *_: ((1, 1_000), (1, 10)))
     with asyncio.Runner(loop_factory=Loop) as runner:
-        monkeypatch.setattr(results, "time", runner.get_loop().clock)
-        assert runner.run(load.tune(FakeBroker(), CASES["publish-100"].work, 0.7)).in_flight == 10
+        monkeypatch.setattr(result_rows, "time", runner.get_loop().clock)
+        assert runner.run(load_generation.tune(FakeBroker(), CASES["publish-100"].work, 0.7)).in_flight == 10
 
 
 def test_four_consumers_share_a_backlog():

@@ -12,9 +12,9 @@ from raftq.base.env import loop
 from raftq.bench import failover
 from raftq.bench.brokers.driver import NotMeasured, WorkloadParameters
 from raftq.bench.cases import CASES, BenchCase
+from raftq.bench.comparison import ComparisonRounds
 from raftq.bench.metering import CaseResult
-from raftq.bench.results import Measurement
-from raftq.bench.rounds import ComparisonRounds
+from raftq.bench.result_rows import Measurement
 from raftq.cli.bench import reporter
 from raftq.errors import ConnectionFailed
 
@@ -72,7 +72,7 @@ def test_two_failures_in_a_row_replace_the_nodes(script, error, starts):
 def test_nodes_are_replaced_when_one_has_died(script, monkeypatch):
     with subprocess.Popen(["true"]) as node:
         monkeypatch.setattr(FakeBroker, "process_ids", lambda _: [node.pid])
-    monkeypatch.setattr("raftq.bench.rounds.flush", lambda: None)
+    monkeypatch.setattr("raftq.bench.comparison.flush", lambda: None)
     rows = rows_of(script(fake=[1, 1]), peer := FakeBroker())
     assert rows[0]["not_measured"] == "a node died during the workload"
     assert peer.calls.count("start") == 2

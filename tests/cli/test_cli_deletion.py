@@ -3,7 +3,7 @@
 import pytest
 
 import raftq
-from raftq.cli.queues import deletion
+from raftq.cli.queues import queue
 from raftq.embedded import Node
 
 
@@ -26,7 +26,7 @@ def test_a_terminal_is_asked_and_a_script_is_refused(run, tmp_path, monkeypatch,
         assert "still holds 12 retained messages" in refused
         assert "force" in refused
 
-        monkeypatch.setattr(deletion, "can_ask", lambda: True)
+        monkeypatch.setattr(queue, "can_ask", lambda: True)
         for flag in "--yes", "--json":
             assert "QueueNotEmpty" in delete(flag, answer="y\n").stderr
         for answer in "n\n", "\n", "":

@@ -6,13 +6,11 @@ Method: small inputs and records, with one thing wrong at a time.
 import pytest
 from cli_fakes import make_messages
 
-from raftq.cli.demo import input as inputs
-from raftq.cli.demo.publish import DemoPublisher
-from raftq.cli.demo.rebuild import RebuiltFiles
-from raftq.cli.demo.record import NOTHING, SeenMessages, digest
-from raftq.cli.demo.verdict import DemoVerdict
+from raftq.cli import demo_clients as inputs
+from raftq.cli.demo import DemoVerdict
+from raftq.cli.demo_clients import NOTHING, DemoPublisher, RebuiltFiles, SeenMessages, digest
 from raftq.client.producing.receipts import Receipt
-from raftq.embedded.ledger import digest_of
+from raftq.embedded.ledger_file import digest_of
 from raftq.errors import InvalidArgument
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from raftq.base.wire import operations as ops
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.cli.queues import depths
+from raftq.cli.queues import queue
 from raftq.client.results import QueueSummary
 from raftq.embedded import Cluster
 from raftq.errors import NoQuorum
@@ -16,7 +16,7 @@ from raftq.errors import NoQuorum
 @pytest.mark.cluster
 @pytest.mark.parametrize("fetched_max", [0, 1000])
 def test_depths_are_listed(tmp_path, run, objects, monkeypatch, fetched_max):
-    monkeypatch.setattr(depths, "FETCHED_MAX", fetched_max)
+    monkeypatch.setattr(queue, "FETCHED_MAX", fetched_max)
     with Cluster(1, data=tmp_path) as cluster, cluster.client() as client:
         client.create_queue("idle")
         client.create_queue("jobs", partitions=2)
@@ -120,11 +120,11 @@ class Pages:
     ],
 )
 def test_only_what_was_reported_counts_as_known(monkeypatch, replies, shown):
-    monkeypatch.setattr(depths, "FETCHED_MAX", 0)
-    monkeypatch.setattr(depths, "PAGE_SECONDS", 0.05)
+    monkeypatch.setattr(queue, "FETCHED_MAX", 0)
+    monkeypatch.setattr(queue, "PAGE_SECONDS", 0.05)
     states = enumerate(["active", "active", "active", "restoring"], 1)
     queues = [QueueSummary(f"q{number}", number, {}, 2, state) for number, state in states]
-    found = asyncio.run(depths.fetch(Pages(*replies), queues, 30))
+    found = asyncio.run(queue.fetch_depths(Pages(*replies), queues, 30))
     assert " ".join(map(str, found)) == shown
 
 

@@ -10,18 +10,17 @@ from support import seaweed
 
 from raftq.base.env.tls.contexts import client_context, with_certificate
 from raftq.cli.backup.passphrases import new_passphrase, possible_passphrases
-from raftq.cli.demo.command import _directory
+from raftq.cli.demo import _directory
 from raftq.cli.framework.passwords import read_password
 from raftq.client.transport.credentials import TokenFile
 from raftq.copies.backup import credentials
 from raftq.copies.backup.credentials import CredentialProtector, read_users
-from raftq.copies.backup.manifest import Manifest
-from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.repository import BackupRepository, Manifest
 from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.copies.stores.s3_settings import read_settings
 from raftq.errors import AuthenticationFailed, InvalidArgument
 from raftq.gateway.settings import read_key_file
-from raftq.log.storage.offline import find_replicas
+from raftq.log.storage.file_access import find_replicas
 
 WORDS = "corrèct horse"
 FORMS = {

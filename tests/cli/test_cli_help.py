@@ -10,7 +10,7 @@ import typer
 
 from raftq import __version__
 from raftq.cli import registry
-from raftq.cli.framework.declared import RaftqCommand
+from raftq.cli.framework.declaration import RaftqCommand
 from raftq.cli.main import app
 
 

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import typer.main
 
-from raftq.cli.framework import ignored
+from raftq.cli.framework import declaration
 from raftq.cli.main import app
 
 
@@ -19,12 +19,12 @@ def warnings(result):
 
 def test_rules_name_existing_options():
     top = typer.main.get_command(app)
-    for name, rules in ignored.RULES.items():
+    for name, rules in declaration.RULES.items():
         command = top
         for word in name.split():
             command = command.commands[word]
         named = {flag for rule in rules for flag in " ".join(rule).split()}
-        assert named <= ignored.flags(command).keys(), name
+        assert named <= declaration.flags(command).keys(), name
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from cli_fakes import make_messages
 
 from raftq.base.limits import MAX_MESSAGE_BYTES
 from raftq.base.text.parsing import parse_duration, parse_path, parse_size, parse_timestamp
-from raftq.cli.framework.options import read_start
 from raftq.cli.framework.output import print_body
+from raftq.cli.framework.shared_options import read_start
 from raftq.cli.servers.node_settings import load_settings
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument

@@ -13,15 +13,15 @@ import pytest
 
 from raftq.base.queue_options import OPTIONS
 from raftq.past.accounting.balance import Balance
-from raftq.past.coverage import Coverage
-from raftq.sim import reexec
-from raftq.sim import run as sim_run
-from raftq.sim.checks import coverage
-from raftq.sim.checks.coverage import OPTION_ACTIONS, CoveragePair
-from raftq.sim.run import SimResult
+from raftq.past.replica_coverage import Coverage
+from raftq.sim import simulation as sim_run
+from raftq.sim.checks import feature_coverage
+from raftq.sim.checks.feature_coverage import OPTION_ACTIONS, CoveragePair
+from raftq.sim.environment import entropy
+from raftq.sim.simulation import SimResult
 from raftq.spark import run as spark_run
+from raftq.spark.audit_report import AuditReport, AuditSummary, Finding
 from raftq.spark.java import SparkUnavailableError
-from raftq.spark.report import AuditReport, AuditSummary, Finding
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def simulated(monkeypatch):
         return SimResult(seed, 3, "ab", () if seed % 5 else ("two leaders",), {"operations": 9})
 
     monkeypatch.setattr(sim_run, "simulate", simulate)
-    monkeypatch.setattr(reexec, "fix_hashes", lambda: None)
+    monkeypatch.setattr(entropy, "fix_hashes", lambda: None)
     return calls
 
 
@@ -100,7 +100,7 @@ def test_runs_for_a_time_are_summed_up(simulated, run, monkeypatch):
 @pytest.fixture
 def judged(simulated, monkeypatch):
     """The pairs that every seed reports: all that raftq does not refuse."""
-    pairs = set(coverage.Coverage().unjudged()) - {CoveragePair("dedicated", "move")}
+    pairs = set(feature_coverage.Coverage().unjudged()) - {CoveragePair("dedicated", "move")}
 
     def simulate(seed, **_options):
         return SimResult(seed, 3, "ab", (), {}, pairs=frozenset(pairs))

@@ -5,7 +5,7 @@ import subprocess
 import sys
 
 from raftq.embedded import Node
-from raftq.embedded.recovery import QuorumRecovery
+from raftq.embedded.offline_recovery import QuorumRecovery
 from raftq.past.files import Files
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.client.administration.cluster import ClusterAdmin
+from raftq.client.administration.cluster_admin import ClusterAdmin
 
 SHARE = {"node": "n1", "age_us": 5_000_000, "left_us": 60_000_000}
 SHARE |= {"entry_groups": 2, "entries": 1_500, "file_groups": 1, "file_bytes": 3 << 20}

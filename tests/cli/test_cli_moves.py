@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.client.administration import cluster
+from raftq.client.administration import cluster_admin
 
 MOVE = ("queue", "move", "orders", "--partition", 3, "--to-group", 2)
 PART = {"name": "orders", "queue": 1, "partition": 3, "source": 1, "target": 2}
@@ -21,7 +21,7 @@ IDLE = {"steps": [], "rebalancing": False, "departing": {}, "staying": []}
 @pytest.fixture
 def script(client, monkeypatch):
     """Takes the replies in order, and returns the list of the requests."""
-    monkeypatch.setattr(cluster, "POLL_SECONDS", 0)
+    monkeypatch.setattr(cluster_admin, "POLL_SECONDS", 0)
 
     def start(*replies):
         requests, left = [], list(replies)
@@ -32,7 +32,7 @@ def script(client, monkeypatch):
                 raise reply
             return reply
 
-        client.cluster = cluster.ClusterAdmin(SimpleNamespace(call=call), 1, keep_alive=None)
+        client.cluster = cluster_admin.ClusterAdmin(SimpleNamespace(call=call), 1, keep_alive=None)
         return requests
 
     return start

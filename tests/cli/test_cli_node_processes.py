@@ -8,8 +8,8 @@ import pytest
 
 from raftq.base.process_names import further_processes
 from raftq.cli.servers import node_processes
+from raftq.cli.servers.node_processes import settings_of_processes
 from raftq.cli.servers.node_settings import load_settings
-from raftq.cli.servers.process_settings import settings_of_processes
 from raftq.errors import InvalidArgument
 
 CLUSTER = "n1=a:7500,n2=b:7500,n3=c:7500"

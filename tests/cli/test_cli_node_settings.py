@@ -6,7 +6,7 @@ from raftq.base.env.disk import RealDisk
 from raftq.base.ids import ClusterId, NodeIncarnation
 from raftq.cli.servers.node import make_node
 from raftq.cli.servers.node_settings import load_settings, parse_cluster
-from raftq.embedded.seeds import parse_seeds
+from raftq.embedded.address import parse_seeds
 from raftq.errors import InvalidArgument
 from raftq.log.host.identity import Identity, Member, save
 

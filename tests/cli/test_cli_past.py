@@ -17,7 +17,7 @@ import raftq
 from raftq.base.text.parsing import parse_timestamp
 from raftq.embedded import Cluster
 from raftq.errors import InvalidArgument
-from raftq.past import record
+from raftq.past import recorded_log
 
 
 async def live(client):
@@ -149,7 +149,7 @@ def test_a_query_outside_the_history_names_the_available_range(cluster, run):
 
 
 def test_a_long_replay_says_so_beside_the_answer(cluster, run, monkeypatch):
-    monkeypatch.setattr(record, "PROGRESS_EVERY_ENTRIES", 2)
+    monkeypatch.setattr(recorded_log, "PROGRESS_EVERY_ENTRIES", 2)
     for where in cluster[:2]:
         for question in (("history", "orders", "--offset", 1), ("at", "orders", "--index", 9)):
             result = run("queue", *question, *where)

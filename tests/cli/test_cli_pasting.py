@@ -4,8 +4,8 @@ import subprocess
 
 import pytest
 
-from raftq.base.text.commands import queue_command, quoted, raftq_command, with_options
 from raftq.base.text.display import escape
+from raftq.base.text.shell_commands import queue_command, quoted, raftq_command, with_options
 
 WORDS = [
     *("default:0:1:$(touch x)", "`touch x`", "a'; touch x; '", "a\ntouch x", "a\\", "a\\' ; touch x"),

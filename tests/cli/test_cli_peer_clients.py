@@ -7,14 +7,13 @@ import confluent_kafka
 import pytest
 from fake_broker import FakeBroker
 
-from raftq.bench import warm_up
+from raftq.bench import comparison
 from raftq.bench.brokers.driver import NotMeasured, WorkloadParameters
-from raftq.bench.brokers.generators import reported_rate
-from raftq.bench.brokers.kafka_client import KafkaConsumer, KafkaPublisher
-from raftq.bench.brokers.load import PublishLoad, drain
-from raftq.bench.brokers.nats_client import NatsConsumer, NatsPublisher
+from raftq.bench.brokers.kafka import KafkaConsumer, KafkaPublisher
+from raftq.bench.brokers.load_generation import PublishLoad, drain, reported_rate
+from raftq.bench.brokers.nats import NatsConsumer, NatsPublisher
 from raftq.bench.metering import CaseResult
-from raftq.bench.results import Measurement
+from raftq.bench.result_rows import Measurement
 
 
 def message(data, reply=""):
@@ -89,14 +88,14 @@ def test_nats_acks(cumulative, acked):
 
 @pytest.mark.parametrize(("seconds", "counted"), [(60, 0.1), (0, 0.9)])
 def test_a_measurement_is_repeated_while_the_jit_is_busy(monkeypatch, seconds, counted):
-    monkeypatch.setattr(warm_up, "_REPEAT_SECONDS", seconds)
+    monkeypatch.setattr(comparison, "_REPEAT_SECONDS", seconds)
     shares = iter([0.9, 0.4, 0.1, 0.0])
 
     async def measure():
         share = next(shares)
         return CaseResult(Measurement(1, 1, 1.0 + share, 0.0), fields={"jit_share": share})
 
-    assert asyncio.run(warm_up.steady(FakeBroker(), measure)).fields == {"jit_share": counted}
+    assert asyncio.run(comparison.steady(FakeBroker(), measure)).fields == {"jit_share": counted}
 
 
 def test_a_load_generator_counts_after_its_warm_up():

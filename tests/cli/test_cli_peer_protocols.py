@@ -11,7 +11,7 @@ from fake_broker import Written
 from raftq.base import batch
 from raftq.base.wire import errors, requests
 from raftq.base.wire.frames import HEADER_BYTES, FrameKind, encode_frame
-from raftq.bench.brokers import ours, ours_wire, redis, syncobj
+from raftq.bench.brokers import raftq_client, raftq_wire, redis, syncobj
 from raftq.errors import QueueFull
 
 
@@ -96,7 +96,7 @@ def published(stream, count):
 @PIECES
 def test_raftq_is_sent_batches_in_order_and_acknowledges_their_messages(piece):
     async def main():
-        link = ours_wire.WireLink(7, 100_000)
+        link = raftq_wire.WireLink(7, 100_000)
         link.connection_made(Written())
         counts = []
         link.acknowledged = counts.append
@@ -139,7 +139,7 @@ class CountingClient:
 def test_as_many_callers_send_as_messages_are_on_their_way():
     async def main():
         client = CountingClient()
-        publisher = ours.RaftqPublisher(client, "q", 100)
+        publisher = raftq_client.RaftqPublisher(client, "q", 100)
         left = 50
 
         def acknowledged(count):

@@ -21,7 +21,7 @@ from support.waiting import until
 
 from raftq.embedded.launcher.local_data import in_use
 from raftq.embedded.launcher.processes import Processes
-from raftq.embedded.ledger import read_ledger
+from raftq.embedded.ledger_file import read_ledger
 from raftq.errors import ConnectionFailed, InvalidArgument
 
 pytestmark = pytest.mark.cluster

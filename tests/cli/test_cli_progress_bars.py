@@ -6,7 +6,7 @@ import pytest
 
 from raftq.cli.bench.reporter import reporting
 from raftq.cli.framework.output import print_json
-from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.progress_bars import ProgressBar
 
 
 @pytest.fixture(autouse=True)

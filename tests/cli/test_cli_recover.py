@@ -13,7 +13,7 @@ from support.replication import replicated
 from raftq import Client
 from raftq.cli.cluster import recover as command
 from raftq.embedded import Cluster, Node
-from raftq.embedded.recovery import QuorumRecovery
+from raftq.embedded.offline_recovery import QuorumRecovery
 
 
 @pytest.fixture(scope="module")

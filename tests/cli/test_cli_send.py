@@ -14,7 +14,7 @@ import pytest
 
 from raftq.base.limits import MIB
 from raftq.cli.messages import send_input
-from raftq.cli.messages.send_json import parse_message
+from raftq.cli.messages.send_input import parse_message
 from raftq.embedded import Node
 
 NUMBERS = count()

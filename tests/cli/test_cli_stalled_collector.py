@@ -16,7 +16,7 @@ from support.waiting import until
 
 import raftq
 from raftq.embedded import Node
-from raftq.gateway.usage import UsageLog
+from raftq.gateway.usage_log import UsageLog
 
 pytestmark = pytest.mark.cluster
 
@@ -116,8 +116,8 @@ def record_usage(usage, queue):
 
 
 def test_usage_records_wait_for_a_full_pipe(usage_pipe, monkeypatch):
-    monkeypatch.setattr("raftq.gateway.usage.FLUSH_SECONDS", 0.01)
-    monkeypatch.setattr("raftq.gateway.usage._PIPE_WAIT_SECONDS", 0)
+    monkeypatch.setattr("raftq.gateway.usage_log.FLUSH_SECONDS", 0.01)
+    monkeypatch.setattr("raftq.gateway.usage_log._PIPE_WAIT_SECONDS", 0)
 
     async def scenario():
         usage = UsageLog(Path(usage_pipe.name))

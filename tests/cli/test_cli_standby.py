@@ -17,7 +17,7 @@ import pytest
 
 from raftq import Client
 from raftq.base.jumps import FIRST_FLOOR
-from raftq.client.administration.standbys import Promotion
+from raftq.client.administration.cluster_admin import Promotion
 from raftq.copies.standby.resending import ResentQueue
 from raftq.embedded.launcher.processes import Processes
 
@@ -177,7 +177,7 @@ def pretend_promotion(monkeypatch, rows, *, missing=(), is_forced=False):
     promotion = Promotion(
         rows, list(missing), recreated=[], split=[], is_forced=is_forced, is_secured=False, reuses_offsets=False
     )
-    monkeypatch.setattr("raftq.cli.queues.standby.with_client", lambda *_: promotion)
+    monkeypatch.setattr("raftq.cli.queues.standby_commands.with_client", lambda *_: promotion)
 
 
 @pytest.mark.parametrize("is_forced", [False, True])

@@ -5,7 +5,7 @@ import json
 from support.server_world import ServerCluster
 from typer.testing import CliRunner
 
-from raftq.cli.cluster import commands as cluster
+from raftq.cli.cluster import cluster_status as cluster
 from raftq.cli.main import app
 
 

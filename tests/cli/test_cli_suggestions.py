@@ -3,10 +3,9 @@
 import pytest
 from typer.testing import CliRunner
 
-from raftq.cli.framework.declared import App
-from raftq.cli.framework.next_steps import step_maps
-from raftq.cli.framework.options import DEFAULT_SERVERS, DEFAULT_URL, ServerOptions
-from raftq.cli.framework.suggestions import suggested
+from raftq.cli.framework.declaration import App
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, DEFAULT_URL, ServerOptions
+from raftq.cli.framework.suggestions import step_maps, suggested
 from raftq.copies.backup.next_steps import NextStep
 
 app = App()

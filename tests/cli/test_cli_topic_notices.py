@@ -12,7 +12,7 @@ import raftq
 from raftq.base.batch import encode_headers
 from raftq.base.filters import Exact, Matcher, encode_filter
 from raftq.base.filters.near_misses import NearMissFinder, explain_miss
-from raftq.broker.queue.state.batch_matcher import BatchMatcher
+from raftq.broker.queue.state.partition_filters import BatchMatcher
 from raftq.broker.server.stats.near_misses import RecentNearMisses
 from raftq.cli.main import app
 from raftq.embedded.testing import ControlledCluster

@@ -18,15 +18,15 @@ from raftq.base.env.tls.stream import TlsNetwork, TlsPolicy
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.server import Address
-from raftq.broker.server.admin import trial
+from raftq.broker.server.admin import cluster_check
 from raftq.checks.assess import assess
+from raftq.checks.fitness_report import Remedies
 from raftq.checks.gather import gather
-from raftq.checks.impact import tried_impact
-from raftq.checks.remedies import Remedies
-from raftq.cli.cluster.stopping import until_spared
+from raftq.checks.trial import tried_impact
+from raftq.cli.cluster.planned_changes import until_spared
 from raftq.errors import RaftqError
-from raftq.sim.environment.disk import TRIAL_PATH
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.sim_disk import TRIAL_PATH
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 DISKS = {
@@ -45,7 +45,7 @@ CONNECTIONS = {
     "replaced": "certificate verify failed",
 }
 FAULTS = DISKS | CONNECTIONS
-FRESH_SECONDS = trial.FRESH_US / SECOND
+FRESH_SECONDS = cluster_check.FRESH_US / SECOND
 
 
 @pytest.fixture(scope="module")
@@ -216,7 +216,7 @@ def test_without_the_trial_an_approved_stop_ends_the_service(contexts, monkeypat
     async def passes(*_arguments):
         return None
 
-    monkeypatch.setattr(trial.TrialOperations, "_write", passes)
+    monkeypatch.setattr(cluster_check.TrialOperations, "_write", passes)
     monkeypatch.setattr("raftq.log.host.transport.links.Links.try_connect", passes)
     seeds = range(9, 49)  # The first one finds it, unless a change has redrawn the runs.
     found = (each for seed in seeds for each in violations(contexts, seed))

@@ -7,7 +7,7 @@ import typer
 from typer.testing import CliRunner
 
 from raftq.cli.main import app
-from raftq.cli.queues import deletion
+from raftq.cli.queues import queue
 from raftq.embedded import Node
 
 LOG = {"retain": "log", "retain_seconds": "7d"}
@@ -73,7 +73,7 @@ def test_a_harmless_change_needs_no_answer(node, count, options, flags):
 
 
 def test_a_terminal_is_asked(node, monkeypatch):
-    monkeypatch.setattr(deletion, "can_ask", lambda: True)
+    monkeypatch.setattr(queue, "can_ask", lambda: True)
     name = queue_of(node)
     for flags, answer, partitions in (("", "n\n", 1), ("", "\n", 1), ("--json", "y\n", 1), ("", "y\n", 2)):
         assert "is final" in update(node, name, f"--partitions 2 {flags}", answer).stderr
@@ -85,7 +85,7 @@ def test_an_answer_is_not_for_a_recreated_queue(node, monkeypatch):
         node.admin.delete_queue(name, force=True)
         return node.admin.create_queue(name, partitions=1)
 
-    monkeypatch.setattr(deletion, "can_ask", lambda: True)
+    monkeypatch.setattr(queue, "can_ask", lambda: True)
     monkeypatch.setattr(typer, "confirm", recreate)
     name = queue_of(node)
     assert "created again" in update(node, name, "--partitions 2").stderr
@@ -98,7 +98,7 @@ def test_an_answer_is_not_for_a_recreated_queue(node, monkeypatch):
     ids=["a loss is added", "over twice as many", "twice as many"],
 )
 def test_an_answer_covers_about_what_was_asked(node, monkeypatch, count, arriving, is_saved):
-    monkeypatch.setattr(deletion, "can_ask", lambda: True)
+    monkeypatch.setattr(queue, "can_ask", lambda: True)
     monkeypatch.setattr(typer, "confirm", lambda *_, **__: node.admin.send_many(name, [b"x"] * arriving))
     name = queue_of(node, count)
     refusal = update(node, name, "--partitions 2 --message-ttl 1m").stderr

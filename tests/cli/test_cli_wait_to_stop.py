@@ -6,7 +6,7 @@ import pytest
 from support.damaged_world import Damaged
 
 from raftq import AsyncClient
-from raftq.cli.cluster.stopping import POLL_SECONDS, SHUTDOWN_SECONDS, until_spared
+from raftq.cli.cluster.planned_changes import POLL_SECONDS, SHUTDOWN_SECONDS, until_spared
 from raftq.errors import RaftqError
 
 
@@ -78,7 +78,7 @@ def test_all_nodes_may_stop_together(three):
 
 def test_the_last_nodes_stop_once_the_others_are_deleted(three, monkeypatch):
     shutdown_seconds = 20
-    monkeypatch.setattr("raftq.cli.cluster.stopping.SHUTDOWN_SECONDS", shutdown_seconds)
+    monkeypatch.setattr("raftq.cli.cluster.planned_changes.SHUTDOWN_SECONDS", shutdown_seconds)
     three.kill("n1")
     third = wait(three, "n3", deleted={"n1"})
     assert not has_ended(three, third, shutdown_seconds + 10)

@@ -3,12 +3,12 @@
 from functools import partial
 
 from raftq.base import batch
-from raftq.base.wire import transactions
+from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.commit import encode_commit
-from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
+from raftq.broker.queue.commands.core import encode_commit
+from raftq.broker.queue.commands.offset_commands import encode_cancel, encode_set_cursor
 from raftq.broker.queue.config import QueueConfig
 from raftq.errors import CrossGroupTransaction, InvalidArgument
 
@@ -20,7 +20,7 @@ class Controls:
     """Mixed into a connection of the fake cluster."""
 
     def _commit(self, body, stream, answer):
-        wanted = transactions.decode_commit(body)
+        wanted = requests.decode_commit(body)
         by = (wanted.session, wanted.attachment, wanted.number, wanted.wanted)
         items = [
             (acks.queue, partition, acks.subscription, delivery, start, stop)
@@ -35,9 +35,9 @@ class Controls:
             rest.append((batch.encode_stamp(header.queue, header.partition, 0, header.count), data))
         command = encode_commit(by, items, [stamp for stamp, _ in rest])
         reply = self.apply(self.group(wanted.group), command, rest=rest)
-        batches = tuple(map(transactions.PlacedBatch._make, reply.published))
-        committed = transactions.Committed(1, reply.index, bytes(16), batches)
-        answer(FrameKind.COMMITTED, *transactions.encode_committed(committed))
+        batches = tuple(map(requests.PlacedBatch._make, reply.published))
+        committed = requests.Committed(1, reply.index, bytes(16), batches)
+        answer(FrameKind.COMMITTED, *requests.encode_committed(committed))
 
     def do_subscription_policy(self, _wanted):
         return {"policy": [0, ""]}

@@ -4,10 +4,10 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 from raftq.base import batch
-from raftq.base.wire import reading
+from raftq.base.wire import read_requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.log.machine import Admitted, DuplicateOf, Meta
@@ -60,7 +60,7 @@ class FakeGroup:
             stamp = batch.read_stamp(header)
             self.published += stamp.count
             self.log[stamp.queue, stamp.partition].append(
-                reading.StoredBatch(stamp.partition, stamp.base_offset, now, bytes(body))
+                read_requests.StoredBatch(stamp.partition, stamp.base_offset, now, bytes(body))
             )
 
     def look(self):

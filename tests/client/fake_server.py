@@ -14,20 +14,19 @@ from fake_group import FakeGroup, FakeQueue
 
 from raftq.base import batch
 from raftq.base.limits import FEATURE_LEVEL
-from raftq.base.wire import arrival, cbor, errors, handshake, reading, requests
+from raftq.base.wire import arrival_deadline, cbor, errors, handshake, read_requests, requests
 from raftq.base.wire import operations as ops
-from raftq.base.wire.connection import PONG, ServerConnection
-from raftq.base.wire.frames import FrameKind, encode_frame
+from raftq.base.wire.frames import PONG, FrameKind, ServerConnection, encode_frame
 from raftq.broker.queue import commands
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.replies import Delivered
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound, RaftqError
-from raftq.sim.environment.clock import SimClock
 from raftq.sim.environment.entropy import SimEntropy
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric
-from raftq.sim.environment.process import Process
+from raftq.sim.environment.hardware import SimClock
+from raftq.sim.environment.sim_network import Fabric
+from raftq.sim.environment.sim_process import Process
+from raftq.sim.environment.virtual_loop import SimLoop
 
 K = FrameKind
 
@@ -274,7 +273,7 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
         answer(K.SETTLED, *requests.encode_settled(requests.Settled(stale)))
 
     def _read(self, body, stream, answer):
-        wanted = reading.decode_read(body)
+        wanted = read_requests.decode_read(body)
         number = self.cluster.group_of.get((wanted.queue, wanted.partition))
         if number is None:
             raise QueueNotFound("no such queue")
@@ -283,11 +282,11 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
         end = group.machine.next_offset(wanted.queue, wanted.partition)
         first = log[0].base_offset if log else end
         found = [each for each in log if each.base_offset + batch.read_header(each.data).count > wanted.offset]
-        reply = reading.BatchesReply(first, end, tuple(found[:2]))
+        reply = read_requests.BatchesReply(first, end, tuple(found[:2]))
 
         def give():
             self.waiting.pop(stream, None)
-            answer(K.BATCHES, *reading.encode_batches(reply))
+            answer(K.BATCHES, *read_requests.encode_batches(reply))
 
         if wanted.offset == end and wanted.wait_us:
             timer = self.cluster.loop.call_later(wanted.wait_us / SECOND, give)
@@ -297,7 +296,7 @@ class FakeConnection(Controls, asyncio.BufferedProtocol):
 
     def _control(self, body, stream, answer):
         wanted = cbor.decode(body)
-        wanted.pop(arrival.ARRIVE_BY, None)
+        wanted.pop(arrival_deadline.ARRIVE_BY, None)
         ops.check_request(wanted)
         self.cluster.controls.append(wanted)
         reply = getattr(self, f"do_{wanted['do']}")(wanted)

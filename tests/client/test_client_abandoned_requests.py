@@ -7,8 +7,8 @@ import pytest
 import uvloop
 
 from raftq.base.addresses import Address
+from raftq.client.transport.adaptive_timeouts import AdaptiveTimeouts
 from raftq.client.transport.connection import Connection
-from raftq.client.transport.timeouts import AdaptiveTimeouts
 
 
 def read_to_the_end(node):

@@ -11,13 +11,12 @@ import pytest
 from support.secured_world import SecuredWorld
 
 from raftq import errors
-from raftq.base.outcomes import combined
+from raftq.base.call_errors import combined_error
 from raftq.base.placement.partitioner import partition_for
 from raftq.client.producing import producer as producing
-from raftq.client.producing.encoding import Envelope, encode_many
-from raftq.client.producing.identity import ProducerIdentity
-from raftq.client.producing.many import cut
-from raftq.client.producing.outgoing import BatchLimits, OutgoingBatch
+from raftq.client.producing.batch_splitting import cut
+from raftq.client.producing.outgoing import BatchLimits, Envelope, OutgoingBatch, encode_many
+from raftq.client.producing.producer_identity import ProducerIdentity
 from raftq.client.producing.send_queue import SendQueue
 from raftq.client.transport.connection import Connection
 from raftq.log.host import Group
@@ -194,9 +193,9 @@ async def test_a_send_that_outlasts_its_transaction_is_refused(client, admin):
 
 def test_any_unknown_part_makes_the_whole_unknown():
     refused, lost = errors.QueueFull(failed=(1,)), errors.Timeout(failed=(2,))
-    whole = combined([refused, lost])
+    whole = combined_error([refused, lost])
     assert (type(whole), whole.outcome, whole.failed) == (errors.QueueFull, "unknown", (1, 2))
-    assert combined([refused, refused]).outcome == "not_applied"
+    assert combined_error([refused, refused]).outcome == "not_applied"
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -20,11 +20,10 @@ from support.waiting import until
 import raftq
 from raftq.base.env.lent_socket import LentSocket
 from raftq.base.env.tls import certificates
-from raftq.client.blocking import lone_sends
+from raftq.client import blocking
 from raftq.client.options import read_options
 from raftq.client.producing import producer
-from raftq.client.producing.encoding import Envelope
-from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.outgoing import Envelope, OutgoingBatch
 from raftq.client.transport import borrowed_connection, connection
 from raftq.embedded import Cluster, Node
 from raftq.jobs import Jobs
@@ -47,7 +46,7 @@ def steady_loans(monkeypatch):
     monkeypatch.setattr(borrowed_connection, "RESPONSE_WAIT_SECONDS", 30)
     monkeypatch.setattr(connection, "TICK_SECONDS", 30)
     monkeypatch.setattr(producer, "REFRESH_US", 600_000_000)
-    monkeypatch.setattr(lone_sends, "_RUN_MAX", lone_sends.RUN_MIN)
+    monkeypatch.setattr(blocking, "_RUN_MAX", blocking.RUN_MIN)
 
 
 @pytest.fixture(scope="module")

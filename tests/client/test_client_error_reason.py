@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 from fake_server import K, run
 
-from raftq.base.outcomes import combined
+from raftq.base.call_errors import combined_error
 from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, ProtocolError, QueueNotFound, Timeout
 
 
@@ -63,7 +63,8 @@ def test_it_survives_when_an_earlier_attempt_makes_the_outcome_unknown():
 
 
 @pytest.mark.parametrize(
-    "pass_on", [copy.copy, lambda error: pickle.loads(pickle.dumps(error)), lambda error: combined([error, Busy()])]
+    "pass_on",
+    [copy.copy, lambda error: pickle.loads(pickle.dumps(error)), lambda error: combined_error([error, Busy()])],
 )
 def test_it_survives_a_copy(pass_on):
     assert pass_on(QueueNotFound("gone", reason="moved")).reason == "moved"

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftq.base.filters import encode_filter
-from raftq.client.consuming.expected_filter import ExpectedFilter
+from raftq.client.consuming.subscription_cache import ExpectedFilter
 from raftq.errors import InvalidArgument
 
 

@@ -17,7 +17,7 @@ def refused_logins(monkeypatch):
         await asyncio.sleep(0.9)
         raise CredentialsExpired("the token has expired")
 
-    monkeypatch.setattr("raftq.client.transport.pool.open_connection", refuse)
+    monkeypatch.setattr("raftq.client.transport.connection_pool.open_connection", refuse)
 
 
 def test_the_errors_and_one_notice_name_the_token(caplog):

@@ -9,7 +9,7 @@ from support.recovery_world import Disaster
 
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.wire import handshake
-from raftq.client.transport import pool
+from raftq.client.transport import connection_pool
 from raftq.errors import Conflict, OffsetOutOfRange
 
 KINDS = {
@@ -242,7 +242,7 @@ def test_a_position_beyond_the_end_does_not_wait():
 
 
 def test_a_client_that_does_not_know_of_jumps_reports_a_gap(monkeypatch):
-    monkeypatch.setattr(pool, "RELEASE", handshake.LEVELS)
+    monkeypatch.setattr(connection_pool, "RELEASE", handshake.LEVELS)
 
     async def scenario(world):
         await with_lost_time(world)

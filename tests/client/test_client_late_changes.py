@@ -8,11 +8,11 @@ from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
 from raftq.base.limits import KIB
-from raftq.base.wire import arrival
+from raftq.base.wire import arrival_deadline
 from raftq.base.wire import operations as ops
 from raftq.broker.server.listener import ClientConnection
 from raftq.errors import InvalidArgument
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 
 @pytest.fixture
@@ -114,7 +114,7 @@ def test_every_audited_operation_has_a_time_or_a_reason_to_lack_one():
         for name, operation in ops.OPERATIONS.items()
         if operation.permission != "node" and operation.audit_rule in {"always", "rate-limited"}
     }
-    assert audited - arrival.CHANGES == set().union(*UNTIMED.values())
+    assert audited - arrival_deadline.CHANGES == set().union(*UNTIMED.values())
 
 
 def test_a_change_waits_only_once_behind_its_clients_upload():

@@ -217,7 +217,7 @@ def test_an_event_after_the_interpreter_has_ended_does_not_crash_it():
     """The C library's exit handler keeps the process alive while the loop's timers fall due."""
     source = """
         import asyncio, atexit, ctypes
-        from raftq.client.blocking.bridge import Bridge
+        from raftq.client.thread_bridge import Bridge
         atexit.register(lambda: print(bridge.call(lambda: "usable in a late exit handler")))
         bridge = Bridge()
         def wake_at_the_very_end():

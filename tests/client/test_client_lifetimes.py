@@ -3,8 +3,8 @@
 import pytest
 from support.secured_world import SecuredWorld
 
-from raftq.client.producing.lifetimes import warn_if_never_due
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.producing.outgoing import warn_if_never_due
+from raftq.client.transport.router_cache import QueueInfo
 
 
 def test_each_way_to_send_warns_once_of_a_delay_beyond_a_lifetime(caplog):

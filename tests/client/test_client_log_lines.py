@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import raftq
-from raftq.client.consuming.reconnect import Reconnector
-from raftq.client.ports import real_outside
+from raftq.client.environment import real_outside
+from raftq.client.transport.retry import Reconnector
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,10 @@ import pytest
 from fake_server import K, run
 
 from raftq.base.wire import cbor
-from raftq.base.wire.progress import decode_progress
-from raftq.client.transport.timeouts import MEMORY_SECONDS, AdaptiveTimeouts, RecentPeak
-from raftq.client.transport.watchdog import Stopwatch, Watchdog
+from raftq.base.wire.progress_reports import decode_progress
+from raftq.client.transport.adaptive_timeouts import MEMORY_SECONDS, AdaptiveTimeouts, RecentPeak, Stopwatch, Watchdog
 from raftq.errors import ProtocolError
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 
 def test_a_slow_commit_is_not_uploaded_again():

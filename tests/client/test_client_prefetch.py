@@ -8,7 +8,7 @@ from fake_server import FakeCluster, K, run
 
 from raftq import InvalidArgument
 from raftq.base import batch
-from raftq.base.wire import frames, reading, requests
+from raftq.base.wire import frames, read_requests, requests
 from raftq.client.transport.connection import Connection
 
 
@@ -60,8 +60,8 @@ def test_a_consumer_of_singles_sends_its_next_receive_before_it_handles_the_last
         reply = stored(self, group, result)
         single = batch.encode([b"x"], queue=batch.read_header(reply.batches[0].data).queue, partition=0)
         offsets = [offset for item in reply.items() for offset in range(item.start, item.stop)]
-        rows = [reading.StoredBatch(0, offset, 1, single) for offset in offsets]
-        return reply._replace(batches=reading.merged_batches(0, rows))
+        rows = [read_requests.StoredBatch(0, offset, 1, single) for offset in offsets]
+        return reply._replace(batches=read_requests.merged_batches(0, rows))
 
     def recording(self, vectors):
         written = memoryview(b"".join(self._corked + vectors))

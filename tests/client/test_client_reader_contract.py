@@ -8,10 +8,10 @@ from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
 from raftq.base.wire.errors import NotLeader
-from raftq.base.wire.reading import LATEST
+from raftq.base.wire.read_requests import LATEST
 from raftq.broker.server.routing.router import Router
 from raftq.client.partitions import PartitionClient
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.queue_reads import QueueReads
 from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, QueueNotFound, RaftqError, Timeout
 
 KEYS = [b"%d" % number for number in range(40)]
@@ -392,7 +392,7 @@ def test_bad_arguments(world):
 
 @pytest.mark.parametrize("failing", [None, 2])
 def test_a_reader_that_is_behind_keeps_one_request_ahead(world, monkeypatch, failing):
-    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.queue_reads.READ_BYTES", 1)
     asked, read = [], QueueReads.raw_read
 
     async def noted(reads, partition, offset, **options):
@@ -414,7 +414,7 @@ def test_a_reader_that_is_behind_keeps_one_request_ahead(world, monkeypatch, fai
 
 
 def test_a_request_ahead_does_not_prolong_the_timeout(world, monkeypatch):
-    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.queue_reads.READ_BYTES", 1)
 
     def refuse(*_):
         raise Busy("for good")

@@ -7,7 +7,7 @@ from support.kept_files import TUNING
 from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.queue_reads import QueueReads
 from raftq.errors import InvalidArgument, NoQuorum, OffsetOutOfRange
 
 KEYS = [b"%d" % number for number in range(40)]

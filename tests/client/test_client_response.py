@@ -6,7 +6,7 @@ from contextvars import ContextVar
 import pytest
 import uvloop
 
-from raftq.client.transport.response import PromptResponse
+from raftq.client.transport.pending_receives import PromptResponse
 
 name = ContextVar("name")
 

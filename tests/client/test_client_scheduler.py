@@ -8,7 +8,7 @@ import pytest
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedRole
 from raftq.client.consuming.scheduler import MessageScheduler, share_readers
 from raftq.client.message import BatchSource
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 
 
 class Item:

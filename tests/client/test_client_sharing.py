@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.base.sharing import LINGER_SECONDS, MEMBERS_MAX, RequestCoalescer, Resend
+from raftq.base.coalescing import LINGER_SECONDS, MEMBERS_MAX, RequestCoalescer, Resend
 from raftq.errors import InvalidArgument, NoQuorum
-from raftq.sim.environment.loop import SimLoop
+from raftq.sim.environment.virtual_loop import SimLoop
 
 ROUND_TRIP = 0.01
 

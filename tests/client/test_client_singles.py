@@ -14,15 +14,15 @@ import pytest
 from raftq import Client
 from raftq.base import batch
 from raftq.base.batch.format import checksum
-from raftq.base.wire import reading, requests
+from raftq.base.wire import read_requests, requests
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.server.access import metering
+from raftq.broker.server.access import guard
 from raftq.client import message
+from raftq.client.consuming.prefetch import UnackedMessages
 from raftq.client.consuming.settle import by_batch, ranges_of, runs_of
-from raftq.client.consuming.unacked import UnackedMessages
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.reading import partition
-from raftq.client.reading.absent import NOTHING_ABSENT, OffsetSet
+from raftq.client.reading import partition_reader
+from raftq.client.reading.absent_offsets import NOTHING_ABSENT, OffsetSet
 from raftq.embedded import Cluster
 from raftq.errors import Corrupted, ProtocolError, RaftqError, UnsupportedVersion
 
@@ -61,19 +61,19 @@ def random_log(chance, number=0):
     for log_time in range(100, 100 + chance.choice([1, 8, 60, 60, 400])):
         data = random_batch(chance, number, compressions)
         offset += chance.random() < 0.03
-        rows.append(reading.StoredBatch(number, offset, log_time, data))
+        rows.append(read_requests.StoredBatch(number, offset, log_time, data))
         offset += batch.read_header(data).count
     return rows, offset
 
 
 def singles(count, *, body=b"body", **options):
     data = batch.encode([body], queue=7, partition=0, **options)
-    return [reading.StoredBatch(0, offset, NOW, data) for offset in range(count)]
+    return [read_requests.StoredBatch(0, offset, NOW, data) for offset in range(count)]
 
 
 def merged_batches(rows):
     by_partition = groupby(rows, lambda row: row.partition)
-    return tuple(each for number, found in by_partition for each in reading.merged_batches(number, list(found)))
+    return tuple(each for number, found in by_partition for each in read_requests.merged_batches(number, list(found)))
 
 
 def delivery_of(batches, count):
@@ -145,10 +145,10 @@ def replayed(seed, send):
         return list(zip(edges[::2], edges[1::2], strict=True))
 
     removed, skipped = some_batches(), some_batches()
-    encoded = reading.encode_batches((0, end, send(rows), removed or None, ()))
+    encoded = read_requests.encode_batches((0, end, send(rows), removed or None, ()))
     results = {
         "opener": decrypt,
-        "raw_read": reading.decode_batches(memoryview(b"".join(encoded))),
+        "raw_read": read_requests.decode_batches(memoryview(b"".join(encoded))),
         "held": range(end),
         "skipped": OffsetSet(skipped),
         "removed": NOTHING_ABSENT,
@@ -157,8 +157,8 @@ def replayed(seed, send):
     info = SimpleNamespace(name="orders", id=7, groups=[1], config={}, is_log=True)
     pages = iter([page, page | {"repeated": []}])
     reads = SimpleNamespace(info=info, unsettled=lambda *_: returning(next(pages, last)), **calls)
-    unpacking = partition.UnpackSettings(message.Message, None, new_clock(), chance.random() < 0.5)
-    reader = partition.PartitionReader(reads, 0, partition.ReaderStart(min(seed % 3, end - 1)), unpacking)
+    unpacking = partition_reader.UnpackSettings(message.Message, None, new_clock(), chance.random() < 0.5)
+    reader = partition_reader.PartitionReader(reads, 0, partition_reader.ReaderStart(min(seed % 3, end - 1)), unpacking)
     reader.end = chance.choice([end, end, *starts[-3:]])
     with pytest.raises(StopIteration):
         reader.fetch(wait_us=0).send(None)
@@ -175,12 +175,12 @@ async def returning(value, *_, **__):
 @contextmanager
 def client_without_merging():
     with pytest.MonkeyPatch.context() as patch:
-        for module in message, partition:
+        for module in message, partition_reader:
             patch.setattr(module, "merge_first_run", lambda _: None)
         yield
 
 
-@pytest.mark.parametrize("send", [merged_batches, reading.named_batches])
+@pytest.mark.parametrize("send", [merged_batches, read_requests.named_batches])
 @pytest.mark.parametrize("decode", [received, replayed])
 def test_merged_and_unmerged_give_equal_messages(decode, send, monkeypatch):
     saved_batches = messages = 0
@@ -191,10 +191,10 @@ def test_merged_and_unmerged_give_equal_messages(decode, send, monkeypatch):
         saved_batches += len(run.log_times) - 1 if run else 0
         return run
 
-    monkeypatch.setattr(reading, "merge_run", merge_run)
+    monkeypatch.setattr(read_requests, "merge_run", merge_run)
     for seed in range(SEEDS):
         with client_without_merging():
-            unmerged = decode(seed, reading.named_batches)
+            unmerged = decode(seed, read_requests.named_batches)
         assert decode(seed, send) == unmerged, seed
         messages += len(unmerged[0])
     assert min(saved_batches, messages) > 20 * SEEDS
@@ -273,10 +273,10 @@ def test_a_merged_batch_needs_a_log_time_for_each_message():
 
 @pytest.mark.parametrize("claimed", [0, 1_000])
 def test_log_times_that_do_not_fit_their_row_are_refused(claimed):
-    head, *rest = reading.encode_batches((0, 3, merged_batches(singles(3)), None, ()))
+    head, *rest = read_requests.encode_batches((0, 3, merged_batches(singles(3)), None, ()))
     body = head + claimed.to_bytes(4, "little") + b"".join(rest)[4:]
     with pytest.raises(ProtocolError, match=f"claims {claimed} log times"):
-        reading.decode_batches(memoryview(body))
+        read_requests.decode_batches(memoryview(body))
 
 
 def test_merging_does_not_change_a_users_usage():
@@ -284,9 +284,9 @@ def test_merging_does_not_change_a_users_usage():
     rows = [singles(20, **kinds[offset % 4])[offset] for offset in range(20)]
 
     def usage(batches):
-        read = reading.encode_batches((0, 20, batches, None, ()))
+        read = read_requests.encode_batches((0, 20, batches, None, ()))
         delivered = requests.encode_delivered(delivery_of(batches, 20))
-        return metering.received(FrameKind.BATCHES, read), metering.received(FrameKind.DELIVERED, delivered)
+        return guard.received(FrameKind.BATCHES, read), guard.received(FrameKind.DELIVERED, delivered)
 
     assert usage(merged_batches(rows)) == usage(rows)
 

@@ -14,7 +14,7 @@ import raftq
 from raftq.base.addresses import Address
 from raftq.base.wire.frames import HEADER
 from raftq.base.wire.handshake import Hello
-from raftq.client.ports import real_outside
+from raftq.client.environment import real_outside
 from raftq.client.transport.connection import open_connection
 from raftq.client.transport.url import parse_url
 from raftq.errors import (

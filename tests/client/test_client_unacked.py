@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from raftq.client.consuming.unacked import UnackedMessages
+from raftq.client.consuming.prefetch import UnackedMessages
 
 
 class Source(SimpleNamespace):

@@ -19,11 +19,11 @@ from support.waiting import until
 
 import raftq
 from raftq.base.env.threads import RealThread
-from raftq.client.administration.cluster import ClusterAdmin
-from raftq.client.administration.users import UserAdministration
+from raftq.client.administration.cluster_admin import ClusterAdmin
+from raftq.client.administration.user_admin import UserAdministration
 from raftq.client.api import ClientOptions
-from raftq.client.blocking.bridge import Bridge
-from raftq.client.blocking.client import BlockingClusterAdmin
+from raftq.client.blocking import BlockingClusterAdmin
+from raftq.client.thread_bridge import Bridge
 from raftq.embedded import Node
 
 CLIENTS = [raftq.AsyncClient, raftq.Client, raftq.AsyncFederatedClient, raftq.FederatedClient]

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftq.base.single_flight import SingleFlight
+from raftq.base.coalescing import SingleFlight
 from raftq.errors import QueueNotFound, Timeout
 
 

@@ -6,7 +6,7 @@ import random
 import time
 
 import raftq
-from raftq.client.ports import real_outside
+from raftq.client.environment import real_outside
 from raftq.client.transport.routing import Router
 from raftq.client.transport.url import parse_url
 

@@ -19,7 +19,7 @@ import raftq
 from raftq.cli.logs.log import entries_of, find_replicas, read_directory
 from raftq.embedded.launcher.processes import Processes
 from raftq.errors import InvalidArgument
-from raftq.log.storage.recovered import recovered_in
+from raftq.log.storage.salvage import recovered_in
 
 pytestmark = pytest.mark.cluster
 GROUPS = [0, 1, 2, 3]

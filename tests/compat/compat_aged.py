@@ -13,7 +13,7 @@ from compat_site import DAY, numbered, settle, take
 
 import raftq
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 
 SEGMENT_BYTES = 65_536
 SNAPSHOT_ENTRIES = 50

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 from raftq import MessageStatus, errors
-from raftq.contrib.django import records as django_records
-from raftq.contrib.django import results
-from raftq.jobs import cluster, outcomes
-from raftq.jobs.calls import finding, seen
-from raftq.jobs.flows import endings, successes
+from raftq.contrib.django import task_records as django_records
+from raftq.contrib.django import task_results
+from raftq.jobs import cluster_backend, outcomes
+from raftq.jobs.calls import finding, job_summary
+from raftq.jobs.flows import member_outcomes, successes
 
 JOB, COPY, CALL = "default:0:7:call", "default:0:9:call", "call"
 
@@ -151,11 +151,11 @@ class Readers:
 
     def _tracker(self, status, records):
         stored = Stored(self._status(status), records)
-        waiting = cluster.ResultWaiters(stored)
+        waiting = cluster_backend.ResultWaiters(stored)
         waiting.messages = stored
-        job_id, receipt = cluster.JobId.parse(JOB), SimpleNamespace(duplicate=False)
+        job_id, receipt = cluster_backend.JobId.parse(JOB), SimpleNamespace(duplicate=False)
         facts = {"task_name": "add", "keeps_result": True, "is_remote": False, "application": None}
-        job = cluster.ClusterJob(stored, stored, waiting, job_id, receipt, call_id=CALL, **facts)
+        job = cluster_backend.ClusterJob(stored, stored, waiting, job_id, receipt, call_id=CALL, **facts)
         job._is_latest_copy = True  # The queue holds no copy, and the stand-in cannot be searched.
         return job
 
@@ -178,16 +178,16 @@ class Readers:
         status = self._status(status)
         are_read = successes.needs_records(status)
         bodies = [each.encode() for each in records if are_read]
-        ending = endings.ending_of(JOB, SimpleNamespace(id=CALL, task="add"), status, bodies)
-        is_failure = isinstance(ending, endings.FailedMember)
+        ending = member_outcomes.ending_of(JOB, SimpleNamespace(id=CALL, task="add"), status, bodies)
+        is_failure = isinstance(ending, member_outcomes.FailedMember)
         return ("fails", ending.reason) if is_failure else ("goes on", ending.value)
 
     async def tool(self, status, records):
         """Ask as `raftq job show` and the dashboard do. A job that is "unknown" has no message."""
-        detail = seen.MessageStateRange(7, 8, **status._asdict(), failures=bool(status.error))
-        call, held = seen.Call(task="add", id=CALL), SimpleNamespace(message=SimpleNamespace())
+        detail = job_summary.MessageStateRange(7, 8, **status._asdict(), failures=bool(status.error))
+        call, held = job_summary.Call(task="add", id=CALL), SimpleNamespace(message=SimpleNamespace())
         held.message.timestamp = 2.0
-        job = seen.SeenJob(call, held, seen.MessageLocation("default", 0, 7), detail)
+        job = job_summary.SeenJob(call, held, job_summary.MessageLocation("default", 0, 7), detail)
 
         class Finder(finding.JobFinder):
             async def at_id(self, _job_id):
@@ -197,7 +197,7 @@ class Readers:
                 return None
 
         try:
-            details = await Finder(Stored(status, records)).by_id(seen.JobId.parse(JOB))
+            details = await Finder(Stored(status, records)).by_id(job_summary.JobId.parse(JOB))
         except finding.JobNotFound:
             return "unknown", None
         record = details.record
@@ -208,7 +208,7 @@ class Readers:
         for each in records:
             latest = django_records.merged(latest, django_records.decode_record(each.encode()))
 
-        class Store(results.ResultStore):
+        class Store(task_results.ResultStore):
             def result_of(self, record, _name):
                 return record
 

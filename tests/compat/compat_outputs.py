@@ -18,10 +18,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftq.base.batch.format import key_hash
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.security import scram
-from raftq.base.wire import leases
-from raftq.client.blocking.bridge import Bridge
+from raftq.base.wire import lease_handles
+from raftq.client.thread_bridge import Bridge
 from raftq.embedded import Cluster, Node
-from raftq.federation.member import ClusterClient
+from raftq.federation.member_client import ClusterClient
 from raftq.jobs import Jobs, current
 
 OPAQUE = frozenset({"facts"})
@@ -178,8 +178,8 @@ def _queue_operations(call):
     call("offsets_at", time=1, **named)
     call("unsettled", partition=0, start=0, **named)
     leased = {"group": group, "queue": queue["id"], "subscription": "default"}
-    handle, _ = leases.ROW.unpack(call("lease", max_messages=1, request_id="r", **leased)["leases"])
-    call("settle_leases", leases=leases.ROW.pack(handle, leases.ACK), **leased)
+    handle, _ = lease_handles.ROW.unpack(call("lease", max_messages=1, request_id="r", **leased)["leases"])
+    call("settle_leases", leases=lease_handles.ROW.pack(handle, lease_handles.ACK), **leased)
     call("purge_leases", **leased)
     session = call("open_session", group=group)
     call("attach", group=group, session=session["session"], attachment=9, last_seen=0)

@@ -14,7 +14,7 @@ import pydantic
 import raftq
 from raftq.jobs import Jobs
 from raftq.jobs.calls.format import decode
-from raftq.jobs.core.arguments import misfit_before_call
+from raftq.jobs.core.call_verdicts import misfit_before_call
 from raftq.jobs.core.typed_calls import fill_template
 from raftq.jobs.outcomes import JobOutcome, decode_outcome
 

@@ -25,12 +25,12 @@ from raftq.gateway.sqs.endpoint import OPERATIONS
 from raftq.jobs.calls.format import Call
 
 REPORTS = (
-    "raftq.spark.analysis.report.AnalysisReport",
+    "raftq.spark.analysis.analysis_report.AnalysisReport",
     "raftq.spark.pipeline.export.ExportReport",
     "raftq.spark.pipeline.export.QueueExport",
-    "raftq.spark.pipeline.measurements.ReplayReport",
+    "raftq.spark.pipeline.replay_report.ReplayReport",
     "raftq.spark.pipeline.mirror_audit.MirrorReport",
-    "raftq.spark.report.AuditReport",
+    "raftq.spark.audit_report.AuditReport",
 )
 """What the Spark jobs return, and their commands print with --json."""
 
@@ -78,12 +78,12 @@ def _django():
 
 
 def _tables():
-    from raftq.spark import tables
+    from raftq.spark import table_schemas
     from raftq.spark.pipeline import live
 
     yield "raftq.spark source", [field.simpleString() for field in live.SCHEMA]
-    for table in tables.TABLES:
-        schema = tables.schema_of(table, tables.columns_of(table))
+    for table in table_schemas.TABLES:
+        schema = table_schemas.schema_of(table, table_schemas.columns_of(table))
         yield f"raftq.spark table {table}", [field.simpleString() for field in schema]
 
 

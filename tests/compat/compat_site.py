@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 import raftq
 import raftq.contrib.kombu
 from raftq.cli.main import app
-from raftq.client.blocking.bridge import Bridge
+from raftq.client.thread_bridge import Bridge
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
 

@@ -420,7 +420,7 @@ def test_an_export_continues(spark, notes, tmp_path, phase):
     """Releases 0.3.0 to 0.5.0 wrote exports in the same format."""
     import pyarrow.parquet as pq
 
-    from raftq.spark.export_audit.audit import audit_export
+    from raftq.spark.export_audit.audit_tasks import audit_export
     from raftq.spark.pipeline.export import export
 
     source, exported = f"spark-in-{phase}", tmp_path / f"export-{phase}"

@@ -46,7 +46,7 @@ from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.contrib.eventsourcing import Factory
 from raftq.embedded import Node
 from raftq.embedded.address import free_addresses
-from raftq.sim.checks.copies import CopyCheck, Record
+from raftq.sim.checks.copied_queue import CopyCheck, Record
 
 
 def notes_of(commit, root):

@@ -6,11 +6,11 @@ import pytest
 from compat_processes import CURRENT
 
 from raftq.base import last_release
-from raftq.base.placement.federation import Destination
+from raftq.base.placement.federation_layout import Destination
 from raftq.base.wire.operations import check_request
 from raftq.broker.metadata import MetadataMachine
-from raftq.broker.metadata.departures import moved_error
-from raftq.broker.metadata.records import QueueDeparture
+from raftq.broker.metadata.partition_moves import moved_error
+from raftq.broker.metadata.table_rows import QueueDeparture
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.state.transit import GONE, TransitRecord
 from raftq.broker.server.metadata_view import MetadataView

@@ -6,7 +6,7 @@ import pytest
 
 from raftq.base.batch import encode, encode_stamp
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.log.machine import Meta

@@ -65,7 +65,7 @@ def test_the_offered_paths_import(spark):
 
 
 def test_the_offered_reader_has_every_public_name():
-    offered, real = map(resolve_name, ("raftq.storage.reader", "raftq.log.storage.reader"))
+    offered, real = map(resolve_name, ("raftq.storage.reader", "raftq.log.storage.offline_reader"))
     own = {name for name, value in vars(real).items() if getattr(value, "__module__", None) == real.__name__}
     assert {name for name in own if not name.startswith("_")} <= set(offered.__all__)
 

@@ -33,15 +33,15 @@ from support.standby_world import sync
 from support.waiting import until, until_async
 
 from raftq import AsyncClient
-from raftq.base import sharing
+from raftq.base import coalescing
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.client.client import DEFAULT_TIMEOUT, BaseClient
 from raftq.client.internal import log_pages
-from raftq.client.reading.requests import QueueReads
-from raftq.client.transport.session import GroupSession
+from raftq.client.reading.queue_reads import QueueReads
+from raftq.client.transport.group_session import GroupSession
 from raftq.contrib import eventsourcing as module
-from raftq.contrib.eventsourcing import events, heads, histories
-from raftq.contrib.eventsourcing.settings import client_options
+from raftq.contrib.eventsourcing import aggregates
+from raftq.contrib.eventsourcing.factory import client_options
 from raftq.embedded import Node
 from raftq.errors import AccessDenied, Timeout
 
@@ -152,7 +152,7 @@ def test_versions_in_any_order_are_unique_and_selected_in_order(factory):
 def clock(monkeypatch):
     """The clock of remembered heads stands still, so that a stall does not make them lapse."""
     clock = SimpleNamespace(seconds=0.0)
-    monkeypatch.setattr(heads, "monotonic_seconds", lambda: clock.seconds)
+    monkeypatch.setattr(aggregates, "monotonic_seconds", lambda: clock.seconds)
     return clock
 
 
@@ -210,7 +210,7 @@ def test_a_save_reads_only_after_a_conflict(factory, other, clock, monkeypatch):
     assert recorder.insert_events([event(8)]) == [10]
     assert reads == [1]
 
-    clock.seconds += heads.SILENCE_SECONDS + 1  # A forced recovery may have voided the heads.
+    clock.seconds += aggregates.SILENCE_SECONDS + 1  # A forced recovery may have voided the heads.
     recorder.insert_events([event(9)])
     recorder.insert_events([event(10)])
     assert reads == [1, 1]
@@ -237,7 +237,7 @@ def test_saves_share_commits_and_fail_separately(factory, other, clock, monkeypa
 
     monkeypatch.setattr(BaseClient, "append", counted)
     monkeypatch.setattr(GroupSession, "command", after_all_began)
-    monkeypatch.setattr(sharing, "LINGER_SECONDS", 60)
+    monkeypatch.setattr(coalescing, "LINGER_SECONDS", 60)
     with ThreadPoolExecutor(len(names)) as pool:
         saves = [pool.submit(recorder.insert_events, [event(2, name=name)]) for name in names]
     assert len(commits) < len(names)
@@ -284,12 +284,12 @@ def test_a_save_with_an_unknown_outcome_is_stored_once(factory, clock, monkeypat
 
 
 def test_the_remembered_heads_are_bounded(factory, clock):
-    recent = heads.RecentHeads(factory.client)
-    for number in range(3 * heads.GENERATION_KEYS):
-        recent.remember(b"%d" % number, heads.KeyHead(queue_id=1, token=number, highest=1))
-        assert len(recent) <= 2 * heads.GENERATION_KEYS
+    recent = aggregates.RecentHeads(factory.client)
+    for number in range(3 * aggregates.GENERATION_KEYS):
+        recent.remember(b"%d" % number, aggregates.KeyHead(queue_id=1, token=number, highest=1))
+        assert len(recent) <= 2 * aggregates.GENERATION_KEYS
     assert recent.recall(b"0") is None
-    assert recent.recall(b"%d" % (2 * heads.GENERATION_KEYS - 1)) is not None
+    assert recent.recall(b"%d" % (2 * aggregates.GENERATION_KEYS - 1)) is not None
 
 
 def test_a_page_of_a_long_history_reads_little_more_than_the_page(factory, other, clock, monkeypatch):
@@ -320,8 +320,8 @@ def test_a_page_of_a_long_history_reads_little_more_than_the_page(factory, other
 
 def append_unmarked(client, log, stored, highest):
     """Write as release 0.5.0 does, which does not mark ascending histories."""
-    headers = events.headers_of(stored, highest, is_ascending=False)
-    client.append(log, [stored.state], keys=events.key_of(stored.originator_id), headers=headers)
+    headers = aggregates.headers_of(stored, highest, is_ascending=False)
+    client.append(log, [stored.state], keys=aggregates.key_of(stored.originator_id), headers=headers)
 
 
 def test_a_history_of_an_older_writer_is_read_whole_once(factory, other, clock, monkeypatch):
@@ -445,7 +445,7 @@ class RandomUse:
 
 @pytest.mark.parametrize(("seed", "steps"), [(1, 300), pytest.param(2, 2_000, marks=pytest.mark.soak)])
 def test_two_applications_agree_with_sqlite(factory, other, monkeypatch, seed, steps):
-    monkeypatch.setattr(histories, "_SLACK", 4)  # Short histories then need seeks too.
+    monkeypatch.setattr(aggregates, "_SLACK", 4)  # Short histories then need seeks too.
     settings = {"SQLITE_DBNAME": ":memory:", "ORIGINATOR_ID_TYPE": "text"}
     reference = sqlite.Factory(Environment("Reference", settings))
     recorders = [factory.process_recorder(), other.process_recorder()]
@@ -475,7 +475,7 @@ def test_the_logs_are_encrypted_with_the_keys_in_the_settings(factory, monkeypat
             assert b"timestamp" in app.recorder.select_notifications(1, 10)[0].state
     for log in "application.events", "application.snapshots":
         with pytest.raises(AccessDenied):
-            factory.client.read_key(log, events.key_of(aggregate.id))
+            factory.client.read_key(log, aggregates.key_of(aggregate.id))
     with pytest.raises(InfrastructureFactoryError, match="set RAFTQ_ENCRYPTION_KEYS"):
         Application()
 
@@ -613,9 +613,9 @@ def test_a_deleted_aggregate_can_be_saved_again(factory, other, clock, forgets):
     first.insert_events([event(1), event(2)])
     # The first recorder remembers the deleted history, and the second has never seen it.
     for recorder, versions in (first, [3]), (first, [1, 2]), (other.aggregate_recorder(), [1]):
-        assert client.delete_key(first.log, events.key_of("order-1"))
+        assert client.delete_key(first.log, aggregates.key_of("order-1"))
         if forgets:
-            until(lambda: client.read_key(first.log, events.key_of("order-1")).version is None)
+            until(lambda: client.read_key(first.log, aggregates.key_of("order-1")).version is None)
         recorder.insert_events(list(map(event, versions)))
         with pytest.raises(IntegrityError):
             first.insert_events([event(versions[0])])
@@ -626,9 +626,9 @@ def test_selections_hold_after_the_oldest_events_are_deleted(factory):
     recorder = factory.aggregate_recorder()
     recorder.insert_events(list(map(event, range(200))))
     assert versions_in(recorder, gt=40, limit=10) == list(range(41, 51))
-    assert factory.client.delete_key(recorder.log, events.key_of("order-1"), before=90) == 90
+    assert factory.client.delete_key(recorder.log, aggregates.key_of("order-1"), before=90) == 90
     for gt, lte, desc, limit in product((None, 50, 120), (None, 60, 150), (False, True), (None, 10)):
-        selection = histories.EventSelection(gt, lte, desc, limit)
+        selection = aggregates.EventSelection(gt, lte, desc, limit)
         wanted = sorted(filter(selection.includes, range(90, 200)), reverse=desc)[:limit]
         assert versions_in(recorder, **selection._asdict()) == wanted
 
@@ -641,15 +641,15 @@ def test_notifications_skip_deleted_events(factory):
         return [each.id for each in recorder.select_notifications(start, 2)]
 
     assert ids(1) == [1, 2]  # The next page has been fetched with this one.
-    factory.client.delete_key(recorder.log, events.key_of("a"))
+    factory.client.delete_key(recorder.log, aggregates.key_of("a"))
     assert ids(3) == [4, 5]
-    factory.client.delete_key(recorder.log, events.key_of("b"))
+    factory.client.delete_key(recorder.log, aggregates.key_of("b"))
     assert (ids(1), ids(5), recorder.max_notification_id()) == ([4], [], 4)
     with recorder.subscribe(gt=4) as subscription:
         recorder.insert_events([event(1, name="d")])
         assert next(subscription).id == 7
     for name in "cd":
-        factory.client.delete_key(recorder.log, events.key_of(name))
+        factory.client.delete_key(recorder.log, aggregates.key_of(name))
     assert (ids(1), recorder.max_notification_id()) == ([], None)
 
 
@@ -692,7 +692,7 @@ def test_continuing_a_deleted_aggregate_draws_a_warning(factory, other, caplog):
     recorder = factory.application_recorder()
     for _ in range(2):
         recorder.insert_events([event(1), event(2)])
-        factory.client.delete_key(recorder.log, events.key_of("order-1"))
+        factory.client.delete_key(recorder.log, aggregates.key_of("order-1"))
     assert "repeat the deletion" not in caplog.text
     other.application_recorder().insert_events([event(3)])
     assert "earlier events were deleted" in caplog.text

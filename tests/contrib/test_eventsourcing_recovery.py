@@ -7,8 +7,8 @@ from support.recovery_world import Disaster
 from raftq import AsyncClient
 from raftq.client.internal import log_pages
 from raftq.client.message import Message
-from raftq.client.reading.partition import UnpackSettings
-from raftq.contrib.eventsourcing import RaftqAggregateRecorder, heads
+from raftq.client.reading.partition_reader import UnpackSettings
+from raftq.contrib.eventsourcing import RaftqAggregateRecorder, aggregates
 
 LOG = "shop.events"
 
@@ -51,7 +51,7 @@ def lose_two_events(world, recorder, before_loss=lambda: None):
 
 @pytest.mark.parametrize("level", [9, 10])
 def test_a_version_is_not_saved_twice_however_short_the_outage(monkeypatch, level):
-    monkeypatch.setattr(heads, "monotonic_seconds", lambda: 0.0)
+    monkeypatch.setattr(aggregates, "monotonic_seconds", lambda: 0.0)
     with Disaster(3, max_feature_level=level) as world:
         recorder = RaftqAggregateRecorder(SimulatedClient(world), LOG)
         lose_two_events(world, recorder)

@@ -11,7 +11,7 @@ import pytest
 
 import raftq
 from raftq.client import blocking
-from raftq.client.blocking.client import BlockingClusterAdmin
+from raftq.client.blocking import BlockingClusterAdmin
 
 ROOT = Path(__file__).resolve().parents[2]
 api = SimpleNamespace(**runpy.run_path(str(ROOT / "tools" / "api_reference.py")))

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from raftq.sim.bugs import BUGS
-from raftq.sim.faults.plan import ALL_KINDS
+from raftq.sim.faults.fault_plan import ALL_KINDS
 from raftq.sim.operators.mistakes import MISTAKES
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "simulator.md"

@@ -7,7 +7,7 @@ import pytest
 import raftq
 from raftq.client.ledger import LedgerReader
 from raftq.embedded import Cluster
-from raftq.embedded.ledger import digest_of, read_ledger
+from raftq.embedded.ledger_file import digest_of, read_ledger
 
 
 def test_clients_share_a_ledger_and_survive_its_faults(tmp_path):

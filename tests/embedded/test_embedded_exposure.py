@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 
 from raftq.base.env import network
 from raftq.base.security.allow_open import is_open_allowed
-from raftq.broker.server.access.policy import MARKER
+from raftq.broker.server.access.access_policy import MARKER
 from raftq.cli.main import app
 from raftq.embedded import Node, shared_security
 from raftq.embedded.tls import local_certificates

@@ -137,7 +137,7 @@ def test_only_the_process_that_started_a_node_makes_it_leave(tmp_path, monkeypat
 
 DROPS_PRIVILEGES = """
 import os, sys
-import raftq.embedded.leaving
+import raftq.embedded.node
 from raftq.embedded import Node
 
 with Node(data=sys.argv[1], shared=True) as node:

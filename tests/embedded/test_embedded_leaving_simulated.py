@@ -8,7 +8,7 @@ from support.growing_world import Growing
 from support.waiting import until_async
 
 import raftq
-from raftq.embedded import leaving
+from raftq.embedded import node as leaving
 from raftq.embedded.questions import answer
 from raftq.embedded.readiness import not_ready
 

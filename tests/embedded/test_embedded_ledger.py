@@ -3,7 +3,7 @@
 import pytest
 from xxhash import xxh3_64_intdigest
 
-from raftq.embedded.ledger import LedgerRow, digest_of, read_ledger, write_ledger
+from raftq.embedded.ledger_file import LedgerRow, digest_of, read_ledger, write_ledger
 from raftq.errors import Corrupted
 
 ROWS = [

@@ -11,9 +11,9 @@ import pytest
 from support.waiting import until_async
 
 from raftq import AsyncClient
-from raftq.base.env.aio import AioSync
-from raftq.base.env.descriptors import open_file_limit, raise_open_file_limit
+from raftq.base.env.background_io import AioSync
 from raftq.base.env.disk import RealDisk
+from raftq.base.env.process import open_file_limit, raise_open_file_limit
 from raftq.embedded import Node
 
 

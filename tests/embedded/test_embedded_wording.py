@@ -15,7 +15,7 @@ import raftq
 from raftq.cli.servers.node import make_node
 from raftq.cli.servers.node_settings import NodeSettings, load_settings
 from raftq.embedded import Node
-from raftq.embedded.wording import ARGUMENTS, in_arguments
+from raftq.embedded.argument_wording import ARGUMENTS, in_arguments
 from raftq.errors import ClusterMismatch, InvalidArgument
 
 SOURCE = Path(raftq.__file__).parent
@@ -33,10 +33,14 @@ NODE_CODE = (
     *("base/security", "broker/server", "log/storage", "base/wire", "base/levels.py", "errors.py"),
 )
 ANSWERS_TO_COMMANDS = {
-    *("embedded/recovery.py", "broker/server/replicas/recover.py", "broker/server/replicas/survivors.py"),
-    *("broker/server/admin/abandon.py", "broker/server/admin/move_checks.py", "broker/server/admin/queues.py"),
+    *("embedded/offline_recovery.py", "broker/server/replicas/recover.py", "broker/server/replicas/inspection.py"),
+    *(
+        "broker/server/admin/abandon.py",
+        "broker/server/admin/move_operations.py",
+        "broker/server/admin/queue_operations.py",
+    ),
     *("broker/server/controller/lost_groups.py", "broker/server/metadata_view.py"),
-    *("base/wire/operations/backups.py", "base/security/permissions.py", "broker/server/access/users.py"),
+    *("base/wire/operations/backup_rpcs.py", "base/security/permissions.py", "broker/server/access/user_operations.py"),
 }
 """These name the flags of other commands, to the client or the offline tool that has asked."""
 
@@ -63,7 +67,7 @@ def test_no_sentence_of_a_node_keeps_a_flag():
     paths = [p for part in NODE_CODE for p in (SOURCE / part, *(SOURCE / part).rglob("*.py"))]
     assert all((SOURCE / part).exists() for part in NODE_CODE)
     paths = [path for path in paths if path.parent.name != "launcher"]  # Only commands use it.
-    left_out = {*ANSWERS_TO_COMMANDS, "embedded/wording.py"}
+    left_out = {*ANSWERS_TO_COMMANDS, "embedded/argument_wording.py"}
     sentences = [
         (path.name, sentence)
         for path in paths

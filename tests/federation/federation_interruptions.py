@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 import pytest
 
-from raftq.base.placement.federation import Move
+from raftq.base.placement.federation_layout import Move
 from raftq.base.wire import operations as ops
 
 REPUBLISHING_STEPS = ["preparing", "copying", "switching", "closed", "unsubscribed", "deleted"]

@@ -14,16 +14,16 @@ from raftq import AsyncFederatedClient
 from raftq.base.limits import SECOND
 from raftq.broker.server.context import Address, NodeConfig
 from raftq.broker.server.node import Node
-from raftq.embedded.cluster_link import dial
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.comparison import MirrorComparison
-from raftq.federation.mirrors.mirror import producer_name
+from raftq.embedded.runtime import dial
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.mirror_comparison import MirrorComparison
+from raftq.federation.mirrors.queue_mirror import producer_name
 from raftq.log.host.identity import Member
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric
+from raftq.sim.environment.sim_network import Fabric
+from raftq.sim.environment.virtual_loop import SimLoop
 
 FORGETFUL = Tuning(
     snapshot_entries=10, retention_us=SECOND // 2, sizes=Sizes(segment_bytes_first=8_192, segment_bytes_max=8_192)

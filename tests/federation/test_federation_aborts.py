@@ -6,13 +6,13 @@ from contextlib import asynccontextmanager
 import pytest
 from federation_world import simulate, until
 
+from raftq.federation.internal.worker_client import WorkerClient
 from raftq.federation.message import FederatedMessage
-from raftq.federation.polled import WorkerClient
 from raftq.jobs.calls.aborting import abort_job
 from raftq.jobs.calls.format import Call, encode
-from raftq.jobs.calls.resolving import find_job
-from raftq.jobs.core.federated_monitor import FederatedMonitor
-from raftq.jobs.core.settings import Settings
+from raftq.jobs.calls.message_names import find_job
+from raftq.jobs.core.app_settings import Settings
+from raftq.jobs.core.job_monitor import FederatedMonitor
 from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
 from raftq.worker.handlers import HandlerRunner
 from raftq.worker.jobs import JobOptions, SupervisedHandler

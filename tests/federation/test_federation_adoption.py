@@ -8,8 +8,8 @@ from federation_world import bodies, simulate, simulated, take_all
 
 import raftq
 from raftq.base.wire import operations as ops
-from raftq.federation.clusters.registry import Registry
-from raftq.federation.moves import ending
+from raftq.federation.clusters.registry_cache import Registry
+from raftq.federation.moves import move_ending
 
 pytestmark = pytest.mark.simulation
 
@@ -196,8 +196,8 @@ async def test_a_queue_that_was_left_in_a_move_is_adopted(world, client):
     async with given_up(world), world.client("site", at="b") as site:
         await fill(site, "q", "b")
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(ending, "finish", stop)
-            patch.setattr(ending, "give_up", stop)
+            patch.setattr(move_ending, "finish", stop)
+            patch.setattr(move_ending, "give_up", stop)
             with pytest.raises(InterruptedError):
                 await site.move_queue("q", "c")
     assert (await add_again(world))["adopted"] == ["q"]

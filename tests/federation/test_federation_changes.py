@@ -9,9 +9,9 @@ import pytest
 from federation_world import simulate, simulated, until
 
 import raftq
-from raftq.base.placement.federation import Layout
+from raftq.base.placement.federation_layout import Layout
 from raftq.base.wire import operations as ops
-from raftq.federation.clusters.registry import REFRESH_SECONDS, STALE_SECONDS
+from raftq.federation.clusters.registry_cache import REFRESH_SECONDS, STALE_SECONDS
 
 ADMIN, SHOP = ({"user": name, "password": f"{name}-password"} for name in ("admin", "shop"))
 NAMES = [f"q{number}" for number in range(20)]
@@ -103,7 +103,11 @@ async def test_a_changed_url_arrives_without_a_changed_queue(world, client):
 
 
 @pytest.mark.parametrize(
-    "limit", ["raftq.broker.metadata.registry_index.RECENT_CHANGES", "raftq.broker.server.admin.federation._PAGE_PARTS"]
+    "limit",
+    [
+        "raftq.broker.metadata.name_indexes.RECENT_CHANGES",
+        "raftq.broker.server.admin.federation_operations._PAGE_PARTS",
+    ],
 )
 def test_after_too_many_changes_a_client_reads_only_the_queues_that_it_uses(limit, monkeypatch):
     monkeypatch.setattr(limit, 8)
@@ -231,7 +235,7 @@ async def test_a_response_that_a_poll_overtakes_is_corrected(world, client):
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(4))
 def test_caches_converge_whatever_the_order_of_responses(seed, monkeypatch):
-    monkeypatch.setattr("raftq.broker.metadata.registry_index.RECENT_CHANGES", 12)
+    monkeypatch.setattr("raftq.broker.metadata.name_indexes.RECENT_CHANGES", 12)
     rng, names = random.Random(seed), NAMES[:5]
 
     async def act(client):

@@ -4,8 +4,8 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all, under_load, until
 
 import raftq
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 
 async def assert_refused(client, reason, call):

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all
 
-from raftq.federation.moves.exact import ExactMove
+from raftq.federation.moves.exact_move import ExactMove
 
 
 async def fill(client):

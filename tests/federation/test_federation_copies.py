@@ -10,9 +10,9 @@ from federation_world import bodies, numbered, simulate, simulated, take_all, un
 
 import raftq
 from raftq.base.wire import operations as ops
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.holds import list_holds
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.federation.mirrors.retention_holds import list_holds
 
 SEEDS = [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 31))]
 

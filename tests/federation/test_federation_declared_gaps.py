@@ -8,13 +8,13 @@ from support.sparse_world import LOG, SparseWorld, fill, mirrored
 
 from raftq.base.batch import encode, read_header
 from raftq.base.wire import requests
-from raftq.broker.queue.producing.gaps import with_gap
+from raftq.broker.queue.producing.admit import with_gap
 from raftq.client.partitions import Columns
 from raftq.client.producing.send_queue import SendQueue
 from raftq.errors import Busy, ConnectionFailed, InvalidArgument, MessageTooLarge, ProtocolError
-from raftq.federation.copying.partition import RepublishingCopy
-from raftq.federation.mirrors.comparison import MirrorComparison
-from raftq.federation.mirrors.mirror import producer_name
+from raftq.federation.mirrors.mirror_comparison import MirrorComparison
+from raftq.federation.mirrors.queue_mirror import producer_name
+from raftq.federation.mirrors.republishing import RepublishingCopy
 
 RUNS = 200
 LEFT = list(range(1, 2 * RUNS, 2))

@@ -13,13 +13,13 @@ from support.default_retries import PAUSE_CONFIG, RETRY_CONFIG
 import raftq
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy
-from raftq.client.producing.identity import ProducerIdentity
+from raftq.client.producing.producer_identity import ProducerIdentity
 from raftq.client.producing.send_queue import SendQueue
 from raftq.client.transport.routing import Router
-from raftq.federation.mirrors.holds import list_holds
-from raftq.federation.mirrors.mirror import Mirror
-from raftq.federation.moves import ending
-from raftq.federation.moves.exact import ExactMove
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.federation.mirrors.retention_holds import list_holds
+from raftq.federation.moves import move_ending
+from raftq.federation.moves.exact_move import ExactMove
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 61))]
 
@@ -274,7 +274,7 @@ async def test_a_deleted_copy_is_reported_with_its_cluster(world, client):
 async def test_the_old_part_refuses_everything_until_it_is_deleted(world, client):
     await client.create_queue("q", clusters=["a"], protected=True)
     async with world.direct("a") as a, a.consumer("q") as waiting:
-        await killed_move(world, ending, "_complete_config")
+        await killed_move(world, move_ending, "_complete_config")
         for call in (
             a.send("q", b"x"),
             a.receive("q", wait=1),
@@ -483,7 +483,7 @@ async def test_a_cancellation_stays_visible_until_the_source_is_back(world, clie
     await assert_only_on(world, client, "a")
 
 
-@pytest.mark.parametrize(("owner", "step"), [(ExactMove, "_decide"), (ending, "finish")])
+@pytest.mark.parametrize(("owner", "step"), [(ExactMove, "_decide"), (move_ending, "finish")])
 def test_a_running_client_finishes_a_stalled_move(owner, step):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])
@@ -517,7 +517,7 @@ def test_the_source_stays_if_a_cluster_has_cancelled_its_side(side):
 
 
 @pytest.mark.parametrize("lost", "ab")
-@pytest.mark.parametrize(("owner", "step"), [(ExactMove, "_decide"), (ending, "finish")])
+@pytest.mark.parametrize(("owner", "step"), [(ExactMove, "_decide"), (move_ending, "finish")])
 def test_removing_a_lost_cluster_keeps_the_other_side(owner, step, lost):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])

@@ -14,7 +14,7 @@ from federation_world import FORGETFUL, simulate, take_all
 import raftq
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
-from raftq.federation.mirrors.holds import list_holds
+from raftq.federation.mirrors.retention_holds import list_holds
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 201))]
 STEP = 6

@@ -7,7 +7,7 @@ import pytest
 from federation_world import simulate
 
 from raftq.base.limits import SECOND
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.tcp_stream import SimSlowLink
 from raftq.sim.faults.mutations import planted
 
 FAILOVER_SECONDS = 3

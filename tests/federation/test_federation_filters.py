@@ -6,9 +6,9 @@ import pytest
 from federation_world import audit, numbered, simulate, take_all
 
 import raftq
-from raftq.broker.queue.administration import unsettled
+from raftq.broker.queue.administration import undelivered
 from raftq.broker.queue.producing import filtering
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 
 def test_the_cluster_with_the_record_refuses_a_filter_on_its_part():
@@ -32,7 +32,7 @@ def test_the_cluster_with_the_record_refuses_a_filter_on_its_part():
 @pytest.mark.parametrize("ending", ["acked", "purged", "expired"])
 def test_a_lost_copy_is_not_matched_beyond_the_kept_ranges(ending, page_ranges, monkeypatch):
     monkeypatch.setattr(filtering, "KEPT_RANGES", 4)
-    monkeypatch.setattr(unsettled, "_PAGE_RANGES", page_ranges)
+    monkeypatch.setattr(undelivered, "_PAGE_RANGES", page_ranges)
 
     async def scenario(world, _):
         async with world.direct("a") as a, world.direct("b") as b:
@@ -66,7 +66,7 @@ def test_a_lost_copy_is_not_matched_beyond_the_kept_ranges(ending, page_ranges, 
 @pytest.mark.parametrize("delay", [0, 600])
 def test_a_cancelled_message_whose_copy_nobody_wants_is_no_fault(delay, kept_ranges, monkeypatch):
     monkeypatch.setattr(filtering, "KEPT_RANGES", kept_ranges)
-    monkeypatch.setattr(unsettled, "_PAGE_RANGES", 3)
+    monkeypatch.setattr(undelivered, "_PAGE_RANGES", 3)
 
     async def scenario(world, _):
         async with world.direct("a") as a, world.direct("b") as b:

@@ -6,8 +6,8 @@ from federation_world import bodies, numbered, simulate
 import raftq
 from raftq.base.placement.partitioner import partition_for
 from raftq.client import partitions
-from raftq.copies.standby.mirror import StandbyMirror
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.copies.standby.standby_mirror import StandbyMirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 
 async def fill(client, a):

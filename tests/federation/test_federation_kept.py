@@ -7,7 +7,7 @@ import pytest
 from federation_world import FORGETFUL, bodies, simulate, take_all
 
 from raftq.errors import Busy, OffsetOutOfRange
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 TUNING = replace(FORGETFUL, live_batches=10)
 

@@ -3,7 +3,7 @@
 from federation_world import bodies, simulate, take_all
 from support.default_retries import RETRY_OPTIONS
 
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 OPTIONS = {"keep_last": 2, "forget_keys": True}
 

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all
 
-from raftq.federation.clusters.registry import Registry
-from raftq.federation.mirrors.mirror import Mirror
-from raftq.federation.moves.exact import ExactMove
+from raftq.federation.clusters.registry_cache import Registry
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.federation.moves.exact_move import ExactMove
 
 RETAIN = pytest.mark.parametrize("retain", ["until_settled", "log"])
 

@@ -8,12 +8,12 @@ from raftq.base import last_release
 from raftq.copies.backup.create import create
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.backup.restore import restore
-from raftq.copies.standby.mirror import StandbyMirror
 from raftq.copies.standby.resending import resend
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.holds import list_holds
-from raftq.federation.mirrors.mirror import Mirror
-from raftq.sim.backups.store import MemoryStore
+from raftq.copies.standby.standby_mirror import StandbyMirror
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.federation.mirrors.retention_holds import list_holds
+from raftq.sim.backups.copy_sites import MemoryStore
 
 
 def report_level_8(monkeypatch, node, version):

@@ -6,7 +6,7 @@ import pytest
 from federation_world import numbered, simulate, simulated
 
 import raftq
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 
 @simulated

@@ -10,8 +10,8 @@ from federation_interruptions import InterruptedMoveError, interrupt_move, store
 from federation_world import bodies, numbered, simulate, take_all, until
 
 from raftq.base.wire import operations as ops
-from raftq.federation import sharding
-from raftq.federation.moves import ending
+from raftq.federation import federation_admin
+from raftq.federation.moves import move_ending
 
 pytestmark = pytest.mark.simulation
 
@@ -45,7 +45,7 @@ def test_a_complete_copy_replaces_its_lost_source(shard, clusters, step, monkeyp
         await client.create_queue("q", clusters=list(clusters))
         await client.send_many("q", numbered(20), keys=numbered(20))
         with monkeypatch.context() as patch:
-            patch.setattr(ending, step, interrupt)
+            patch.setattr(move_ending, step, interrupt)
             with pytest.raises(InterruptedMoveError):
                 await client.move_queue("q", "b", source="a")
         await give_up(world, client, "a", shard)
@@ -77,7 +77,7 @@ def test_a_rebuild_leaves_an_import_alone_that_is_no_move():
             await b.call(ops.BEGIN_IMPORT(name="q", id=queue.id, note="a backup"))
             world.power_loss("a")
             await client.remove_shard("a", force=True, unnoted="skip")
-            assert (await ending.import_of(b, queue.id))["phase"] == "copying"
+            assert (await move_ending.import_of(b, queue.id))["phase"] == "copying"
             assert (await b.get_queue("q")).id == queue.id
 
     simulate(scenario)
@@ -91,7 +91,7 @@ def test_a_rebuild_finishes_an_exact_move_whose_copy_has_lost_its_label(monkeypa
         await client.add_shard("c")
         await client.create_queue("q", clusters=["a"])
         with monkeypatch.context() as patch:
-            patch.setattr(ending, "end_move", interrupt)
+            patch.setattr(move_ending, "end_move", interrupt)
             with pytest.raises(InterruptedMoveError):
                 await client.move_queue("q", "b")
         await give_up(world, client, "c", "c")
@@ -116,7 +116,7 @@ def test_a_move_that_publishes_again_leaves_no_subscription_behind(lost, shard, 
 
 
 def test_a_repeated_rebuild_ends_the_moves_that_the_first_has_left(monkeypatch):
-    rebuild = sharding.rebuild
+    rebuild = federation_admin.rebuild
 
     async def rebuild_until_stored(registry, *arguments):
         async def interrupt(_name):
@@ -133,7 +133,7 @@ def test_a_repeated_rebuild_ends_the_moves_that_the_first_has_left(monkeypatch):
         await store_republishing_move(client, "closed")
         world.power_loss("c")
         with monkeypatch.context() as patch:
-            patch.setattr(sharding, "rebuild", rebuild_until_stored)
+            patch.setattr(federation_admin, "rebuild", rebuild_until_stored)
             with pytest.raises(InterruptedMoveError):
                 await client.remove_shard("c", force=True)
         await until(lambda: not world.nodes["h0"].metadata.machine.shard_role.map.previous)

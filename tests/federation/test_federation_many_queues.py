@@ -9,8 +9,8 @@ from federation_world import simulate, simulated
 
 from raftq.base.task_groups import at_most
 from raftq.base.wire import operations as ops
-from raftq.federation.clusters import load
-from raftq.gateway.listing import queue_names
+from raftq.federation.clusters import load_estimate
+from raftq.gateway.clients import queue_names
 
 ADDED = 200
 
@@ -76,12 +76,12 @@ def test_placement_counts_backlogs_and_reuses_costly_statistics(monkeypatch):
             await client.send(name, bytes(400_000))
         for name in "tuvw":
             await client.send(name, b"")
-        with patch.object(load, "traffic_of", wraps=load.traffic_of) as survey:
+        with patch.object(load_estimate, "traffic_of", wraps=load_estimate.traffic_of) as survey:
             made = [await client.create_queue(name, partitions=1) for name in "1234"]
         assert [each.clusters[0] for each in made] == list("bbab")
         assert survey.call_count == 2
 
-    monkeypatch.setattr(load, "_QUEUES_PER_USE", 1)
+    monkeypatch.setattr(load_estimate, "_QUEUES_PER_USE", 1)
     simulate(scenario, members="ab")
 
 

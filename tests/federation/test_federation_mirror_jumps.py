@@ -11,8 +11,8 @@ from raftq import OffsetOutOfRange
 from raftq.broker.server.replicas import floors
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
-from raftq.federation.mirrors.mirror import Mirror
-from raftq.sim.operators.recovering import offline
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.sim.operators.recovery_runbooks import offline
 
 KINDS = [{}, {"retain": "log"}, {"retain": "log", "index_keys": True}]
 

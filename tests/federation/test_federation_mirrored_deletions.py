@@ -10,10 +10,10 @@ from support.sparse_world import LOG, SparseWorld
 from support.standby_world import Sites, roll_back
 
 from raftq.base.jumps import FIRST_FLOOR
-from raftq.broker.queue.commands.jump import encode_jump
-from raftq.client.reading import requests
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.broker.queue.commands.recovery_commands import encode_jump
+from raftq.client.reading import queue_reads
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_the_copy_has_what_the_source_has_after_any_writes_and_deletions(world, 
                 await sync(client)
                 await until_equal(client)
 
-    monkeypatch.setattr(requests, "READ_BYTES", 1)
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
     world.play(scenario)
 
 

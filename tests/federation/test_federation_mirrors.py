@@ -14,8 +14,8 @@ from raftq.base.limits import DELAY_US_MAX
 from raftq.broker.server.context import NodeConfig
 from raftq.client.options import QueueOptions
 from raftq.client.partitions import Columns
-from raftq.federation.mirrors.holds import hold_name, list_holds, remove_hold
-from raftq.federation.mirrors.mirror import Mirror, producer_name
+from raftq.federation.mirrors.queue_mirror import Mirror, producer_name
+from raftq.federation.mirrors.retention_holds import hold_name, list_holds, remove_hold
 from raftq.federation.mirrors.target_config import _FIXED, _NEEDING_INDEX, _NOT_MIRRORED, _PARTITIONING
 from raftq.log.storage.group_log import GroupLog
 

@@ -6,7 +6,7 @@ from federation_world import simulate, simulated
 
 import raftq
 from raftq.base.wire import operations as ops
-from raftq.broker.server.registry.links import ShardLinks
+from raftq.broker.server.registry_shards import ShardLinks
 
 pytestmark = pytest.mark.simulation
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftq.base.wire import operations as ops
-from raftq.federation.copying.paging import PagedRanges
+from raftq.federation.mirrors.source_records import PagedRanges
 
 LISTED = [(0, 2), (3, 20), (4, 6), (5, 7), (25, 26), (30, 40), (45, 50)]
 END = 35

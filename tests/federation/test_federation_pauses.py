@@ -5,7 +5,7 @@ from federation_world import bodies, numbered, simulate, take_all
 from support.default_retries import RETRY_OPTIONS
 
 import raftq
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 
 def test_a_paused_queue_is_declared_and_moved_and_stays_paused():

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from federation_world import numbered, simulate
 
-from raftq.federation import receiving
-from raftq.federation.member import MemberClient
+from raftq.federation import federated_receives
+from raftq.federation.member_client import MemberClient
 
 
 def on_poll(monkeypatch, note):
@@ -21,7 +21,7 @@ def on_poll(monkeypatch, note):
 
 @pytest.mark.parametrize("limit", ["WAITING_CALLS_MAX", "_RENEWALS_PER_SECOND"])
 def test_waiting_receives_poll_at_a_bounded_rate_and_are_all_served(limit, monkeypatch):
-    monkeypatch.setattr(receiving, limit, 4)
+    monkeypatch.setattr(federated_receives, limit, 4)
     polls = []
     on_poll(monkeypatch, polls.append)
 

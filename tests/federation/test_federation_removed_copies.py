@@ -6,10 +6,10 @@ from unittest.mock import patch
 import pytest
 from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, mirrored, overwrite
 
-from raftq.client.reading import requests
+from raftq.client.reading import queue_reads
 from raftq.errors import OffsetOutOfRange, ProducerFenced
-from raftq.federation.copying.partition import RepublishingCopy
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.federation.mirrors.republishing import RepublishingCopy
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def test_a_new_mirror_copies_what_is_left_once(world, monkeypatch):
 
         await client.update_queue("log", **options)
         await client.trim("log", before=4, force=True)
-        monkeypatch.setattr(requests, "READ_BYTES", 1)
+        monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
         assert await mirrored(client) == LEFT[1:]
         assert (await client.get_queue("copy")).options == (await client.get_queue("log")).options
         await fill(client, 1)
@@ -112,7 +112,7 @@ def test_a_single_run_has_a_key_that_is_overwritten_meanwhile(world):
 
 
 def test_a_single_run_ends_although_its_target_is_slower_than_the_writers(world, monkeypatch):
-    monkeypatch.setattr(requests, "READ_BYTES", 1)
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
     keys = [b"a", b"b", b"c", b"d"]
     write = RepublishingCopy._write
 
@@ -160,7 +160,7 @@ def test_a_mirror_that_was_replaced_does_not_take_over_again_at_removed_offsets(
 
 
 def test_a_mirror_leaves_out_removed_offsets_that_span_two_responses(world, monkeypatch):
-    monkeypatch.setattr(requests, "READ_BYTES", 1)  # Each response has one batch.
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)  # Each response has one batch.
 
     async def scenario(client):
         await client.create_queue("log", **LOG | {"audit_retention": 3_600})

@@ -5,7 +5,7 @@ from federation_world import simulate
 from support.default_retries import RETRY_CONFIG
 
 from raftq.broker.server.context import NodeConfig
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 OLD = {"delivery_limit": 5, "backoff": None}
 LEVELS = pytest.mark.parametrize(

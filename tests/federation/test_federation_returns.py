@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 from federation_world import bodies, numbered, simulate, take_all
 
+from raftq.client.internal.dead_letter_return import DeadLetterReturner
 from raftq.errors import QueueFull
-from raftq.federation.internal.requests import clusters_with
-from raftq.jobs.calls.returns import DeadLetterReturner
+from raftq.federation.internal.part_requests import clusters_with
 
 
 def test_a_return_makes_no_part_drop_a_message():

@@ -12,12 +12,16 @@ from raftq import AccessDenied, InvalidArgument, Schedule
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import ControlRequests
-from raftq.client.internal.schedules import find_record, list_records, put_record
+from raftq.client.internal.control_requests import (
+    ControlRequests,
+    find_schedule_record,
+    list_schedule_records,
+    put_schedule_record,
+)
 from raftq.copies.backup.create import create
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.backup.restore import restore
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.worker.recurring import _TickSender
 from raftq.worker.schedule_records import TickLedger
 
@@ -96,7 +100,7 @@ def test_the_latest_tick_runs_once_after_a_long_outage_with_only_the_grant_to_se
             await stand_still(world, 3 * HOUR)
         assert await received(connect, **ADMIN) == ([] if catch_up else [midnight(world)])
         async with connect(**user) as client:
-            [record] = await list_records(client)
+            [record] = await list_schedule_records(client)
         assert record.skipped == (first * SECOND, (midnight(world) - (0 if catch_up else DAY)) * SECOND)
 
     on_one_cluster(scenario)
@@ -165,19 +169,19 @@ def test_a_user_neither_sees_nor_changes_the_records_of_other_queues():
         await run_briefly(world, daily(), **ADMIN)
         async with connect(**await add_user(connect, "other", ["send"], "r")) as client:
             requests, own, foreign = ControlRequests(client), daily("r").declared, daily().declared
-            assert await list_records(client) == []
-            assert await find_record(requests, own) is None
+            assert await list_schedule_records(client) == []
+            assert await find_schedule_record(requests, own) is None
             with pytest.raises(AccessDenied):
-                await find_record(requests, foreign)
+                await find_schedule_record(requests, foreign)
             with pytest.raises(InvalidArgument, match="not that of the declared"):
-                await put_record(requests, own, foreign)
+                await put_schedule_record(requests, own, foreign)
             for declared, error in (msgspec.json.encode(foreign), "not declared for"), (b"[1]", "not valid"):
                 with pytest.raises(InvalidArgument, match=error):
                     await requests.call(ops.FIND_SCHEDULE(name="r", declared=declared))
         async with connect(**ADMIN) as client:
-            assert len(await list_records(client)) == 1
+            assert len(await list_schedule_records(client)) == 1
             await client.delete_queue("q", force=True)
-            assert await list_records(client) == []
+            assert await list_schedule_records(client) == []
 
     on_one_cluster(scenario)
 

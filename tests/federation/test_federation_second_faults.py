@@ -8,7 +8,7 @@ from federation_interruptions import copy_of_disk, interrupt_move, restart, stor
 from federation_world import FORGETFUL, bodies, numbered, simulate, take_all, until
 
 from raftq import OffsetOutOfRange, QueueExists
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 
 @pytest.mark.parametrize("sent_again", [2, 5, 8])

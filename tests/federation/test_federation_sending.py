@@ -8,10 +8,10 @@ import pytest
 from federation_world import bodies, numbered, simulate, take_all
 
 import raftq
-from raftq.federation.clusters.registry import Registry
-from raftq.federation.member import MemberClient
+from raftq.federation.clusters.registry_cache import Registry
+from raftq.federation.member_client import MemberClient
 from raftq.federation.part_producer import PartProducer
-from raftq.federation.subscriptions import PartSubscriptions
+from raftq.federation.part_subscriptions import PartSubscriptions
 
 
 def counting(kind, method):
@@ -20,7 +20,7 @@ def counting(kind, method):
 
 @pytest.mark.parametrize("linger", [None, 0.1])
 def test_a_send_takes_its_arguments_at_the_call(linger, monkeypatch):
-    monkeypatch.setattr("raftq.federation.producer.BUFFER_BYTES", 1)
+    monkeypatch.setattr("raftq.federation.federated_producer.BUFFER_BYTES", 1)
 
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a", "b"])
@@ -138,7 +138,7 @@ def test_concurrent_first_calls_share_their_openings():
 
 @pytest.mark.parametrize("flush", [True, False])
 def test_freed_space_wakes_only_the_submitters_that_fit(monkeypatch, flush):
-    monkeypatch.setattr("raftq.federation.producer.BUFFER_BYTES", 1)
+    monkeypatch.setattr("raftq.federation.federated_producer.BUFFER_BYTES", 1)
 
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])
@@ -158,7 +158,7 @@ def test_freed_space_wakes_only_the_submitters_that_fit(monkeypatch, flush):
 
 @pytest.mark.parametrize("linger", [None, 0.1])
 def test_sends_behind_a_full_buffer_end_within_their_timeout(monkeypatch, linger):
-    monkeypatch.setattr("raftq.federation.producer.BUFFER_BYTES", 1)
+    monkeypatch.setattr("raftq.federation.federated_producer.BUFFER_BYTES", 1)
     monkeypatch.setattr("raftq.client.producing.producer.BUFFER_BYTES", 1)
 
     async def scenario(world, client):

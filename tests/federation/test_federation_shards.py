@@ -10,12 +10,11 @@ import pytest
 from federation_world import bodies, numbered, simulate, simulated, take_all, under_load, until
 
 import raftq
-from raftq.base.placement.federation import Layout, QueueRecord
+from raftq.base.placement.federation_layout import Layout, QueueRecord
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import commands, encode
-from raftq.broker.server.registry.fence import ShardFence
-from raftq.broker.server.registry.links import ShardLinks
-from raftq.federation.moves import ending
+from raftq.broker.server.registry_shards import ShardFence, ShardLinks
+from raftq.federation.moves import move_ending
 
 pytestmark = pytest.mark.simulation
 
@@ -25,8 +24,8 @@ ADMIN = {"user": "admin", "password": "admin-password"}
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
-    monkeypatch.setattr("raftq.base.placement.shards.PAGE_PARTS", 8)
-    monkeypatch.setattr("raftq.broker.server.admin.federation._PAGE_PARTS", 10)
+    monkeypatch.setattr("raftq.base.placement.federation_layout.PAGE_PARTS", 8)
+    monkeypatch.setattr("raftq.broker.server.admin.federation_operations._PAGE_PARTS", 10)
 
 
 def layout(part, cluster="a"):
@@ -526,7 +525,7 @@ def test_a_rebuild_ends_an_exact_move(monkeypatch, has_switched):
         await client.create_queue("q", clusters=["a"])
         await client.send_many("q", numbered(20))
         with monkeypatch.context() as patch:
-            patch.setattr(ending, "_complete_config" if has_switched else "finish", interrupt)
+            patch.setattr(move_ending, "_complete_config" if has_switched else "finish", interrupt)
             moving = asyncio.create_task(client.move_queue("q", "c"))
             await until(lambda: interrupted)
         world.power_loss("b")

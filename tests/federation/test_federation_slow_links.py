@@ -6,8 +6,8 @@ import random
 import pytest
 from federation_world import simulate
 
-from raftq.federation.mirrors.mirror import Mirror
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 
 def shape(world, host, *, mbit, round_trip):

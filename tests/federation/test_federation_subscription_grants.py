@@ -7,7 +7,7 @@ import pytest
 from federation_world import numbered, simulated, take_all
 
 import raftq
-from raftq.base.placement.federation import subscription_note_prefix
+from raftq.base.placement.federation_layout import subscription_note_prefix
 from raftq.base.wire import operations as ops
 from raftq.client.internal.serving import change_policy
 

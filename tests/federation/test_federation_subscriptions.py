@@ -7,7 +7,7 @@ from federation_world import bodies, numbered, simulate, simulated, take_all
 
 import raftq
 from raftq.base.limits import MAX_CURSORS
-from raftq.federation.subscriptions import specs_of
+from raftq.federation.part_subscriptions import specs_of
 
 
 @simulated

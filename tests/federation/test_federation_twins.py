@@ -20,7 +20,7 @@ import pytest
 from federation_world import FORGETFUL, audit, simulate, take_all
 
 import raftq
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 from raftq.federation.mirrors.target_config import _NOT_MIRRORED
 
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 201))]

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from federation_world import simulate, simulated
 
-from raftq.copies.standby.mirror import StandbyMirror
 from raftq.copies.standby.resending import resend
+from raftq.copies.standby.standby_mirror import StandbyMirror
 from raftq.errors import InvalidArgument
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 LOGIN = {"user": "admin", "password": "a long password"}
 REFUSAL = r"from a secured cluster.*--allow-open"

@@ -7,7 +7,7 @@ import pytest
 from federation_world import numbered, simulate
 
 import raftq
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.mirrors.queue_mirror import Mirror
 
 
 async def clearing(call, *arguments):

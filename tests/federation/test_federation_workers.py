@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 import pytest
 from federation_world import bodies, numbered, simulate, simulated, until
 
+from raftq.federation.internal.worker_client import WorkerClient
 from raftq.federation.message import FederatedMessage
-from raftq.federation.polled import WorkerClient
 from raftq.worker.dispatch import DispatchOptions, JobDispatcher, WorkerStats
 from raftq.worker.handlers import HandlerRunner
 from raftq.worker.shutdown import ShutdownDeadline

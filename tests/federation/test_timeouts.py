@@ -13,7 +13,7 @@ import pytest
 from federation_world import simulate
 
 import raftq
-from raftq.client.blocking.client import BlockingClusterAdmin
+from raftq.client.blocking import BlockingClusterAdmin
 
 TIMEOUT, WAIT = 4, 2
 SLACK = 1.2

@@ -7,7 +7,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base.batch import Batch, verify
 from raftq.base.batch.format import CHECKED_BYTES, HEADER_BYTES, HEADER_STRUCT, Header
-from raftq.base.wire import cbor, errors, forwarding, handshake, presence_messages, reading, requests, transactions
+from raftq.base.wire import cbor, errors, forward_frames, handshake, presence_messages, read_requests, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import HEADER, PROTOCOL_VERSION, FrameReader
 from raftq.errors import RaftqError
@@ -91,7 +91,7 @@ TARGETS = {
     "cbor": (control_request, MESSAGES + OPERATIONS),
     "messages": (
         decoders_of(
-            errors, forwarding, presence_messages, raft_messages, reading, repair_messages, requests, transactions
+            errors, forward_frames, presence_messages, raft_messages, read_requests, repair_messages, requests, requests
         ),
         MESSAGES,
     ),

@@ -11,7 +11,7 @@ from gateway_support import create, until
 import raftq
 from raftq.base.security.scram import is_session_token
 from raftq.base.wire import operations as ops
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.jobs import Jobs
 
 QUEUE, USER = "/ui/queues/{name}", "/ui/users/{name}"

@@ -17,15 +17,14 @@ from raftq.errors import RaftqError
 from raftq.gateway.memory import GatewayMemory, MemoryClaim, MemoryOwner
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.call import QueueCache, SqsCall
+from raftq.gateway.sqs.endpoint import OPERATIONS
 from raftq.gateway.sqs.errors import SqsError, translate
-from raftq.gateway.sqs.lease_changes import LeaseChanger
+from raftq.gateway.sqs.handle_changes import LeaseChanger
 from raftq.gateway.sqs.polling import Pollers
 from raftq.gateway.sqs.publishing import SqsPublisher
-from raftq.gateway.sqs.requests import OPERATIONS
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.deployment.setup import ClusterSetup
-from raftq.sim.deployment.users import create_users, seeded_logins
-from raftq.sim.environment.loop import SimLoop
+from raftq.sim.deployment.cluster_setup import ClusterSetup, create_users, seeded_logins
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.environment.virtual_loop import SimLoop
 
 GRANTS = {"sender": {"*": "send"}, "worker": {"*": "receive"}}
 TIMEOUT = 20

@@ -18,9 +18,9 @@ from gateway_support import connect, http
 import raftq
 from raftq.base.limits import MIB, SEGMENT_BYTES_MAX
 from raftq.bench.ageing import file_sizes
-from raftq.bench.brokers.processes import BrokerProcesses, costs_of, free_ports
+from raftq.bench.brokers.broker_processes import BrokerProcesses, costs_of, free_ports
 from raftq.embedded.launcher.processes import Processes
-from raftq.sim.ageing.sizes import ProcessSizes, growing
+from raftq.sim.ageing import ProcessSizes, growing
 
 ROUNDS = int(os.environ.get("RAFTQ_SOAK_ROUNDS", "600"))
 SHRINK = 1 if ROUNDS >= 160 else 4
@@ -49,7 +49,7 @@ WALKER = """
 import asyncio, json, os, pathlib, signal
 
 def walk(*_):
-    from raftq.sim.ageing.sizes import ProcessSizes
+    from raftq.sim.ageing import ProcessSizes
     sizes = ProcessSizes()
     sizes.add_objects({"loop": asyncio.get_running_loop(), "tasks": asyncio.all_tasks()})
     with pathlib.Path(__file__).with_name(f"{os.getpid()}.sizes").open("a") as file:

@@ -16,8 +16,7 @@ from typer.testing import CliRunner
 import raftq
 from raftq.base.wire import operations as ops
 from raftq.cli.main import app
-from raftq.gateway.ui.attention import DeadLetterShare, dead_letters_of, forwarded_by_target, is_behind
-from raftq.gateway.ui.banners import banner
+from raftq.gateway.ui.attention import DeadLetterShare, banner, dead_letters_of, forwarded_by_target, is_behind
 
 FORKING = """
 import os, sys, raftq

@@ -144,7 +144,7 @@ class LaterClock(RealClock):
 
 def test_an_exposed_node_gets_a_login_tls_and_a_new_backup(monkeypatch):
     # The node stays on loopback, and is only told that others can reach it there.
-    monkeypatch.setattr("raftq.broker.server.access.control.is_beyond_loopback", lambda _: True)
+    monkeypatch.setattr("raftq.broker.server.access.access_control.is_beyond_loopback", lambda _: True)
     monkeypatch.setenv("CERTS", "certs")
     with monkeypatch.context() as anonymous, Node(data="data", run_in="thread") as node:
         anonymous.delenv("RAFTQ_USER")

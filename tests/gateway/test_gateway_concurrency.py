@@ -14,8 +14,8 @@ import pytest
 from gateway_world import Gateway, now, run
 
 from raftq.base.task_groups import together
-from raftq.client.consuming.leases import LeaseSource
-from raftq.gateway.sqs import lease_changes, polling, publishing
+from raftq.client.consuming.delivery_leases import LeaseSource
+from raftq.gateway.sqs import handle_changes, polling, publishing
 
 pytestmark = pytest.mark.simulation
 
@@ -270,7 +270,7 @@ def soak(*values):
         (without_client(publishing), "another's permissions"),
         soak((LeaseSource, "requeue", _forget), "stays hidden|had gone was counted"),
         soak(without_client(polling), "another's permissions|AccessDenied"),
-        soak(without_client(lease_changes), "another's result|AccessDenied"),
+        soak(without_client(handle_changes), "another's result|AccessDenied"),
         soak((polling, "_batching_group_of", _ignore_visibility), "stays hidden|too early"),
     ],
 )

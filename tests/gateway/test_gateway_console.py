@@ -17,10 +17,10 @@ import raftq
 from raftq.base.env.entropy import RealEntropy
 from raftq.base.queue_options import labels_of
 from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, parse_size
-from raftq.broker.queue.administration import details
+from raftq.broker.queue.administration import message_status
 from raftq.client.encryption import Keyring
 from raftq.gateway.settings import Settings
-from raftq.gateway.ui import browse, pages, single_redrive
+from raftq.gateway.ui import browse, dead_letter_pages, pages
 from raftq.gateway.ui.routes import Dashboard
 from raftq.jobs import Jobs
 
@@ -224,7 +224,7 @@ def test_a_message_is_sent_encrypted_and_found(site, name, kind):
 
 def test_messages_are_listed_by_state_and_left_alone(site, name, monkeypatch):
     monkeypatch.setattr(pages, "MESSAGES_PER_PAGE", 2)
-    monkeypatch.setattr(details, "PAGE_ROWS", 2)
+    monkeypatch.setattr(message_status, "PAGE_ROWS", 2)
     site.admin.create_queue(name, visibility_timeout=600, compression="lz4")
     site.admin.subscribe(name, "other")
     site.admin.send_many(name, [b"x"] * 8)
@@ -536,7 +536,7 @@ def test_one_message_of_a_dead_letter_queue_is_redriven(site, name, kind, monkey
     assert not buttons(limited, path)
     assert limited.post(action, **fields | {"csrf": limited.csrf}).status == 403
     with monkeypatch.context() as patch:
-        patch.setattr(single_redrive, "MAX_HELD", 2)
+        patch.setattr(dead_letter_pages, "MAX_HELD", 2)
         assert "nothing was moved" in site.visitor.post(action, **fields).text
     assert site.visitor.do(action, **fields).endswith("redriven=1")
     assert site.visitor.do(action, **fields).endswith("redriven=0")

@@ -15,9 +15,9 @@ from support.browser import chromium_page
 
 import raftq
 from raftq.base.wire import operations as ops
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.restore import _side
-from raftq.gateway.ui import many_queues, pages
+from raftq.gateway.ui import pages, queue_statistics
 from raftq.gateway.ui.forms import return_path
 from raftq.gateway.ui.rendering import preview
 
@@ -474,7 +474,7 @@ def test_many_queues_are_listed_a_page_at_a_time(tmp_path, monkeypatch):
     def names(path):
         return [re.findall("<b>(q.)</b>", page) for page in visitor.pages(path)]
 
-    monkeypatch.setattr(many_queues, "FETCHED_MAX", 3)
+    monkeypatch.setattr(queue_statistics, "FETCHED_MAX", 3)
     monkeypatch.setattr(pages, "QUEUES_PER_PAGE", 2)
     with closing(Site(tmp_path)) as site, raftq.Client(site.url) as client:
         for number in (5, 4, 3, 2, 1):

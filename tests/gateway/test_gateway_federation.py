@@ -8,9 +8,9 @@ from gateway_support import Site, attributes_of, create, delete, failures, recei
 
 import raftq
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.federation.gateway_client import GatewayFederatedClient
+from raftq.federation.internal.gateway_client import GatewayFederatedClient
 from raftq.federation.sending import FederatedSender
-from raftq.gateway.sqs import moves, polling
+from raftq.gateway.sqs import move_tasks, polling
 from raftq.gateway.sqs.call import fetch
 from raftq.gateway.sqs.publishing import OutgoingMessage, SqsPublisher
 
@@ -150,14 +150,14 @@ def test_a_federated_move_task_leaves_the_later_messages_of_a_shorter_part(tmp_p
         client.create_queue("q", clusters=["a", "b"], dead_letter_queue="dead")
         on_a.send_many("dead", [b"old"] * 30)
         on_b.send_many("dead", [b"old"] * 2)
-        run_task = moves._run
+        run_task = move_tasks._run
 
         async def run_after_an_arrival(*arguments):
             await asyncio.to_thread(on_b.send_many, "dead", [b"late"] * 20)
             await run_task(*arguments)
 
-        monkeypatch.setattr(moves, "_run", run_after_an_arrival)
-        monkeypatch.setattr(moves, "_BATCH", 4)
+        monkeypatch.setattr(move_tasks, "_run", run_after_an_arrival)
+        monkeypatch.setattr(move_tasks, "_BATCH", 4)
         sqs = a.sqs(a.gateway(federation=True))
         arn = "arn:aws:sqs:us-east-1:000000000000:"
         sqs.start_message_move_task(SourceArn=arn + "dead", DestinationArn=arn + "q")

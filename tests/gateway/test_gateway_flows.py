@@ -21,8 +21,8 @@ import raftq
 from raftq.cli.main import app
 from raftq.jobs import JobFailed, Jobs
 from raftq.jobs.calls.flows.overview import FlowOverview, StepOverview
-from raftq.jobs.calls.resolving import find_job
-from raftq.jobs.calls.situation import read_situation
+from raftq.jobs.calls.job_diagnosis import read_situation
+from raftq.jobs.calls.message_names import find_job
 
 pytestmark = pytest.mark.cluster
 
@@ -112,7 +112,7 @@ class Album:
 
 @pytest.fixture
 def album(site, tmp_path, monkeypatch):
-    monkeypatch.setattr("raftq.jobs.flows.consumer._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("raftq.jobs.flows.flow_consumer._POLL_SECONDS", 0.05)
     monkeypatch.setattr("raftq.jobs.core.abort_watch._POLL_SECONDS", 0.05)
     with ExitStack() as stack:
         yield Album(site, tmp_path, stack)

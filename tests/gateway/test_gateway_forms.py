@@ -17,10 +17,10 @@ from starlette.routing import Route
 from support.browser import chromium_page
 
 import raftq
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.settings import Settings
-from raftq.gateway.ui import sessions
+from raftq.gateway.ui import visit
 from raftq.gateway.ui.routes import Dashboard
 
 HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
@@ -453,7 +453,7 @@ def test_without_a_quorum_a_form_comes_back_and_works_later(tmp_path, browser, m
         for node in ("n1", "n2"):
             site.run(site.cluster.stop_node(node))
         with monkeypatch.context() as patch:
-            patch.setattr(sessions, "_TIMEOUT_SECONDS", 0.3)
+            patch.setattr(visit, "_TIMEOUT_SECONDS", 0.3)
             patch.setattr("raftq.gateway.ui.routes._FORM_SECONDS", 0.3)
             for route, tab in tabs.items():
                 typed = tab.typed(route)

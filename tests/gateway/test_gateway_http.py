@@ -19,7 +19,7 @@ from prometheus_client.openmetrics import parser as openmetrics_parser
 import raftq
 from raftq.base.env.tls import certificates
 from raftq.base.observability.admin_port import METRICS_TYPE
-from raftq.gateway import protocol, usage
+from raftq.gateway import protocol, usage_log
 from raftq.gateway.settings import read_key_file
 from raftq.gateway.sqs.publishing import SqsPublisher
 
@@ -226,7 +226,7 @@ def test_metrics_have_the_format_that_was_asked_for(site, accept, content_type):
 
 
 def test_metrics_and_usage_records(site, tmp_path, monkeypatch):
-    monkeypatch.setattr(usage, "FLUSH_SECONDS", 0.01)
+    monkeypatch.setattr(usage_log, "FLUSH_SECONDS", 0.01)
     endpoint = site.gateway(usage_log=tmp_path / "usage")
     sqs = site.sqs(endpoint)
     send(sqs, create(sqs, "counted"), "a", "b")

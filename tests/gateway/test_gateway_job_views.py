@@ -463,7 +463,7 @@ def test_a_job_that_fails_after_an_early_ack_is_dead_in_every_view(shop):
 
 
 def test_the_counts_leave_out_an_old_failure_after_an_early_ack(shop, monkeypatch):
-    monkeypatch.setattr("raftq.gateway.ui.jobs._FINISHED_SECONDS", 60)
+    monkeypatch.setattr("raftq.gateway.ui.job_pages._FINISHED_SECONDS", 60)
     jobs = shop.jobs(middleware=[at_most_once])
     divide = jobs.task(name="divide", keep_result=True)(lambda by: 6 // by)
     for by in range(202):
@@ -475,7 +475,7 @@ def test_the_counts_leave_out_an_old_failure_after_an_early_ack(shop, monkeypatc
     async def fail(*_):
         raise raftq.Timeout("the queues cannot be listed")
 
-    monkeypatch.setattr("raftq.jobs.calls.records.ResultLogs.may_read", fail)
+    monkeypatch.setattr("raftq.jobs.calls.result_records.ResultLogs.may_read", fail)
     assert "Counted as succeeded by their acks alone: 202 jobs" in shop.overview()
 
 

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from gateway_world import run
 
-from raftq.base.labels import OwnLabels
+from raftq.base.reserved_names import OwnLabels
 from raftq.errors import InvalidArgument, NoQuorum, QueueExists, QueueFull
 from raftq.jobs.calls.forwarded import SubscriptionReturn
-from raftq.jobs.calls.seen import DeadLetterOrigin
+from raftq.jobs.calls.job_summary import DeadLetterOrigin
 
 BOTH = {"type": ["paid", "refund"]}
 PAID = {"type": "paid"}

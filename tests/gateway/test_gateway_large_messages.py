@@ -13,9 +13,9 @@ from gateway_support import Site
 
 import raftq
 from raftq.base.limits import KIB, MIB
-from raftq.client.reading.budget import make_room
+from raftq.client.reading.queue_reads import make_room
 from raftq.gateway.sqs import polling, replies
-from raftq.gateway.ui.page_memory import LARGE_PAGE_BYTES_MAX, PageMemory
+from raftq.gateway.ui.routes import LARGE_PAGE_BYTES_MAX, PageMemory
 
 # One such character makes Python keep four bytes for each of the others too.
 CALL = b'{"task":"big","id":"a","args":["%s"]}' % ("x" * 15 * MIB + "\U0001f600").encode()

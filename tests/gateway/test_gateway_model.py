@@ -25,8 +25,8 @@ from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.call import QueueCache, SqsCall
 from raftq.gateway.sqs.endpoint import OPERATIONS
 from raftq.gateway.sqs.errors import SqsError, translate
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.environment.loop import SimLoop
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.environment.virtual_loop import SimLoop
 
 pytestmark = pytest.mark.simulation
 

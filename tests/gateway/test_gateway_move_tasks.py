@@ -12,13 +12,13 @@ import pytest
 from gateway_world import now, run
 
 from raftq.base.env.entropy import RealEntropy
-from raftq.base.labels import OwnLabels
+from raftq.base.reserved_names import OwnLabels
 from raftq.base.task_groups import cancel_all
 from raftq.client.encryption import Keyring
 from raftq.errors import NoQuorum
-from raftq.gateway.sqs import moves
+from raftq.gateway.sqs import move_tasks
 from raftq.jobs.calls.forwarded import SubscriptionReturn
-from raftq.jobs.calls.seen import DeadLetterOrigin
+from raftq.jobs.calls.job_summary import DeadLetterOrigin
 
 pytestmark = pytest.mark.simulation
 
@@ -29,7 +29,7 @@ FIFO = {"semantics": "sqs", "ordering": "key", "dedup_window": 300}
 
 @pytest.fixture(autouse=True)
 def _simulated_clock(monkeypatch):
-    monkeypatch.setattr(moves, "time", SimpleNamespace(time=now, monotonic=now))
+    monkeypatch.setattr(move_tasks, "time", SimpleNamespace(time=now, monotonic=now))
 
 
 async def bury(client, origins, *, keys=None):
@@ -89,7 +89,7 @@ def test_a_task_that_waits_for_slow_workers_is_running_and_repeats_nothing():
         while (await outcome(gateway))[0] == "RUNNING":
             await work_slowly(gateway, seen)
         assert await outcome(gateway) == ("COMPLETED", len(bodies), None)
-        assert now() - began > 2 * moves.STALE_SECONDS
+        assert now() - began > 2 * move_tasks.STALE_SECONDS
         assert Counter(seen + await drain(gateway, "a", "b", "dead")) == Counter(bodies)
 
     run(scenario, seconds=400)
@@ -155,7 +155,7 @@ def test_a_gateway_that_stops_at_any_moment_repeats_nothing(room):
 
 
 def test_a_gateway_that_stops_while_a_task_ends_records_its_outcome(monkeypatch):
-    report_end = moves._MoveTaskRunner._report_end
+    report_end = move_tasks._MoveTaskRunner._report_end
 
     async def scenario(gateway):
         async def slowly(*arguments):
@@ -164,7 +164,7 @@ def test_a_gateway_that_stops_while_a_task_ends_records_its_outcome(monkeypatch)
             await report_end(*arguments)
 
         is_ending = asyncio.Event()
-        monkeypatch.setattr(moves._MoveTaskRunner, "_report_end", slowly)
+        monkeypatch.setattr(move_tasks._MoveTaskRunner, "_report_end", slowly)
         await gateway.admin.create_queue("dead", semantics="sqs")
         await gateway.admin.create_queue("q", semantics="sqs", dead_letter_queue="dead")
         await bury(gateway.admin, "qq")

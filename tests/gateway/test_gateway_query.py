@@ -13,8 +13,8 @@ import pytest
 from gateway_support import Site, attributes_of, bodies, create, delete, failures, http, receive, refused, send
 
 import raftq
-from raftq.gateway.sqs import content, forms
-from raftq.gateway.sqs.requests import OPERATIONS
+from raftq.gateway.sqs import endpoint, sqs_message
+from raftq.gateway.sqs.endpoint import OPERATIONS
 
 ARN = "arn:aws:sqs:us-east-1:000000000000:"
 FORM = {"Content-Type": "application/x-www-form-urlencoded"}
@@ -119,13 +119,13 @@ def test_native_characters_that_xml_cannot_carry(site, old, url):
     [got] = receive(old, url)
     assert (b64decode(got["Body"]), got["MD5OfBody"]) == (b"a\0\x1b", md5(got["Body"]))
     expected = {
-        "text": content.MessageAttribute("Binary", binary_value=b"\0"),
-        "\\x02": content.MessageAttribute("String", "ok"),
-        "raftq-body-encoding": content.MessageAttribute("String", "base64"),
+        "text": sqs_message.MessageAttribute("Binary", binary_value=b"\0"),
+        "\\x02": sqs_message.MessageAttribute("String", "ok"),
+        "raftq-body-encoding": sqs_message.MessageAttribute("String", "base64"),
     }
     assert got["MessageAttributes"].keys() == expected.keys()
     assert got["MessageAttributes"]["text"]["BinaryValue"] == b"\0"
-    assert got["MD5OfMessageAttributes"] == content.attributes_md5(expected)
+    assert got["MD5OfMessageAttributes"] == sqs_message.attributes_md5(expected)
     assert old.list_queue_tags(QueueUrl=url)["Tags"] == {"label": "\\x00"}
 
 
@@ -209,7 +209,7 @@ def test_unquoting_matches_the_standard_library():
     for _ in range(500):
         text = "".join(rng.choices("=%+ _\r\n\t3Dé😀", k=rng.randrange(12)))
         for safe in ("", "=\r\n\t"):
-            assert forms.parse(f"a={quote_plus(text, safe)}".encode()) == {"a": text}
+            assert endpoint.parse_form(f"a={quote_plus(text, safe)}".encode()) == {"a": text}
 
 
 @pytest.mark.parametrize(

@@ -10,15 +10,15 @@ from gateway_support import Site, http, until
 
 import raftq
 from raftq import errors
-from raftq.gateway import readiness
+from raftq.gateway import app
 
 PASSWORD = "a long password"
 
 
 @pytest.fixture
 def log(monkeypatch):
-    monkeypatch.setattr(readiness, "_log", Mock())
-    return readiness._log
+    monkeypatch.setattr(app, "_log", Mock())
+    return app._log
 
 
 @pytest.mark.cluster
@@ -66,7 +66,7 @@ def test_a_revoked_token_and_a_lost_grant_are_named(tmp_path, log):
 )
 def test_each_outage_is_logged_once_and_probes_see_no_detail(kind, words, log):
     error = kind("raftq://front:hidden@n1.internal:7400")
-    checked = readiness.Readiness(AsyncMock(side_effect=[error, error, None, error]))
+    checked = app.Readiness(AsyncMock(side_effect=[error, error, None, error]))
     [reason], *others = (asyncio.run(checked.reasons()) for _ in range(4))
     assert others == [[reason], [], [reason]]
     assert words in reason

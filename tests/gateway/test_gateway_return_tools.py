@@ -11,10 +11,10 @@ import pytest
 from support.waiting import until
 from typer.testing import CliRunner
 
-from raftq.base.labels import OwnLabels
+from raftq.base.reserved_names import OwnLabels
 from raftq.cli.main import app
-from raftq.client.blocking.bridge import Bridge
 from raftq.client.encryption import MARK
+from raftq.client.thread_bridge import Bridge
 from raftq.embedded import Node
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings

@@ -8,9 +8,9 @@ from gateway_world import now, run
 from raftq.base.batch.returned import marker_for
 from raftq.base.reserved_names import FOREIGN_HEADER, RETURNED_HEADER
 from raftq.client.consuming.receive import Receiver
+from raftq.client.internal.dead_letter_return import copies_of
 from raftq.jobs.calls.format import Call, encode
 from raftq.jobs.calls.job_actions import RetryOrCancel
-from raftq.jobs.calls.returning import copies_of
 from raftq.jobs.calls.scan import JobSelection
 
 TIME_US = 1_800_000_000_123_457

@@ -6,9 +6,9 @@ from itertools import pairwise
 
 import pytest
 
-from raftq.client.administration.stats import QueueStats, SubscriptionStats
-from raftq.gateway.ui import samples
-from raftq.gateway.ui.samples import SampleStore
+from raftq.client.administration.queue_listings import QueueStats, SubscriptionStats
+from raftq.gateway.ui import queue_statistics
+from raftq.gateway.ui.queue_statistics import SampleStore
 
 START = 1_800_000_000
 
@@ -37,7 +37,7 @@ def test_figures_are_summed_over_the_chosen_queues(store):
 
 
 def test_what_is_not_known_is_a_gap(store, monkeypatch):
-    monkeypatch.setattr(samples, "MAX_SERIES", 2)
+    monkeypatch.setattr(queue_statistics, "MAX_SERIES", 2)
     small, large = queue("small", 1), queue("large", 9)
     store.add(START, [queue("small", unavailable=1), large])
     store.add(START + 5, None)

@@ -6,9 +6,9 @@ import pytest
 from gateway_world import Gateway, run
 
 from raftq import AsyncClient
-from raftq.base.labels import OwnLabels
 from raftq.base.queue_options import labels_of
-from raftq.gateway.sqs import call, scopes
+from raftq.base.reserved_names import OwnLabels
+from raftq.gateway.sqs import call, send_operations
 
 pytestmark = pytest.mark.simulation
 
@@ -135,7 +135,7 @@ def test_a_repeated_creation_waits_for_the_caches_too(monkeypatch):
     async def scenario(gateway):
         other = await delete_cached_queue(gateway)
         with monkeypatch.context() as interrupted:
-            interrupted.setattr(scopes, "CACHE_AGE_SECONDS", 0)
+            interrupted.setattr(send_operations, "CACHE_AGE_SECONDS", 0)
             await create(gateway, DeduplicationScope="messageGroup")
         await create(gateway, DeduplicationScope="messageGroup")
         assert await put(other, "a") != await put(other, "b")

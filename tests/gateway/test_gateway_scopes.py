@@ -11,9 +11,9 @@ import pytest
 from gateway_support import Site, bodies, create, delete, receive
 
 import raftq
-from raftq.base.labels import OwnLabels
-from raftq.broker.server.admin.keys import KeyReader
-from raftq.gateway.sqs import call, scopes
+from raftq.base.reserved_names import OwnLabels
+from raftq.broker.server.admin.fair_keys import KeyReader
+from raftq.gateway.sqs import call, send_operations
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def site(tmp_path_factory):
 def hasty(monkeypatch):
     """Gateways that start during the test cache nothing, so a change need not wait."""
     monkeypatch.setattr(call, "alru_cache", lambda **_: _uncached)
-    monkeypatch.setattr(scopes, "CACHE_AGE_SECONDS", 0)
+    monkeypatch.setattr(send_operations, "CACHE_AGE_SECONDS", 0)
 
 
 def _uncached(function):
@@ -160,12 +160,12 @@ def test_an_id_of_the_other_scope_expires(site):
 @pytest.mark.usefixtures("hasty")
 def test_only_a_recent_change_costs_a_lookup(site, monkeypatch):
     sqs = site.sqs(site.gateway())
-    monkeypatch.setattr(scopes, "original_in", None)
+    monkeypatch.setattr(send_operations, "original_in", None)
     url = create(sqs, "free.fifo")
     set_scope(sqs, url, "queue")
     put(sqs, url, "a")
     set_scope(sqs, url, "messageGroup")
-    monkeypatch.setattr(scopes, "time", SimpleNamespace(time=lambda: time.time() + 421))
+    monkeypatch.setattr(send_operations, "time", SimpleNamespace(time=lambda: time.time() + 421))
     put(sqs, url, "a")
 
 
@@ -173,7 +173,7 @@ def test_a_queue_is_created_again_with_fewer_partitions(site, monkeypatch):
     monkeypatch.setattr(call, "_CACHE_SECONDS", 60)
     monkeypatch.setattr(call, "CACHE_AGE_SECONDS", 60)
     sqs, name = site.sqs(site.gateway()), "fewer.fifo"
-    changed = {"labels": OwnLabels({scopes.CHANGED_LABEL: str(int(time.time()))})}
+    changed = {"labels": OwnLabels({send_operations.CHANGED_LABEL: str(int(time.time()))})}
     with raftq.Client(site.url) as client:
         client.create_queue(name, partitions=8, **OPTIONS | changed)
         assert not put(sqs, name, "a")[1].endswith("0000")

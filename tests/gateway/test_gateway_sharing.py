@@ -6,11 +6,11 @@ from functools import wraps
 import pytest
 from gateway_world import TIMEOUT, now, run
 
+from raftq.base.coalescing import LINGER_SECONDS
 from raftq.base.placement.partitioner import partition_for
-from raftq.base.sharing import LINGER_SECONDS
 from raftq.base.task_groups import together
-from raftq.broker.queue.consuming import receive_limit
-from raftq.client.consuming.leases import LeaseSource
+from raftq.broker.queue.consuming import checked_sources
+from raftq.client.consuming.delivery_leases import LeaseSource
 from raftq.client.producing.outgoing import OutgoingBatch
 from raftq.errors import AccessDenied, InvalidArgument, Timeout
 
@@ -327,7 +327,7 @@ async def test_a_dead_letter_counts_no_poll_that_has_gone(gateway, monkeypatch):
 
 @simulated
 async def test_a_short_poll_finds_a_message_behind_many_that_it_dead_letters(gateway, monkeypatch):
-    monkeypatch.setattr(receive_limit, "DEAD_SPANS_MAX", 3)
+    monkeypatch.setattr(checked_sources, "DEAD_SPANS_MAX", 3)
     await gateway.admin.create_queue("dead", semantics="sqs")
     await gateway.admin.create_queue("q", semantics="sqs", delivery_limit=1, dead_letter_queue="dead")
     await gateway.admin.send_many("q", [b"failed"] * 10 + [b"new"])

@@ -11,8 +11,8 @@ import pytest
 from gateway_support import Site, attributes_of, bodies, create, delete, failures, receive, refused, send, until
 
 import raftq
-from raftq.base.labels import OwnLabels
-from raftq.gateway.sqs import moves
+from raftq.base.reserved_names import OwnLabels
+from raftq.gateway.sqs import move_tasks
 from raftq.gateway.sqs.endpoint import OPERATIONS
 
 ARN = "arn:aws:sqs:us-east-1:000000000000:"
@@ -406,7 +406,7 @@ def test_a_move_task_fails_on_a_paused_queue(sqs, native, name):
 
 def test_a_task_whose_gateway_died_fails_and_can_be_started_again(sqs, native, name):
     _, _, arn = with_dead_letter_queue(sqs, name)
-    record = [0, 1, int(time.time()) - moves.STALE_SECONDS - 1, None, None, 5, 2, "RUNNING"]
+    record = [0, 1, int(time.time()) - move_tasks.STALE_SECONDS - 1, None, None, 5, 2, "RUNNING"]
     native.update_labels("dead" + name, OwnLabels({"aws:Move:0": json.dumps(record)}))
     assert task_in("FAILED", sqs, arn)["FailureReason"] == "GatewayStopped"
     sqs.start_message_move_task(SourceArn=arn)

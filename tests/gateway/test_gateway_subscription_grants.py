@@ -19,7 +19,7 @@ import raftq
 from raftq.base.queue_options import labels_of
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.settings import Settings
-from raftq.gateway.sqs.requests import OPERATIONS
+from raftq.gateway.sqs.endpoint import OPERATIONS
 from raftq.gateway.ui.routes import Dashboard
 
 ARN = "arn:aws:sqs:us-east-1:000000000000:"

@@ -20,15 +20,14 @@ from tenant_records import TIMESTAMPS, Mutator, nested, reserved_names
 from typer.testing import CliRunner
 
 import raftq
-from raftq.base.labels import OwnLabels
 from raftq.base.queue_options import labels_of
-from raftq.base.schedules import ScheduleRecord, Tick
+from raftq.base.reserved_names import OwnLabels
+from raftq.base.schedule_records import ScheduleRecord, Tick
 from raftq.cli.main import app as command_line
 from raftq.client.encryption import Keyring
-from raftq.client.internal.requests import ControlRequests
-from raftq.client.internal.schedules import put_record
+from raftq.client.internal.control_requests import ControlRequests, put_schedule_record
 from raftq.client.transport.connection import Connection
-from raftq.embedded.metrics import metrics_page
+from raftq.embedded.admin_port import metrics_page
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs import Jobs, Retry, current
 
@@ -292,7 +291,7 @@ def write_extremes(client):
     last = 1 << 62
     tick = Tick(last, "bank.default", last, is_sent=True, position=(0, 0))
     late = ScheduleRecord("default late", "bank.", "echo", "0 6 * * *", tick=tick, skipped=(last, last))
-    client._bridges[-1].run(put_record(ControlRequests(client._inner), late, late))
+    client._bridges[-1].run(put_schedule_record(ControlRequests(client._inner), late, late))
 
 
 def look_at_everything(world, real_ids, generator):

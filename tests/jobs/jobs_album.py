@@ -8,12 +8,12 @@ from support.waiting import until
 import raftq
 from raftq.jobs import JobFailed, current
 from raftq.jobs.calls.job_actions import RetryOrCancel
-from raftq.jobs.calls.resolving import find_job
+from raftq.jobs.calls.message_names import find_job
 
 
 @pytest.fixture(autouse=True)
 def quick_discovery(monkeypatch):
-    monkeypatch.setattr("raftq.jobs.flows.consumer._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("raftq.jobs.flows.flow_consumer._POLL_SECONDS", 0.05)
     monkeypatch.setattr("raftq.jobs.core.abort_watch._POLL_SECONDS", 0.05)
 
 

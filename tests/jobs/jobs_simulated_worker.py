@@ -3,15 +3,15 @@
 import asyncio
 from functools import partial
 
-from raftq.client.blocking.message import BlockingMessage
+from raftq.client.blocking import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.jobs import Aborted, Superseded
-from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.cluster_backend import ClusterJobs
 from raftq.jobs.handler import JobHandler, WorkerPlan
 from raftq.worker.dispatch import NOT_STARTED, DispatchOptions, JobDispatcher, WorkerStats
 from raftq.worker.jobs import WorkerFacts
-from raftq.worker.logs import describe
 from raftq.worker.shutdown import ShutdownDeadline
+from raftq.worker.worker_log import describe
 
 SLOTS = 8
 

@@ -10,7 +10,7 @@ import jobs_world as world
 import pytest
 from support.waiting import until
 
-from raftq.client.consuming.confirmations import record_losses
+from raftq.client.consuming.settle import record_losses
 from raftq.jobs import Progress
 from raftq.worker.monitoring import AbortsAndProgress
 

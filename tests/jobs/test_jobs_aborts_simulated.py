@@ -11,12 +11,12 @@ from jobs_simulated_worker import dispatcher_of
 from support.server_world import CLIENT_PORT, ServerCluster
 from support.waiting import until_async
 
-from raftq.client.blocking.message import BlockingMessage
+from raftq.client.blocking import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.client.consuming.consumer import Consumer
 from raftq.errors import NoQuorum, QueueInStandby
 from raftq.jobs import Jobs, Superseded, current
-from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.cluster_backend import ClusterJobs
 from raftq.sim.environment.hardware import Hardware
 
 pytestmark = pytest.mark.simulation

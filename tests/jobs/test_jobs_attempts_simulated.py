@@ -12,10 +12,10 @@ from raftq.base.reserved_names import FIRST_JOB_HEADER
 from raftq.client.client import AsyncClient
 from raftq.jobs import JobFailed, Jobs, Superseded, current
 from raftq.jobs.calls.finding import JobFinder
-from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_actions import RetryOrCancel
+from raftq.jobs.calls.job_diagnosis import read_activity
 from raftq.jobs.calls.job_logs import JobLog
-from raftq.jobs.calls.situation import read_activity
+from raftq.jobs.calls.job_messages import JobId
 from raftq.jobs.core.log_tail import ForwardedJobs
 from raftq.sim.environment.hardware import Hardware
 from raftq.worker.dispatch import ISOLATION_SECONDS

@@ -26,7 +26,7 @@ KEYS = {"encryption_keys": {"*": b"k" * 32}, "queue_options": {"encrypted": True
 
 @pytest.fixture(autouse=True)
 def quick_discovery(monkeypatch):
-    monkeypatch.setattr("raftq.jobs.flows.consumer._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("raftq.jobs.flows.flow_consumer._POLL_SECONDS", 0.05)
 
 
 def taking(signature, note=lambda _: None):

@@ -22,7 +22,7 @@ PASSWORD = "a-long-password"
 
 @pytest.fixture(autouse=True)
 def quick_discovery(monkeypatch):
-    monkeypatch.setattr("raftq.jobs.flows.consumer._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("raftq.jobs.flows.flow_consumer._POLL_SECONDS", 0.05)
 
 
 def declare(jobs, name, function=lambda: None, **options):

@@ -17,8 +17,8 @@ from raftq.client.client import BaseClient
 from raftq.client.results import QueueSummary
 from raftq.errors import JobNotFound
 from raftq.jobs import Jobs
-from raftq.jobs.calls.ids import JobId
-from raftq.jobs.calls.ownership import belongs_to, by_name, owner_of
+from raftq.jobs.calls.job_messages import JobId
+from raftq.jobs.calls.job_queues import belongs_to, owner_by_name, owner_of
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 quick_discovery = jobs_album.quick_discovery
@@ -29,7 +29,7 @@ SECRET = "no account for ann"
 
 
 def listing(labels):
-    return by_name(
+    return owner_by_name(
         QueueSummary(name, 1, {} if label is None else {"labels": {"raftq-jobs": label}}, 1, "open")
         for name, label in labels.items()
     )
@@ -281,7 +281,7 @@ def test_a_reader_without_tasks_does_not_list_the_queues_for_each_job(cluster, c
         return await list_queues(self, **options)
 
     monkeypatch.setattr(BaseClient, "list_queues", counted)
-    monkeypatch.setattr("raftq.jobs.calls.ownership._REUSE_SECONDS", 3_600)
+    monkeypatch.setattr("raftq.jobs.calls.job_queues._REUSE_SECONDS", 3_600)
     with closing(Jobs(cluster.url, queue_prefix=prefix)) as jobs:
         assert [jobs.get(site.job_id).status().state for _ in range(3)] == ["ready"] * 3
     assert len(listings) == 1

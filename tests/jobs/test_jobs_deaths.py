@@ -10,7 +10,7 @@ from jobs_world import working
 from support.waiting import until
 
 import raftq
-from raftq.client.internal.deaths import DeathReports
+from raftq.client.internal.death_reports import DeathReports
 from raftq.embedded.launcher.processes import Processes
 from raftq.jobs import Jobs, current
 from raftq.jobs.calls.job_actions import RetryOrCancel

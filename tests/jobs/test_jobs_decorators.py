@@ -18,7 +18,7 @@ from prometheus_client import Summary
 from raftq.errors import InvalidCall
 from raftq.jobs import Jobs
 from raftq.jobs.calls.format import Call, decode, encode
-from raftq.jobs.core.arguments import judge_call
+from raftq.jobs.core.call_verdicts import judge_call
 from raftq.jobs.core.task_options import DeclaredTask, TaskOptions
 
 

@@ -13,7 +13,7 @@ from raftq.cli.main import app as command_line
 from raftq.errors import InvalidArgument
 from raftq.jobs import Jobs
 from raftq.jobs.calls.format import decode
-from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.cluster_backend import ClusterJobs
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs

@@ -128,7 +128,7 @@ def test_a_plain_task_is_sent_although_another_process_wins_the_race_for_the_log
         await client.create_queue(prefix + log, index_keys=True)
         return False
 
-    monkeypatch.setattr("raftq.jobs.core.queues.must_encrypt", while_another_creates_it)
+    monkeypatch.setattr("raftq.jobs.core.task_queues.must_encrypt", while_another_creates_it)
     full = shop.process(keys=KEYS, keeps_receipts=True)
     counted = full.count.enqueue()
     with pytest.raises(InvalidArgument, match=r"raftq-results'.* without encryption"):

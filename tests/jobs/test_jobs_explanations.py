@@ -11,7 +11,7 @@ from support.waiting import until
 
 import raftq
 from raftq.base.addresses import Address
-from raftq.client.transport import outage_notice
+from raftq.client.transport import retry
 from raftq.jobs import Failure, JobFailed, Jobs, Timeout, current
 
 cluster, prefix = world.cluster, world.prefix
@@ -91,7 +91,7 @@ def closed_port():
 
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_a_worker_says_what_it_waits_for(closed_port, caplog, monkeypatch, is_silent):
-    monkeypatch.setattr(outage_notice, "_SILENT_SECONDS", 0 if is_silent else 600)
+    monkeypatch.setattr(retry, "_SILENT_SECONDS", 0 if is_silent else 600)
     if is_silent:
         closed_port.listen()
     address = Address(*closed_port.getsockname())
@@ -110,7 +110,7 @@ def test_a_worker_says_what_it_waits_for(closed_port, caplog, monkeypatch, is_si
 
 
 def test_a_sender_says_so_once_and_fails_briefly(closed_port, caplog, monkeypatch):
-    monkeypatch.setattr(outage_notice, "_SHORT_WAIT_SECONDS", -1)
+    monkeypatch.setattr(retry, "_SHORT_WAIT_SECONDS", -1)
     address = Address(*closed_port.getsockname())
     jobs = Jobs(str(address), timeout=0.3)
     with pytest.raises(raftq.ConnectionFailed, match="raftq dev") as failed:
@@ -122,7 +122,7 @@ def test_a_sender_says_so_once_and_fails_briefly(closed_port, caplog, monkeypatc
 
 
 def test_raftq_dev_is_not_suggested_for_another_machine():
-    notice = outage_notice.OutageNotice([Address("localhost", 1), Address("queue.invalid", 1)])
+    notice = retry.OutageNotice([Address("localhost", 1), Address("queue.invalid", 1)])
     notice.is_enabled = True
     assert notice.advice == ""
 

@@ -260,8 +260,8 @@ def test_a_message_that_is_no_plan_is_a_dead_letter(jobs, client, prefix):
 
 
 def test_a_full_worker_lets_flows_wait_in_their_queue(jobs, monkeypatch):
-    monkeypatch.setattr("raftq.jobs.flows.leases._IN_FLIGHT_MAX", 2)
-    monkeypatch.setattr("raftq.jobs.flows.consumer._PARKED_SECONDS", 0.05)
+    monkeypatch.setattr("raftq.jobs.flows.flow_deliveries._IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr("raftq.jobs.flows.flow_consumer._PARKED_SECONDS", 0.05)
     album = Album(jobs)
     for _ in range(5):
         album.start(1, album.resize.using(delay="7d"))

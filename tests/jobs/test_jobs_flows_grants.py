@@ -104,7 +104,7 @@ class App:
 @pytest.fixture
 def site(nodes, prefix, monkeypatch):
     for name in "_POLL_SECONDS", "_REFUSED_SECONDS":
-        monkeypatch.setattr(f"raftq.jobs.flows.consumer.{name}", 0.05)
+        monkeypatch.setattr(f"raftq.jobs.flows.flow_consumer.{name}", 0.05)
     monkeypatch.setattr("raftq.jobs.core.log_access._GRANT_SECONDS", 0.05)
     with ExitStack() as stack:
         yield Site(nodes, prefix, stack)

@@ -16,7 +16,7 @@ import pytest
 from support.waiting import until
 
 import raftq
-from raftq.bench.brokers.processes import BrokerProcesses
+from raftq.bench.brokers.broker_processes import BrokerProcesses
 from raftq.embedded.launcher.processes import Processes
 from raftq.jobs.calls.format import decode
 

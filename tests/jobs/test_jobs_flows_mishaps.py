@@ -17,9 +17,17 @@ import raftq
 from raftq.base.backoff import Backoff
 from raftq.cli.main import app
 from raftq.jobs import Progress, current
-from raftq.jobs.calls.flows.journal import FlowJournal
-from raftq.jobs.calls.flows.state import Aborted, Blocked, Died, FlowState, Retried, Succeeded, Unrecorded
-from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.flows.flow_journal import (
+    Aborted,
+    Blocked,
+    Died,
+    FlowJournal,
+    FlowState,
+    Retried,
+    Succeeded,
+    Unrecorded,
+)
+from raftq.jobs.calls.job_messages import JobId
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs
@@ -170,7 +178,7 @@ def test_a_deleted_journal_repeats_no_call(create, client, prefix, is_old):
 
 
 def test_a_plan_with_a_foreign_key_holds_up_no_other(create, monkeypatch, caplog):
-    monkeypatch.setattr("raftq.jobs.flows.consumer._REFUSED_SECONDS", 3_600)
+    monkeypatch.setattr("raftq.jobs.flows.flow_consumer._REFUSED_SECONDS", 3_600)
     foreign, own = (
         Album(create(encryption_keys={"*": bytes([byte]) * 32}, queue_options={"encrypted": True})) for byte in (1, 2)
     )
@@ -181,8 +189,8 @@ def test_a_plan_with_a_foreign_key_holds_up_no_other(create, monkeypatch, caplog
 
 
 def test_sends_that_wait_for_room_keep_no_other_flow_out(create, client, prefix, monkeypatch):
-    monkeypatch.setattr("raftq.jobs.flows.leases._BUSY_MAX", 2)
-    monkeypatch.setattr("raftq.jobs.flows.leases._CAPACITY_WAIT_SECONDS", 0.05)
+    monkeypatch.setattr("raftq.jobs.flows.flow_deliveries._BUSY_MAX", 2)
+    monkeypatch.setattr("raftq.jobs.flows.flow_deliveries._CAPACITY_WAIT_SECONDS", 0.05)
     jobs = create(queues={"full": {"max_bytes": 1_000}}, timeout=120)
     album = Album(jobs)
     blocked = jobs.remote("blocked", queue="full")
@@ -240,7 +248,7 @@ def test_an_async_block_checks_its_calls_without_blocking(jobs, client, prefix, 
                 flow.add(refused)
         return await flow.job.aprogress()
 
-    monkeypatch.delattr("raftq.jobs.cluster.ClusterBackend.run")
+    monkeypatch.delattr("raftq.jobs.cluster_backend.ClusterBackend.run")
     assert asyncio.run(start()) == Progress(0, 1)
 
 
@@ -347,7 +355,7 @@ def test_an_old_flow_that_has_only_waited_goes_on_in_a_new_journal(create, clust
     client.create_queue(journal.name, **journal.options)
     with working(jobs, "default"):
         until(lambda: with_journal(cluster, job).problem)
-    monkeypatch.setattr("raftq.jobs.flows.sending.now", lambda _: time.time() + 2 * 86_400)
+    monkeypatch.setattr("raftq.jobs.flows.step_sending.now", lambda _: time.time() + 2 * 86_400)
     with working(jobs, "default", "full"):
         assert job.result(60) == [0]
 

@@ -14,12 +14,11 @@ from support.waiting import until_async
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.jobs import Jobs, current
 from raftq.jobs.calls.finding import JobFinder
-from raftq.jobs.calls.flows.journal import FlowJournal
-from raftq.jobs.calls.flows.state import Aborted, Intent, Sent
+from raftq.jobs.calls.flows.flow_journal import Aborted, FlowJournal, Intent, Sent
 from raftq.jobs.calls.format import decode
-from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_actions import RetryOrCancel
-from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.calls.job_messages import JobId
+from raftq.jobs.cluster_backend import ClusterJobs
 from raftq.jobs.flows.flow import Flow
 from raftq.jobs.outcomes import UNFINISHED
 from raftq.jobs.testing import RecordingBackend

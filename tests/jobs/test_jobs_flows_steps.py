@@ -11,13 +11,12 @@ from support.server_world import CLIENT_PORT, ServerCluster
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.jobs import JobFailed, Jobs, Progress, current
 from raftq.jobs.calls.flows.advice import advise_on_flows
-from raftq.jobs.calls.flows.journal import FlowJournal
-from raftq.jobs.calls.flows.state import Succeeded
+from raftq.jobs.calls.flows.flow_journal import FlowJournal, Succeeded
 from raftq.jobs.calls.format import InFlow, decode
-from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_actions import RetryOrCancel
-from raftq.jobs.calls.resolving import find_job
-from raftq.jobs.calls.situation import read_situation
+from raftq.jobs.calls.job_diagnosis import read_situation
+from raftq.jobs.calls.job_messages import JobId
+from raftq.jobs.calls.message_names import find_job
 from raftq.jobs.outcomes import JobOutcome
 from raftq.sim.environment.hardware import Hardware
 
@@ -242,7 +241,7 @@ def test_a_fault_at_each_write_of_a_step_repeats_no_call(fault, outage):
 
 
 def test_a_flow_that_a_full_worker_requeues_leaves_no_call_in_doubt(monkeypatch):
-    monkeypatch.setattr("raftq.jobs.flows.leases._IN_FLIGHT_MAX", 0)
+    monkeypatch.setattr("raftq.jobs.flows.flow_deliveries._IN_FLIGHT_MAX", 0)
     with simulated() as site:
         job = site.flow([("step", 1, 600)])
         site.start("w1")
@@ -320,7 +319,7 @@ def test_a_flow_outwaits_the_workers_of_another_service():
 
 
 def test_many_waiting_flows_are_delivered_at_a_bounded_rate(monkeypatch):
-    monkeypatch.setattr("raftq.jobs.flows.requeues._RETURNS_PER_SECOND", 1)
+    monkeypatch.setattr("raftq.jobs.flows.flow_deliveries._RETURNS_PER_SECOND", 1)
     with simulated() as site:
         jobs = [site.chain(1, number) for number in range(40)]
         site.start("m1", site.mail)

@@ -25,7 +25,7 @@ def read_keys(monkeypatch):
         return await read(self, key)
 
     monkeypatch.setattr(ResultLog, "read", noting_read)
-    monkeypatch.setattr("raftq.jobs.flows.consumer._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("raftq.jobs.flows.flow_consumer._POLL_SECONDS", 0.05)
     return keys
 
 

@@ -6,7 +6,7 @@ from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.jobs import Jobs, current
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.threads import simulated_threads
+from raftq.sim.environment.sim_threads import simulated_threads
 
 
 class Application:

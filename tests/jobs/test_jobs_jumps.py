@@ -9,14 +9,14 @@ from support.restored_backups import back_up
 import raftq
 from raftq.base.jumps import LAST_FLOOR
 from raftq.client.internal.message_walk import MessageWalker
-from raftq.client.internal.stored import StoredBodies
+from raftq.client.internal.stored_messages import StoredBodies
 from raftq.errors import JobNotFound
-from raftq.gateway.sqs.message_ids import sequence_number
+from raftq.gateway.sqs.sqs_message import sequence_number
 from raftq.jobs import Jobs
-from raftq.jobs.calls import resolving
-from raftq.jobs.calls.names import sqs_id_at
+from raftq.jobs.calls import message_names
+from raftq.jobs.calls.census import SuccessSearch
+from raftq.jobs.calls.message_names import sqs_id_at
 from raftq.jobs.calls.scan import JobScan
-from raftq.jobs.calls.successes import SuccessSearch
 
 
 def test_cancelling_a_lost_reminder_spares_the_later_ones(raftq_cluster):
@@ -46,7 +46,7 @@ def test_the_id_of_a_lost_job_finds_nothing(raftq_cluster):
 
     async def find(text):
         async with raftq.AsyncClient(raftq_cluster.url) as client:
-            return await resolving.find_job(client, text, None)
+            return await message_names.find_job(client, text, None)
 
     jobs, remind = application()
     alice = remind.enqueue("Alice").id
@@ -89,9 +89,9 @@ def test_the_newest_messages_reach_back_over_a_jump():
         assert [(row.start, row.stop) for row in await walker.finished(0, range(new + 1))] == [(0, 2), (new, new + 1)]
         bodies = await StoredBodies(world.client, "q", 0).latest_of_key(b"k", after=-1, among=2)
         assert bodies == [b"b", b"c"]
-        identity = await resolving._sqs_identity(world.client, "q")
+        identity = await message_names._sqs_identity(world.client, "q")
         for offset, found in (0, (0, 0)), (new, (0, new)), (2, None):
-            assert await resolving.recent_position(world.client, "q", sqs_id_at(identity, 0, offset)) == found
+            assert await message_names.recent_position(world.client, "q", sqs_id_at(identity, 0, offset)) == found
 
     play(scenario)
 

@@ -18,15 +18,14 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.base.limits import MAX_DECODED_VALUES, MAX_NESTING, MIB
-from raftq.base.schedules import ScheduleRecord
+from raftq.base.schedule_records import ScheduleRecord
 from raftq.base.task_groups import at_most
 from raftq.cli.main import app as command_line
-from raftq.client.internal.requests import ControlRequests
-from raftq.client.internal.schedules import put_record
+from raftq.client.internal.control_requests import ControlRequests, put_schedule_record
 from raftq.errors import InvalidArgument, InvalidCall, JobFailed, MessageTooLarge
 from raftq.jobs.calls.format import Call, encode
-from raftq.jobs.calls.reading import call_in, with_all_arguments
-from raftq.jobs.reporting import ProgressReporter
+from raftq.jobs.calls.job_messages import call_in, with_all_arguments
+from raftq.jobs.context import ProgressReporter
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs
@@ -243,7 +242,7 @@ def test_the_command_lists_many_pages_of_schedules(cluster, jobs, prefix):
 
     async def store():
         async with raftq.AsyncClient(cluster.url) as sender:
-            await at_most(50, (put_record(ControlRequests(sender), each, each) for each in schedules))
+            await at_most(50, (put_schedule_record(ControlRequests(sender), each, each) for each in schedules))
 
     asyncio.run(store())
     assert len(shown(cluster, "schedules", queue, "--json").splitlines()) == len(schedules)

@@ -9,8 +9,8 @@ from support.server_world import ServerCluster
 from raftq.broker.server.routing.router import Router
 from raftq.errors import Timeout
 from raftq.jobs import Jobs
-from raftq.jobs.cluster import ClusterJobs
-from raftq.jobs.tokens import TokenLog
+from raftq.jobs.cluster_backend import ClusterJobs
+from raftq.jobs.unique import TokenLog
 
 COUNT = 600
 RESULTS = "raftq-results"

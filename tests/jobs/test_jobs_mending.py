@@ -9,16 +9,22 @@ import pytest
 from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster
 
-from raftq.broker.queue.administration import details
+from raftq.broker.queue.administration import message_status
 from raftq.errors import AccessDenied, InvalidArgument, JobNotFound
 from raftq.jobs.calls import census
 from raftq.jobs.calls.format import Call, encode
 from raftq.jobs.calls.job_actions import RetryOrCancel
-from raftq.jobs.calls.names import NamedPosition, parse_name, sqs_id_at
-from raftq.jobs.calls.reading import task_name
-from raftq.jobs.calls.resolving import find_job, find_message, find_past_position
+from raftq.jobs.calls.job_messages import task_name
+from raftq.jobs.calls.job_summary import STATES, WAITING
+from raftq.jobs.calls.message_names import (
+    NamedPosition,
+    find_job,
+    find_message,
+    find_past_position,
+    parse_name,
+    sqs_id_at,
+)
 from raftq.jobs.calls.scan import JobListing, JobScan, JobSelection
-from raftq.jobs.calls.seen import STATES, WAITING
 from raftq.jobs.outcomes import JobOutcome
 
 
@@ -61,7 +67,7 @@ async def change_all(client, action, task, **options):
 
 @pytest.mark.parametrize("options", [{}, {"priorities": 10}, {"ordering": "key"}])
 def test_each_state_is_listed_once_with_its_error(world, monkeypatch, options):
-    monkeypatch.setattr(details, "PAGE_ROWS", 2)
+    monkeypatch.setattr(message_status, "PAGE_ROWS", 2)
 
     async def scenario(client):
         await client.create_queue("q", **options)

@@ -21,7 +21,7 @@ from raftq.embedded import Node
 from raftq.embedded.launcher.processes import Processes
 from raftq.errors import AccessDenied, InvalidArgument
 from raftq.jobs import JobFailed, Jobs, Progress, Retry, current
-from raftq.jobs.reporting import ProgressReporter
+from raftq.jobs.context import ProgressReporter
 from raftq.worker.control import JobControl
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
@@ -58,7 +58,7 @@ def test_each_attempt_finds_the_last_report_even_after_a_redrive(jobs, client, p
 
 
 def test_a_deploy_stores_the_last_report_and_a_loop_shares_writes(jobs, client, prefix, monkeypatch):
-    monkeypatch.setattr("raftq.worker.progress.WRITE_SECONDS", 600)
+    monkeypatch.setattr("raftq.worker.monitoring.WRITE_SECONDS", 600)
     reported = []
 
     @jobs.task(name="task", keep_result=True)
@@ -79,7 +79,7 @@ def test_a_deploy_stores_the_last_report_and_a_loop_shares_writes(jobs, client, 
 
 
 def test_a_quick_job_stores_only_its_last_report(jobs, client, prefix, monkeypatch):
-    monkeypatch.setattr("raftq.worker.progress.FIRST_WRITE_SECONDS", 600)
+    monkeypatch.setattr("raftq.worker.monitoring.FIRST_WRITE_SECONDS", 600)
 
     @jobs.task(name="task")
     def task():
@@ -248,7 +248,7 @@ def test_a_forked_process_does_not_wait_for_the_workers_threads(monkeypatch):
     control = JobControl()
     control.listener = object()
     reporter = ProgressReporter(control)
-    monkeypatch.setattr("raftq.jobs.reporting.os", SimpleNamespace(getpid=lambda: -1))
+    monkeypatch.setattr("raftq.jobs.context.os", SimpleNamespace(getpid=lambda: -1))
     with pytest.raises(InvalidArgument, match="before the fork"):
         reporter.previous()
     with pytest.raises(InvalidArgument, match="before the fork"):

@@ -10,7 +10,7 @@ from support.server_world import CLIENT_PORT, ServerCluster
 from support.waiting import until
 
 import raftq
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.embedded.launcher.processes import Processes
 from raftq.jobs import Jobs
 

@@ -14,9 +14,9 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.client.administration.message_status import UNKNOWN, StatusLookup
+from raftq.client.administration.chosen_messages import UNKNOWN, StatusLookup
 from raftq.jobs import JobNotFound
-from raftq.jobs.core.queues import provide_queue
+from raftq.jobs.core.task_queues import provide_queue
 from raftq.jobs.outcomes import JobOutcome, latest_outcome
 from raftq.worker import recurring
 

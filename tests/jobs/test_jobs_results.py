@@ -7,7 +7,7 @@ from support.server_world import ServerCluster
 
 from raftq.client.results import MessageStatus
 from raftq.jobs import JobFailed, Jobs
-from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.cluster_backend import ClusterJobs
 from raftq.jobs.outcomes import JobOutcome, finished_job, latest_outcome, result_of
 
 

@@ -14,19 +14,19 @@ import pytest
 from msgspec.structs import replace
 from support.server_world import CLIENT_PORT, ServerCluster
 
-from raftq.client.blocking.message import BlockingMessage
+from raftq.client.blocking import BlockingMessage
 from raftq.client.client import BaseClient
 from raftq.errors import JobFailed, RaftqError
 from raftq.jobs import Jobs, Retry, current
 from raftq.jobs.calls.format import encode
-from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.cluster_backend import ClusterJobs
 from raftq.jobs.handler import JobHandler, WorkerPlan
 from raftq.jobs.outcomes import result_of
 from raftq.sim.environment.hardware import Hardware
 from raftq.worker.dispatch import NOT_STARTED, DispatchOptions, JobDispatcher, WorkerStats
 from raftq.worker.jobs import Postponed, WorkerFacts
-from raftq.worker.logs import describe
 from raftq.worker.shutdown import ShutdownDeadline
+from raftq.worker.worker_log import describe
 
 pytestmark = pytest.mark.simulation
 

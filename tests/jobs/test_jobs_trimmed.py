@@ -5,10 +5,10 @@ from support.server_world import ServerCluster
 
 from raftq.errors import JobNotFound
 from raftq.jobs import Jobs
+from raftq.jobs.calls.census import SuccessList, SuccessSearch
 from raftq.jobs.calls.format import Call, encode
 from raftq.jobs.calls.scan import JobScan
-from raftq.jobs.calls.successes import SuccessList, SuccessSearch
-from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.cluster_backend import ClusterJobs
 
 
 @pytest.mark.parametrize("removal", ["trim", "delete_key"])

@@ -16,8 +16,8 @@ from raftq import AsyncClient
 from raftq.errors import RaftqError
 from raftq.jobs import Jobs
 from raftq.jobs.calls.format import decode
-from raftq.jobs.calls.ids import JobId
-from raftq.jobs.cluster import ClusterJobs
+from raftq.jobs.calls.job_messages import JobId
+from raftq.jobs.cluster_backend import ClusterJobs
 from raftq.jobs.unique import UniqueSender
 from raftq.sim.environment.hardware import Hardware
 

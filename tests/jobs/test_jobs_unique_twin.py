@@ -10,7 +10,7 @@ from support.server_world import CLIENT_PORT, SECOND, SHORT_LOGS, ServerCluster
 
 from raftq.jobs import Jobs
 from raftq.jobs.calls.format import decode
-from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_messages import JobId
 
 pytestmark = pytest.mark.simulation
 

@@ -6,7 +6,7 @@ import pytest
 from support.server_world import ServerCluster
 
 from raftq.errors import Timeout
-from raftq.jobs import Jobs, cluster
+from raftq.jobs import Jobs, cluster_backend
 from raftq.jobs.core.result_log import ResultLog
 
 
@@ -17,7 +17,7 @@ async def send(client, count):
     def double(number):
         return 2 * number
 
-    backend = cluster.ClusterJobs(client, jobs.settings, jobs._tasks)
+    backend = cluster_backend.ClusterJobs(client, jobs.settings, jobs._tasks)
     return await backend.send_many([double._outgoing((number,), {}) for number in range(count)])
 
 
@@ -32,7 +32,7 @@ def test_jobs_that_end_together_read_their_results_in_turn(monkeypatch):
         return records
 
     monkeypatch.setattr(ResultLog, "read", counted)
-    monkeypatch.setattr(cluster, "_READS_MAX", 4)
+    monkeypatch.setattr(cluster_backend, "_READS_MAX", 4)
 
     async def scenario(client):
         waiting = asyncio.gather(*(job.wait(5) for job in await send(client, 20)))

@@ -23,7 +23,7 @@ from raftq.errors import InvalidArgument, MomentOutOfRange, OffsetOutOfRange
 from raftq.past.cluster import Cluster
 from raftq.past.files import Files
 from raftq.past.lives import history
-from raftq.past.record import begin, replay_to
+from raftq.past.recorded_log import begin, replay_to
 from raftq.past.states import queue_at
 
 HOUR = 3_600 * SECOND

@@ -35,25 +35,25 @@ from typer.testing import CliRunner
 from raftq.base.wire import operations as ops
 from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.metadata import history as queue_history
-from raftq.broker.metadata.records import MovedPart, PartitionMove, PastMove
+from raftq.broker.metadata import queue_history
+from raftq.broker.metadata.table_rows import MovedPart, PartitionMove, PastMove
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
-from raftq.broker.queue.commands import move as commands
+from raftq.broker.queue.commands import move_commands as commands
 from raftq.cli.main import app
 from raftq.client.ledger import LedgerWriter
 from raftq.errors import ClusterMismatch, MomentOutOfRange, OffsetOutOfRange
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 from raftq.past.cluster import Cluster
 from raftq.past.files import Files
 from raftq.past.inventory import data_directories, local_nodes
 from raftq.past.lives import history
-from raftq.past.moves import Stay, stays
+from raftq.past.partition_routes import Stay, stays
 from raftq.past.states import queue_at
 from raftq.spark.audits.scanned_logs import ScannedLogs, read_logs
 from raftq.spark.pipeline.export import _export, _prepare, _raise_first
-from raftq.spark.pipeline.recordings import export_files, log_files
+from raftq.spark.pipeline.recordings import export_files, log_recordings
 from raftq.spark.run import audit_with
-from raftq.spark.tasks import IN_PROCESS
+from raftq.spark.task_runner import IN_PROCESS
 
 COMPACTING = replace(SHORT_LOGS, snapshot_entries=20, sizes=Sizes(8192, 8192))
 
@@ -245,7 +245,7 @@ def lose_subscription(partition):
     ],
 )
 def test_a_faulty_move_is_convicted(tmp_path, fault, change, offset, text, monkeypatch):
-    monkeypatch.setattr("raftq.spark.audits.cuts.INTERVAL_ENTRIES", 1)
+    monkeypatch.setattr("raftq.spark.audits.replica_spans.INTERVAL_ENTRIES", 1)
     with fault(change):
         record(tmp_path, moved_once)
     (finding, *others), _ = audited(tmp_path)
@@ -292,11 +292,11 @@ def stages(tmp_path_factory):
 
 def test_the_sizes_of_tasks_change_no_result_of_the_audit(journey, without_bodies, monkeypatch):
     whole = audited(journey.root), audited(without_bodies)
-    monkeypatch.setattr("raftq.log.storage.reader._RANGE_UNITS", 3)
-    monkeypatch.setattr("raftq.log.storage.summaries.RUN_UNITS", 2)
-    monkeypatch.setattr("raftq.past.steps.TASK_BYTES", 1)
-    monkeypatch.setattr("raftq.spark.logs.plan.PORTION_ENTRIES", 1)
-    monkeypatch.setattr("raftq.spark.audits.cuts.INTERVAL_ENTRIES", 1)
+    monkeypatch.setattr("raftq.log.storage.offline_reader._RANGE_UNITS", 3)
+    monkeypatch.setattr("raftq.log.storage.parallel_scan.RUN_UNITS", 2)
+    monkeypatch.setattr("raftq.past.divided_jobs.TASK_BYTES", 1)
+    monkeypatch.setattr("raftq.spark.logs.read_plan.PORTION_ENTRIES", 1)
+    monkeypatch.setattr("raftq.spark.audits.replica_spans.INTERVAL_ENTRIES", 1)
     monkeypatch.setattr("raftq.spark.logs.offset_buckets.BUCKET_OFFSETS", 2)
     assert (audited(journey.root), audited(without_bodies)) == whole
 
@@ -358,7 +358,7 @@ async def compacted_source(client, world, *, is_pinned):
 
 async def packed_source(client, world):
     """No release passes the older message, so the source's log loses only bodies."""
-    with patch("raftq.log.host.snapshots.passing.choose", return_value=0):
+    with patch("raftq.log.host.snapshots.truncation.choose_passing_point", return_value=0):
         await compacted_source(client, world, is_pinned=True)
 
 
@@ -484,7 +484,7 @@ def test_an_export_continues_under_the_id_that_its_error_names(transfer, tmp_pat
         _raise_first(failures, 0)
         return asyncio.run(_export(tmp_path, failures, recording))[0]
 
-    old, new = (log_files.open_directories([transfer], [name]) for name in ("q", "copy"))
+    old, new = (log_recordings.open_directories([transfer], [name]) for name in ("q", "copy"))
     assert run(old) == {("q", 0): 6}
     (tmp_path / "queue_name=q").rename(tmp_path / "queue_name=copy")
     manifest = tmp_path / export_files.MANIFEST

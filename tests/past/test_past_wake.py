@@ -11,7 +11,7 @@ from raftq.client.internal.waking import MessageWaker
 from raftq.embedded import Cluster
 from raftq.past.files import Files
 from raftq.past.lives import history
-from raftq.past.record import begin, read_entries
+from raftq.past.recorded_log import begin, read_entries
 
 
 @pytest.fixture(scope="module")
@@ -51,7 +51,7 @@ def test_an_analysis_counts_each_wait_from_its_wake(data):
     pytest.importorskip("pyspark", reason="pyspark is not installed")
     from raftq.spark.analysis.event_tables import event_tables_of, joined
     from raftq.spark.analysis.pairing import periods_of
-    from raftq.spark.logs.events import steps_of
+    from raftq.spark.logs.event_scan import steps_of
 
     async def read():
         log = Files(data).record(1)

@@ -3,7 +3,7 @@
 import heapq
 import random
 
-from raftq.sim.environment.disk import SimDisk
+from raftq.sim.environment.sim_disk import SimDisk
 
 
 class SeededEntropy:

@@ -2,7 +2,7 @@
 
 import sys
 
-from raftq.sim.run import simulate
+from raftq.sim.simulation import simulate
 
 SHORT = {"seconds": 12, "operations": 1_000}
 """A run that leaves time for more of them."""

@@ -1,9 +1,8 @@
 """How long the clients' operations take while something is done to the nodes, in simulated time."""
 
 from raftq.errors import ProducerFenced, StaleReceipt
-from raftq.sim.workloads.consuming import WAIT_SECONDS
-from raftq.sim.workloads.leasing import LEASE_WAIT_SECONDS
-from raftq.sim.workloads.worker import WorkloadWorker
+from raftq.sim.workloads.consuming_workers import LEASE_WAIT_SECONDS, WAIT_SECONDS
+from raftq.sim.workloads.main_workload import WorkloadWorker
 
 MILLISECOND = 1_000
 LONG_POLL_SECONDS = {"receive": WAIT_SECONDS, "lease": LEASE_WAIT_SECONDS}

@@ -4,22 +4,22 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
-from raftq.base.schedules import ScheduleRecord
+from raftq.base.schedule_records import ScheduleRecord
 from raftq.client.encryption import Keyring
-from raftq.jobs import cluster
+from raftq.jobs import cluster_backend
 from raftq.jobs.calls import aborts, finding, forwarded
 from raftq.jobs.calls.finding import JobFinder
-from raftq.jobs.calls.flows.state import FailedMember
+from raftq.jobs.calls.flows.flow_journal import FailedMember
 from raftq.jobs.calls.job_state import JobState
-from raftq.jobs.calls.records import ResultLogs
-from raftq.jobs.core import arguments
+from raftq.jobs.calls.result_records import ResultLogs
+from raftq.jobs.core import call_verdicts
 from raftq.jobs.core.abort_watch import AbortWatch
-from raftq.jobs.core.deduplication import DeduplicatedCall
-from raftq.jobs.core.progress_store import AttemptProgress
+from raftq.jobs.core.job_monitor import AttemptProgress
 from raftq.jobs.core.result_log import ResultLog
+from raftq.jobs.core.task_queues import DeduplicatedCall
 from raftq.jobs.definitions import TaskDefinition
-from raftq.jobs.flows import endings, runner, successes
-from raftq.jobs.flows.sending import FlowCalls
+from raftq.jobs.flows import member_outcomes, runner, successes
+from raftq.jobs.flows.step_sending import FlowCalls
 from raftq.jobs.handler import JobHandler
 from raftq.jobs.on_failure import FailureSender
 from raftq.jobs.outcomes import JobOutcome
@@ -59,7 +59,7 @@ def at_position(finder, job_id):
     return finder.at(finding._place_of(job_id))
 
 
-def failure_passes(job_id, call, status, records, ending_of=endings.ending_of):
+def failure_passes(job_id, call, status, records, ending_of=member_outcomes.ending_of):
     ending = ending_of(job_id, call, status, records)
     is_failed = isinstance(ending, FailedMember)
     return JobOutcome(task=call.task, id=job_id) if is_failed else ending
@@ -149,7 +149,7 @@ RELEASED_BUGS = {
         ResultLogs, "state_of", state_in_queue, "a job has one state", seed=3
     ),
     "an argument moves to another parameter": PlantedBug(
-        arguments, "misfit_of_names", returning(None), "values arrive", TaskRun.deploy, seed=2
+        call_verdicts, "misfit_of_names", returning(None), "values arrive", TaskRun.deploy, seed=2
     ),
 }
 """What release 0.8.0 or 0.9.0 did."""
@@ -212,6 +212,6 @@ INVENTED_BUGS = {
         AbortWatch, "look_up", resolving_to(False), "an aborted job does not start again", TaskRun.aimed_crashes, seed=6
     ),
     "a status ignores the results": PlantedBug(
-        cluster.ClusterJob, "status", cluster.ClusterJob._queues_status, "a status is the job's state"
+        cluster_backend.ClusterJob, "status", cluster_backend.ClusterJob._queues_status, "a status is the job's state"
     ),
 }

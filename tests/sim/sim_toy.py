@@ -7,14 +7,13 @@ and puts the order of a set of str into the trace, so that without this no two r
 import asyncio
 import sys
 
-from raftq.sim.environment.entropy import generator
+from raftq.sim.environment.entropy import fix_hashes, generator, has_fixed_hashes
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric
+from raftq.sim.environment.sim_network import Fabric
 from raftq.sim.environment.trace import Trace
+from raftq.sim.environment.virtual_loop import SimLoop
+from raftq.sim.faults.fault_plan import KINDS, draw_plan
 from raftq.sim.faults.nemesis import Nemesis
-from raftq.sim.faults.plan import KINDS, draw_plan
-from raftq.sim.reexec import fix_hashes, has_fixed_hashes
 
 SECOND = 1_000_000
 OF_DISKS = {"sync_error", "sync_error_of_all", "disk_full", "rot", "lose_disk"}

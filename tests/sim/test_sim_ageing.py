@@ -2,8 +2,7 @@
 
 import pytest
 
-from raftq.sim.ageing.run import AgeingPlan, run_ageing
-from raftq.sim.ageing.sizes import ProcessSizes, growing
+from raftq.sim.ageing import AgeingPlan, ProcessSizes, growing, run_ageing
 
 
 @pytest.mark.simulation

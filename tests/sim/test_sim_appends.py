@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftq.client.transactions.stored import CommitResult
+from raftq.client.transactions.commit import CommitResult
 from raftq.sim.bugs import run_bug
-from raftq.sim.checks.appends import Append, KeyRead, LogHistory, Record
-from raftq.sim.checks.coverage import APPENDS
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.run import simulate
+from raftq.sim.checks.append_linearizability import Append, KeyRead, LogHistory, Record
+from raftq.sim.checks.feature_coverage import APPENDS
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.simulation import simulate
 
 PLACE = ("log", 0)
 READ = KeyRead(PLACE, b"k")

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftq.client.consuming.reconnect import Reconnector
 from raftq.client.consuming.settle import Settling
-from raftq.sim.run import SimPlan, run_plan
+from raftq.client.transport.retry import Reconnector
+from raftq.sim.simulation import SimPlan, run_plan
 from raftq.sim.workloads.auto_acking import OUTAGES, AutoAckLoad
 
 pytestmark = pytest.mark.simulation

@@ -2,11 +2,11 @@
 
 import pytest
 
-from raftq.sim.checks.pipeline_model import DEAD, DONE, JOBS, QUEUES, AttemptTimes, PipelineModel, Window
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.progress import backups
-from raftq.sim.progress.backups import run_backups
+from raftq.sim.checks.committed_history import DEAD, DONE, JOBS, QUEUES, AttemptTimes, PipelineModel, Window
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.progress import run
 from raftq.sim.progress.conditions import Conditions, Cost, draw_conditions
+from raftq.sim.progress.run import run_backups
 
 BEFORE, DURING, AFTER, NOT_BEGUN = (AttemptTimes(1, 2), AttemptTimes(9, 11), AttemptTimes(21, 22), AttemptTimes())
 
@@ -41,7 +41,7 @@ def test_partitions_move_beside_backups_on_slow_hardware():
 
 @pytest.mark.simulation
 def test_a_backup_that_outlasts_its_bound_is_a_violation(monkeypatch):
-    monkeypatch.setattr(backups, "BACKUP", Cost(trips=0, commits=0))
+    monkeypatch.setattr(run, "BACKUP", Cost(trips=0, commits=0))
     result = run_backups(1, Conditions(groups=1, client_round_trip=0.2))
     assert 'waiting for a backup; conditions "groups=1 client_round' in result.violations[0]
 

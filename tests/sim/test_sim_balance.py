@@ -10,10 +10,10 @@ import random
 import pytest
 from sim_stopwatch import Stopwatch
 
-from raftq.broker.server.controller import leader_balance as balance
+from raftq.broker.server.controller import leader_transfers as balance
 from raftq.log.host import Group
-from raftq.sim.deployment.cluster import draw_tuning
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.deployment.sim_cluster import draw_tuning
+from raftq.sim.simulation import SimPlan, run_plan
 
 GROUPS = (1, 2)
 ROUNDS = 6

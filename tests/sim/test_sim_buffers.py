@@ -6,10 +6,10 @@
 import pytest
 
 from raftq.base.limits import KIB
-from raftq.sim.checks import buffers
-from raftq.sim.checks.majority import FAILOVER_SECONDS, ClusterSituation, Hosts, MajorityBound
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.run import SimPlan, run_plan, simulate
+from raftq.sim.checks import buffer_rules
+from raftq.sim.checks.call_bounds import FAILOVER_SECONDS, ClusterSituation, Hosts, MajorityBound
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.simulation import SimPlan, run_plan, simulate
 from raftq.sim.workloads import hogs
 
 SEEDS_MAX = 30
@@ -30,7 +30,7 @@ def assert_reached(situations, run):
 @pytest.mark.simulation
 def test_requests_wait_shrink_and_are_refused_beside_stalled_clients():
     plan = SimPlan(nodes=1, groups=1, seconds=12, operations=10, faults=0, buffer_bytes=256 * KIB)
-    situations = (buffers.WAITS, buffers.REFUSALS, buffers.DISCONNECTS, hogs.SHRUNK)
+    situations = (buffer_rules.WAITS, buffer_rules.REFUSALS, buffer_rules.DISCONNECTS, hogs.SHRUNK)
     assert_reached(situations, lambda seed: run_plan(seed, plan))
 
 
@@ -41,7 +41,7 @@ def test_runs_with_faults_and_moves_reach_every_situation():
     def run(seed):
         return simulate(seed, seconds=16, operations=300, faults=2, moves=True, buffers=True)
 
-    assert_reached((*buffers.COUNTERS, *hogs.COUNTERS), run)
+    assert_reached((*buffer_rules.COUNTERS, *hogs.COUNTERS), run)
 
 
 @pytest.mark.parametrize(("needs_memory", "deadline"), [(False, 10), (True, 20)])

@@ -11,7 +11,7 @@ import pytest
 from raftq.log.raft import Raft
 from raftq.sim.bugs import BUGS, KNOWN_BUGS, Bug, run_bug
 from raftq.sim.checks.redundancy import Redundancy
-from raftq.sim.checks.replication import CommitQuorum, Durability, LogAgreement
+from raftq.sim.checks.replicated_log import CommitQuorum, Durability, LogAgreement
 from raftq.sim.faults.mutations import MUTATIONS, planted
 from raftq.sim.progress.conditions import Conditions
 

@@ -3,14 +3,14 @@
 import pytest
 
 from raftq.base.limits import FEATURE_LEVEL
-from raftq.broker.server.admin import forgotten_outcomes
-from raftq.broker.server.handlers.awaited import AwaitedMessages
-from raftq.sim.checks.coverage import ON_A_COPY
-from raftq.sim.checks.status_calls import CANCELLED, CHECKED, FOLDED, WOKEN
-from raftq.sim.deployment.setup import ClusterSetup, draw_setup
+from raftq.broker.server.admin import message_status
+from raftq.broker.server.handlers.awaited_messages import AwaitedMessages
+from raftq.sim.checks.feature_coverage import ON_A_COPY
+from raftq.sim.checks.status_checks import CANCELLED, CHECKED, FOLDED, WOKEN
+from raftq.sim.deployment.cluster_setup import ClusterSetup, draw_setup
 from raftq.sim.feature_mix import draw_feature_mix
-from raftq.sim.run import SimPlan, has_ready_cancels, run_plan, simulate
-from raftq.sim.workloads.queues import READY_CANCELS
+from raftq.sim.simulation import SimPlan, has_ready_cancels, run_plan, simulate
+from raftq.sim.workloads.queue_plans import READY_CANCELS
 
 pytestmark = pytest.mark.simulation
 
@@ -41,13 +41,13 @@ def test_a_short_run():
 
 
 def test_an_outdated_status_is_a_violation(monkeypatch):
-    current, first_answers = forgotten_outcomes.statuses, {}
+    current, first_answers = message_status.statuses, {}
 
     def outdated(partition, subscription, offsets):
         found = zip(offsets, current(partition, subscription, offsets), strict=True)
         return [first_answers.setdefault((partition.queue, at), status) for at, status in found]
 
-    monkeypatch.setattr(forgotten_outcomes, "statuses", outdated)
+    monkeypatch.setattr(message_status, "statuses", outdated)
     plan = SimPlan(nodes=1, groups=1, features=(READY_CANCELS,), **SHORT)
     for seed in range(10):
         first_answers.clear()

@@ -3,8 +3,8 @@
 import pytest
 
 from raftq.log.raft import Membership
-from raftq.sim.checks.ledger import AvailabilityCheck, Delivery, Ledger, Position
-from raftq.sim.checks.replication import (
+from raftq.sim.checks.message_ledger import AvailabilityCheck, Delivery, Ledger, Position
+from raftq.sim.checks.replicated_log import (
     CommitQuorum,
     Durability,
     ElectionSafety,

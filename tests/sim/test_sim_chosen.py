@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftq.broker.queue.administration import redelivery, skipping
-from raftq.broker.queue.state.marks import DeliveryMarks
-from raftq.sim.checks.coverage import ON_A_COPY
-from raftq.sim.deployment.setup import ClusterSetup
+from raftq.broker.queue.administration import chosen_messages
+from raftq.broker.queue.state.in_flight import DeliveryMarks
+from raftq.sim.checks.feature_coverage import ON_A_COPY
+from raftq.sim.deployment.cluster_setup import ClusterSetup
 from raftq.sim.feature_mix import FeatureMix, draw_feature_mix
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.simulation import SimPlan, run_plan
 
 pytestmark = pytest.mark.simulation
 
@@ -32,8 +32,8 @@ def test_a_run_skips_and_redelivers_without_a_violation():
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
     [
-        (skipping, "is_unfinished", lambda *_: False),
-        (redelivery, "_give_again", lambda *_: None),
+        (chosen_messages, "is_unfinished", lambda *_: False),
+        (chosen_messages, "_give_again", lambda *_: None),
         (DeliveryMarks, "with_skipped", lambda marks, _: marks),
     ],
 )

@@ -7,7 +7,7 @@ import pytest
 from raftq.log.host.tuning import Tuning
 from raftq.log.raft.clock import LogClock
 from raftq.sim.faults.clock_jumps import CONFIRM_US, jump_all_clocks
-from raftq.sim.run import SimPlan, run_plan, simulate
+from raftq.sim.simulation import SimPlan, run_plan, simulate
 
 pytestmark = pytest.mark.simulation
 

@@ -8,16 +8,14 @@ import asyncio
 import pytest
 
 from raftq.broker.queue.moving import backups
-from raftq.copies.backup import saving
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.backup.damage import PartitionDamage, RestoreLosses
-from raftq.copies.standby import originals, resending
+from raftq.copies.backup import create
+from raftq.copies.backup.cluster_requests import ClusterRequests
+from raftq.copies.backup.restore_losses import PartitionDamage, RestoreLosses
+from raftq.copies.standby import copied_originals, resending
 from raftq.copies.standby.continuity import PrimaryHistory, StandbyMessages
-from raftq.copies.standby.mirror import StandbyMirror
-from raftq.copies.standby.placement import StandbyPlacement
-from raftq.copies.standby.queues import StandbyQueues
-from raftq.copies.standby.run import MirrorRun
-from raftq.copies.standby.runs import SentMessages
+from raftq.copies.standby.resent_messages import SentMessages
+from raftq.copies.standby.standby_mirror import MirrorRun, StandbyMirror
+from raftq.copies.standby.standby_queues import StandbyPlacement, StandbyQueues
 from raftq.errors import StorageFull
 from raftq.sim.copy_scenario import CopyRun, run_copies
 
@@ -102,7 +100,7 @@ def test_a_backup_that_reuses_lost_messages_is_found(monkeypatch):
     async def prove_all(_read, _partition, _copy, stop):
         return stop
 
-    monkeypatch.setattr(saving, "proven_end", prove_all)
+    monkeypatch.setattr(create, "proven_end", prove_all)
     assert_is_found("wrong restore", CopyRun.rollback, first_seed=2)
 
 
@@ -154,7 +152,7 @@ def test_the_dead_letter_of_a_resent_message_is_found(monkeypatch):
     async def forget_earlier_runs(*_):
         return None, SentMessages()
 
-    monkeypatch.setattr(originals, "begin_run", forget_earlier_runs)
+    monkeypatch.setattr(copied_originals, "begin_run", forget_earlier_runs)
     assert_is_found("resent twice", CopyRun.failback, first_seed=4)
 
 

@@ -5,8 +5,8 @@ from support.backup_world import run
 from support.promotion_world import send
 from support.server_world import ServerCluster
 
-from raftq.sim.checks.copies import CopyCheck, CopyExpectations, Record
-from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.copied_queue import CopyCheck, CopyExpectations, Record
+from raftq.sim.checks.replicated_log import ViolationError
 
 SETTLED, READY = Record(0, 0, b"k", b"settled"), Record(0, 1, b"k", b"ready")
 LOG = {"retain": "log"}

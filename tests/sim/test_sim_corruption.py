@@ -9,10 +9,10 @@ import random
 import pytest
 from sim_seed import SHORT
 
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.faults.corruption import corrupt
-from raftq.sim.faults.plan import KINDS
-from raftq.sim.run import simulate
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.faults.fault_plan import KINDS
+from raftq.sim.faults.log_damage import corrupt
+from raftq.sim.simulation import simulate
 
 SMALL = {"nodes": 3, "seconds": 8, "operations": 600}
 

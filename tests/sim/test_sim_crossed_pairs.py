@@ -19,7 +19,7 @@ from raftq.base.limits import SECOND
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.errors import Conflict
-from raftq.sim.checks.copies import CopyCheck, CopyExpectations, Record
+from raftq.sim.checks.copied_queue import CopyCheck, CopyExpectations, Record
 
 
 def test_an_abandoned_log_starts_afresh_and_no_old_version_matches():

@@ -10,7 +10,8 @@ import pytest
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.queue_options import OPTIONS
 from raftq.sim.bugs import KNOWN_BUGS
-from raftq.sim.checks.coverage import (
+from raftq.sim.checks.committed_history import CommittedHistory, Window
+from raftq.sim.checks.feature_coverage import (
     ACTIONS,
     APPENDS,
     LIMITS,
@@ -23,15 +24,13 @@ from raftq.sim.checks.coverage import (
     Coverage,
     CoveragePair,
 )
-from raftq.sim.checks.history import CommittedHistory
 from raftq.sim.checks.partition_locations import PartitionLocations
-from raftq.sim.checks.pipeline_model import Window
-from raftq.sim.deployment.setup import ClusterSetup, draw_setup
+from raftq.sim.deployment.cluster_setup import ClusterSetup, draw_setup
 from raftq.sim.faults.mutations import planted
 from raftq.sim.feature_mix import FeatureMix, draw_feature_mix
-from raftq.sim.refusals import refused_among
-from raftq.sim.run import SimPlan, run_plan, simulate
-from raftq.sim.workloads.samples import draw_options, smallest_with, values_of
+from raftq.sim.refused_combinations import refused_among
+from raftq.sim.simulation import SimPlan, run_plan, simulate
+from raftq.sim.workloads.sample_queues import draw_options, smallest_with, values_of
 
 pytestmark = pytest.mark.simulation
 

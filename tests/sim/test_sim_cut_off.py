@@ -10,8 +10,8 @@ import statistics
 import pytest
 from sim_stopwatch import Stopwatch
 
-from raftq.sim.run import SimPlan, run_plan
-from raftq.sim.workloads.hosts import HOSTS
+from raftq.sim.simulation import SimPlan, run_plan
+from raftq.sim.workloads.client_hosts import HOSTS
 
 SEEDS = range(1, 4)
 DRAWN = 0

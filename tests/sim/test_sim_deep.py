@@ -4,15 +4,15 @@ import pytest
 
 from raftq.base.limits import LOWEST_LIVE_LEVEL, MAX_SUBSCRIBE_RANGES
 from raftq.broker.queue.administration import operations
-from raftq.sim import bounds
+from raftq.sim import small_bounds
 from raftq.sim.bugs import KNOWN_BUGS
-from raftq.sim.checks.coverage import DEEP, ON_A_COPY, RESTORE, UPGRADE, CoveragePair
 from raftq.sim.checks.delivery_progress import DeliveryProgress
-from raftq.sim.deployment.setup import OPEN, ClusterSetup, draw_setup
+from raftq.sim.checks.feature_coverage import DEEP, ON_A_COPY, RESTORE, UPGRADE, CoveragePair
+from raftq.sim.deployment.cluster_setup import OPEN, ClusterSetup, draw_setup
 from raftq.sim.faults.mutations import planted
 from raftq.sim.feature_mix import WORKLOAD_TURNS, FeatureMix, draw_feature_mix, next_seed_for
-from raftq.sim.run import SimPlan, run_plan, simulate
-from raftq.sim.workloads.deep import DeepLoad
+from raftq.sim.simulation import SimPlan, run_plan, simulate
+from raftq.sim.workloads.deep_load import DeepLoad
 
 pytestmark = pytest.mark.simulation
 SEEDS = range(1, 31)
@@ -25,9 +25,9 @@ def short_run(seed, action, setup=OPEN):
 
 
 def test_a_bound_is_replaced_where_it_was_imported_and_only_for_the_block():
-    small = bounds.draw_small_bounds(1)
-    assert max(small.values()) < bounds.BEYOND_BOUNDS
-    with bounds.replaced(small):
+    small = small_bounds.draw_small_bounds(1)
+    assert max(small.values()) < small_bounds.BEYOND_BOUNDS
+    with small_bounds.replaced(small):
         assert small["base.limits.MAX_SUBSCRIBE_RANGES"] == operations.MAX_SUBSCRIBE_RANGES
     assert operations.MAX_SUBSCRIBE_RANGES == MAX_SUBSCRIBE_RANGES
 
@@ -75,5 +75,5 @@ def test_a_copy_that_neglects_a_free_message_is_found(monkeypatch, mutation, vio
 @pytest.mark.parametrize("name", ["window-stalls-keys", "urgent-not-scanned"])
 def test_an_ordinary_seed_finds_a_neglected_message(name):
     with planted(name.replace("-", "_")):
-        results = map(simulate, filter(bounds.is_deep, SEEDS))
+        results = map(simulate, filter(small_bounds.is_deep, SEEDS))
         assert any(map(KNOWN_BUGS[name].is_found_in, results))

@@ -6,7 +6,7 @@ import pytest
 from sim_disk_parts import durable_file, make, survivors
 
 from raftq.errors import InvalidArgument
-from raftq.sim.environment.disk import SimDisk
+from raftq.sim.environment.sim_disk import SimDisk
 
 # --- The port ----------------------------------------------------------------------------------
 

@@ -3,7 +3,7 @@
 import pytest
 from sim_disk_parts import Timers, durable_file, make, survivors
 
-from raftq.sim.environment.disk import SimDisk, SimulatedCrash
+from raftq.sim.environment.sim_disk import SimDisk, SimulatedCrash
 
 
 def test_a_kill_keeps_the_page_cache_and_ends_handles_and_completions():

@@ -3,10 +3,10 @@
 import pytest
 
 from raftq.broker.server.controller.queue_expiry import QueueExpiry
-from raftq.broker.server.subscriptions.queue_use import QueueUse
-from raftq.sim.deployment.setup import ClusterSetup
+from raftq.broker.server.subscriptions.use_records import QueueUse
+from raftq.sim.deployment.cluster_setup import ClusterSetup
 from raftq.sim.feature_mix import FeatureMix
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.simulation import SimPlan, run_plan
 
 PLAN = SimPlan(1, 40, 5, faults=0, setup=ClusterSetup(), mix=FeatureMix(None, None))
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from raftq.sim.checks.majority import ClusterSituation, Hosts, MajorityBound
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.failover import run_failover
+from raftq.sim.checks.call_bounds import ClusterSituation, Hosts, MajorityBound
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.failover_mode import run_failover
 
 
 def overdue_after(faults_at, groups=("123",)):

@@ -10,10 +10,10 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.client.client import AsyncClient
 from raftq.errors import SessionExpired
 from raftq.log.host import identity as identities
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.run import simulate
-from raftq.sim.workloads import workload
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.environment.virtual_loop import SimLoop
+from raftq.sim.simulation import simulate
+from raftq.sim.workloads import main_workload
 
 
 @pytest.fixture
@@ -184,5 +184,5 @@ def test_a_retry_after_eviction_has_an_unknown_outcome_and_is_stored_once(crowde
 @pytest.mark.parametrize("seed", range(50, 62))
 def test_constant_eviction_under_faults_neither_loses_nor_duplicates(seed, monkeypatch):
     monkeypatch.setattr("raftq.broker.queue.state.group.MAX_UNNAMED_PRODUCERS", 2 + seed % 3)
-    monkeypatch.setattr(workload, "EXPECTED", (*workload.EXPECTED, SessionExpired))
+    monkeypatch.setattr(main_workload, "EXPECTED", (*main_workload.EXPECTED, SessionExpired))
     assert simulate(seed, seconds=12, operations=600).violations == ()

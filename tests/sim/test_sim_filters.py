@@ -9,15 +9,15 @@ from raftq.base.filters import Exact, Matcher, encode_filter
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.broker.queue.producing import filtering
 from raftq.broker.queue.state.subscription import Subscription
-from raftq.broker.server.subscriptions import filter_changes
-from raftq.past.accounting.filters import wants
-from raftq.sim.checks import coverage
-from raftq.sim.checks.coverage import ON_A_COPY, CoveragePair
-from raftq.sim.checks.filter_model import WANTED_BY_ALL
-from raftq.sim.deployment.setup import ClusterSetup, draw_setup
+from raftq.broker.server.subscriptions import revisions
+from raftq.past.accounting.queue_rules import wants
+from raftq.sim.checks import feature_coverage
+from raftq.sim.checks.feature_coverage import ON_A_COPY, CoveragePair
+from raftq.sim.checks.partition_model import WANTED_BY_ALL
+from raftq.sim.deployment.cluster_setup import ClusterSetup, draw_setup
 from raftq.sim.feature_mix import WORKLOAD_TURNS, FeatureMix, draw_feature_mix, next_seed_for
-from raftq.sim.run import SimPlan, run_plan
-from raftq.sim.workloads.headers import draw_filter, draw_headers
+from raftq.sim.simulation import SimPlan, run_plan
+from raftq.sim.workloads.header_filters import draw_filter, draw_headers
 
 pytestmark = pytest.mark.simulation
 
@@ -61,7 +61,7 @@ def test_a_campaign_has_filters_with_every_workload_action_and_setup():
     for action in ON_A_COPY:
         setups = [draw_setup(seed) for seed in seeds if draw_feature_mix(seed).action == action]
         assert len({(each.has_users, each.needs_upgrade) for each in setups}) == 4
-    assert next_seed_for(CoveragePair("fair", coverage.FILTERING), 12) == 14
+    assert next_seed_for(CoveragePair("fair", feature_coverage.FILTERING), 12) == 14
 
 
 @pytest.mark.parametrize("level", [LOWEST_LIVE_LEVEL, FEATURE_LEVEL])
@@ -75,7 +75,7 @@ def test_a_topic_has_every_effect(level):
 
 
 def test_filtered_ranges_that_pile_up_are_found(monkeypatch):
-    monkeypatch.setattr("raftq.sim.run.FILTERED_RANGES", (1,))
+    monkeypatch.setattr("raftq.sim.simulation.FILTERED_RANGES", (1,))
     monkeypatch.setattr(Subscription, "forget_filtered", lambda *_, **__: None)
     [found] = short_run(None, ClusterSetup()).violations
     assert "filtered ranges" in found
@@ -85,8 +85,8 @@ def test_filtered_ranges_that_pile_up_are_found(monkeypatch):
 def test_a_copy_keeps_its_filters(action):
     result = short_run(action, ClusterSetup(has_users=True))
     assert result.violations == ()
-    assert CoveragePair(coverage.FILTERS, action) in result.pairs
-    assert any(each.action == coverage.FILTERING for each in result.pairs)
+    assert CoveragePair(feature_coverage.FILTERS, action) in result.pairs
+    assert any(each.action == feature_coverage.FILTERING for each in result.pairs)
 
 
 @pytest.mark.parametrize(("wants_all", "violation"), [(True, "has delivered the unwanted"), (False, "lacks")])
@@ -102,23 +102,23 @@ def test_a_copy_that_filters_wrongly_is_found(monkeypatch, wants_all, violation)
         return [mask] * header.count
 
     monkeypatch.setattr(filtering, "masks_of", wrong_masks)
-    [found] = short_run(coverage.RESTORE, ClusterSetup()).violations
+    [found] = short_run(feature_coverage.RESTORE, ClusterSetup()).violations
     assert found.startswith("the backup of the copy by restore")
     assert violation in found
 
 
 def test_filters_change_in_a_run_and_its_copy_keeps_them():
-    result = short_run(coverage.PROMOTION, ClusterSetup(has_users=True), changes=True)
+    result = short_run(feature_coverage.PROMOTION, ClusterSetup(has_users=True), changes=True)
     assert result.violations == ()
-    assert CoveragePair(coverage.CHANGED_FILTERS, coverage.PROMOTION) in result.pairs
-    assert any(each.action == coverage.FILTER_CHANGE for each in result.pairs)
+    assert CoveragePair(feature_coverage.CHANGED_FILTERS, feature_coverage.PROMOTION) in result.pairs
+    assert any(each.action == feature_coverage.FILTER_CHANGE for each in result.pairs)
 
 
 def test_a_change_that_misses_partitions_is_found(monkeypatch):
-    change = filter_changes._change
+    change = revisions._change_filter
 
     def only_the_first(cluster, queue, behind, target, *, is_new):
         return change(cluster, queue, behind[:1], target, is_new=is_new)
 
-    monkeypatch.setattr(filter_changes, "_change", only_the_first)
+    monkeypatch.setattr(revisions, "_change", only_the_first)
     assert "a confirmed change is missing" in short_run(None, ClusterSetup(), changes=True).violations[0]

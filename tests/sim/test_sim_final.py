@@ -7,9 +7,9 @@ import pytest
 
 from raftq.base import batch
 from raftq.errors import Corrupted
-from raftq.sim import final
-from raftq.sim.checks.ledger import Ledger, Position
-from raftq.sim.checks.replication import ViolationError
+from raftq.sim import final_checks
+from raftq.sim.checks.message_ledger import Ledger, Position
+from raftq.sim.checks.replicated_log import ViolationError
 
 
 def test_messages_that_cannot_be_read_are_a_violation_and_no_crash():
@@ -18,7 +18,7 @@ def test_messages_that_cannot_be_read_are_a_violation_and_no_crash():
 
     replica = SimpleNamespace(log=SimpleNamespace(batches=batches))
     with pytest.raises(ViolationError, match=r"from 0 on cannot be read: fails its checksum"):
-        list(final._records(replica, 2, 0, 5, set()))
+        list(final_checks._records(replica, 2, 0, 5, set()))
 
 
 @pytest.mark.parametrize(("time", "keys", "is_reordered"), [(30, None, False), (10, None, True), (30, [b"k"], True)])
@@ -33,5 +33,5 @@ def test_only_a_diverted_batch_may_follow_later_messages(time, keys, is_reordere
         found.append(SimpleNamespace(base_offset=offset, data=data))
     replica = SimpleNamespace(log=SimpleNamespace(batches=lambda *_: found))
     with pytest.raises(ViolationError, match="p-1 after p-2") if is_reordered else nullcontext():
-        ledger.log("n1", "q", 0, final._records(replica, 2, 0, 2, late), may_be_late=late)
+        ledger.log("n1", "q", 0, final_checks._records(replica, 2, 0, 2, late), may_be_late=late)
     assert (1 in late) != is_reordered

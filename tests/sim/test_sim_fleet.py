@@ -6,10 +6,10 @@ from unittest import mock
 
 import pytest
 
-from raftq.client.consuming import feed, skipped
+from raftq.client.consuming import feed, skipped_backlog
 from raftq.sim.bugs import BUGS, run_bug
-from raftq.sim.fleet.plan import GENEROUS, Change, FleetPlan, PlannedJob, Restart, WorkerPlan
-from raftq.sim.fleet.run import run_fleet
+from raftq.sim.fleet.fleet_plan import GENEROUS, Change, FleetPlan, PlannedJob, Restart, WorkerPlan
+from raftq.sim.fleet.fleet_run import run_fleet
 
 pytestmark = pytest.mark.simulation
 
@@ -74,7 +74,7 @@ def test_skipped_keys_stay_in_order(queues, prefetch, options, monkeypatch):
 
 
 def test_a_backlog_that_trickles_in_is_skipped_too(monkeypatch):
-    monkeypatch.setattr(skipped, "CHUNKS_MAX", 12)
+    monkeypatch.setattr(skipped_backlog, "CHUNKS_MAX", 12)
     monkeypatch.setattr(feed, "_LINGER_TICKS", 100)
     trickle = [PlannedJob(5 + number / 20, "q", 0.01, b"hot") for number in range(60)]
     jobs = [PlannedJob(1, "q", 11, b"hot"), *HOT_KEY.jobs[:10], *trickle]

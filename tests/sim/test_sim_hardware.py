@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric
+from raftq.sim.environment.sim_network import Fabric
 from raftq.sim.environment.trace import Trace, TraceEvent, table
+from raftq.sim.environment.virtual_loop import SimLoop
 
 SECOND = 1_000_000
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftq.sim.deployment.cluster import has_small_budgets
-from raftq.sim.run import simulate
+from raftq.sim.deployment.sim_cluster import has_small_budgets
+from raftq.sim.simulation import simulate
 
 pytestmark = pytest.mark.simulation
 

@@ -7,9 +7,9 @@ from sim_seed import SHORT
 
 from raftq.base.limits import SECOND
 from raftq.log.host.tuning import Tuning
-from raftq.sim import run
-from raftq.sim.faults.plan import FURTHER_KINDS, KINDS, QUIET_SHARE, Fault
-from raftq.sim.run import SimPlan, run_plan, simulate
+from raftq.sim import simulation
+from raftq.sim.faults.fault_plan import FURTHER_KINDS, KINDS, QUIET_SHARE, Fault
+from raftq.sim.simulation import SimPlan, run_plan, simulate
 
 FAULTS = 6
 SMALL = {"nodes": 3, "seconds": 8, "operations": 300}
@@ -25,7 +25,7 @@ def test_every_kind_in_turn_is_clean(part, monkeypatch):
     """The faults do not overlap, so each finds a free node."""
     kinds = list(KINDS)[part::PARTS]
     faults = [Fault(at=WARM_UP_US + turn * TURN_US, duration=TURN_US - 1, kind=kind) for turn, kind in enumerate(kinds)]
-    monkeypatch.setattr(run, "draw_plan", lambda *_, **__: faults)
+    monkeypatch.setattr(simulation, "draw_plan", lambda *_, **__: faults)
     last_end = faults[-1].at + TURN_US
     seconds = math.ceil(last_end * QUIET_SHARE / (QUIET_SHARE - 1) / SECOND)
     result = simulate(1 + part, nodes=3, seconds=seconds, operations=20 * seconds, kinds=kinds)

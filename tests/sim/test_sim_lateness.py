@@ -4,8 +4,8 @@ import pytest
 
 from raftq.broker.queue.administration.queries import DELAYED, Standing
 from raftq.log.machine import Meta
-from raftq.sim.checks.lateness import LATE_US, LatenessCheck
-from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.delivery_progress import LATE_US, LatenessCheck
+from raftq.sim.checks.replicated_log import ViolationError
 
 WHERE = (1, 0)
 DUE = 10_000_000

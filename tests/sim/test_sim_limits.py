@@ -8,13 +8,13 @@ import pytest
 
 from raftq.broker.queue.moving import loading
 from raftq.broker.queue.ordering.fair import FairQueue
-from raftq.broker.queue.ordering.key_rates import KeyRates
+from raftq.broker.queue.ordering.fair_state import KeyRates
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.throttle import Throttle
-from raftq.sim.checks.allowances import RateLimit, RateWindows
-from raftq.sim.run import simulate
-from raftq.sim.workloads import queues
+from raftq.broker.queue.state.subscription import Throttle
+from raftq.sim.checks.limit_model import RateLimit, RateWindows
+from raftq.sim.simulation import simulate
+from raftq.sim.workloads import queue_plans
 
 pytestmark = pytest.mark.simulation
 SEEDS_MAX = 20
@@ -76,7 +76,7 @@ def test_a_bucket_that_refills_in_a_move_is_found(monkeypatch):
         return effects
 
     wrap(monkeypatch, loading, "install", refill)
-    monkeypatch.setattr(queues, "_LIMITS", {"delivery_rate": (5,)})
+    monkeypatch.setattr(queue_plans, "_LIMITS", {"delivery_rate": (5,)})
     assert is_found("default had .* deliveries in", moves=True)
 
 

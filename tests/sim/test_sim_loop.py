@@ -6,11 +6,11 @@ import weakref
 
 import pytest
 
-from raftq.sim.environment import collector
-from raftq.sim.environment.clock import EPOCH, RATE_ONE, SimClock
+from raftq.sim.environment import virtual_loop
 from raftq.sim.environment.entropy import SimEntropy, derived_seed, generator
-from raftq.sim.environment.loop import COLLECT_EVERY_US, SimLoop, SimulationError
-from raftq.sim.environment.process import Process
+from raftq.sim.environment.hardware import EPOCH, RATE_ONE, SimClock
+from raftq.sim.environment.sim_process import Process
+from raftq.sim.environment.virtual_loop import COLLECT_EVERY_US, SimLoop, SimulationError
 
 
 @pytest.fixture
@@ -110,7 +110,7 @@ def test_an_exception_of_a_task_that_nobody_awaits_fails_the_run(loop):
 
 @pytest.mark.parametrize("by_timer", [False, True])
 def test_code_that_lets_no_time_pass_is_found(loop, monkeypatch, by_timer):
-    monkeypatch.setattr("raftq.sim.environment.loop.CALLBACKS_PER_INSTANT_MAX", 1_000)
+    monkeypatch.setattr("raftq.sim.environment.virtual_loop.CALLBACKS_PER_INSTANT_MAX", 1_000)
 
     def again():
         return loop.call_later(0, again) if by_timer else loop.call_soon(again)
@@ -384,7 +384,7 @@ def test_what_was_in_use_when_a_run_began_is_looked_at_again_some_runs_later():
     left = weakref.ref(ring)
     with SimLoop():
         del ring
-    for _ in range(collector.RUNS_FROZEN):
+    for _ in range(virtual_loop.RUNS_FROZEN):
         with SimLoop():
             pass
     assert left() is None

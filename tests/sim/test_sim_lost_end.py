@@ -10,9 +10,9 @@ import pytest
 
 from raftq.log.host import Group
 from raftq.log.storage.log_writer import LogWriter
-from raftq.sim.checks.amnesia import ENDS_LOST
-from raftq.sim.faults.plan import FURTHER_KINDS, KINDS, LOSE_END
-from raftq.sim.run import SimPlan, run_plan, simulate
+from raftq.sim.checks.redundancy import ENDS_LOST
+from raftq.sim.faults.fault_plan import FURTHER_KINDS, KINDS, LOSE_END
+from raftq.sim.simulation import SimPlan, run_plan, simulate
 
 SEEDS = range(1, 11)
 POWER_CUTS = 6

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from raftq.errors import QueueNotFound
-from raftq.sim import run
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import draw_tuning
+from raftq.sim import simulation
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.deployment.sim_cluster import draw_tuning
 from raftq.sim.environment.entropy import generator
-from raftq.sim.workloads.hosts import HOSTS
-from raftq.sim.workloads.worker import WorkloadWorker
+from raftq.sim.workloads.client_hosts import HOSTS
+from raftq.sim.workloads.main_workload import WorkloadWorker
 
 
 class Churner(WorkloadWorker):
@@ -30,7 +30,7 @@ class Churner(WorkloadWorker):
 
 def run_with_churn(seed, monkeypatch, **plan):
     """Returns where the metadata logs begin at the end."""
-    bases, compare = [], run.compare
+    bases, compare = [], simulation.compare
 
     def compare_history(cluster, ledger, queues):
         compare(cluster, ledger, queues)
@@ -44,9 +44,9 @@ def run_with_churn(seed, monkeypatch, **plan):
             assert not metadata.is_self_contained or known == list(range(1, max(known) + 1))
 
     monkeypatch.setitem(HOSTS, "c1", (*HOSTS["c1"], Churner))
-    monkeypatch.setattr(run, "compare", compare_history)
+    monkeypatch.setattr(simulation, "compare", compare_history)
     tuning = replace(draw_tuning(generator(seed, "tuning")), snapshot_entries=20)
-    result = run.run_plan(seed, run.SimPlan(tuning=tuning, **plan))
+    result = simulation.run_plan(seed, simulation.SimPlan(tuning=tuning, **plan))
     assert result.violations == ()
     return bases
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raftq.sim.backups import operations
-from raftq.sim.backups.operations import (
+from raftq.sim.backups import copy_operator
+from raftq.sim.backups.copy_operator import (
     BACK_UP_STANDBY,
     FAULTY_TARGET,
     FURTHER_MISHAPS,
@@ -11,12 +11,12 @@ from raftq.sim.backups.operations import (
     OLDER_BACKUP,
     OUTLAST_FAULTS,
 )
-from raftq.sim.checks.coverage import APPENDS, PIPELINE, PROMOTION, RESTORE
-from raftq.sim.deployment.setup import OPEN
+from raftq.sim.checks.feature_coverage import APPENDS, PIPELINE, PROMOTION, RESTORE
+from raftq.sim.deployment.cluster_setup import OPEN
 from raftq.sim.feature_mix import FeatureMix, draw_feature_mix, draw_focused_feature_mix
-from raftq.sim.run import SimPlan, run_plan
-from raftq.sim.workloads import appending
-from raftq.sim.workloads.appending import CRASH_IN_BURSTS
+from raftq.sim.simulation import SimPlan, run_plan
+from raftq.sim.workloads import append_load
+from raftq.sim.workloads.append_load import CRASH_IN_BURSTS
 
 pytestmark = pytest.mark.simulation
 
@@ -55,7 +55,7 @@ def test_a_standby_is_backed_up_and_promoted_beside_its_mirror():
 
 
 def test_a_leader_crashes_in_a_burst_of_appends(monkeypatch):
-    monkeypatch.setattr(appending, "CRASH_ONE_IN", 1)
+    monkeypatch.setattr(append_load, "CRASH_ONE_IN", 1)
     result = short_run(APPENDS, None, CRASH_IN_BURSTS)
     assert result.violations == ()
     assert result.counters["crashes in bursts"] >= 1
@@ -70,6 +70,6 @@ def test_copying_keeps_its_bound_after_drawn_faults(monkeypatch, action, what, b
     result = short_run(PIPELINE, action, OUTLAST_FAULTS, faults=3)
     assert result.violations == ()
     assert result.counters["faults"] == 3
-    monkeypatch.setattr(operations, bound, result.counters[f"milliseconds for {what}"] / 2_000)
+    monkeypatch.setattr(copy_operator, bound, result.counters[f"milliseconds for {what}"] / 2_000)
     [violation] = short_run(PIPELINE, action, OUTLAST_FAULTS, faults=3).violations
     assert violation.endswith(f"waiting for {what}")

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftq.log.storage.group_log import Condition
-from raftq.sim.deployment.monitor import ReplicaMonitor
-from raftq.sim.environment.loop import SimLoop
+from raftq.sim.deployment.replica_monitor import ReplicaMonitor
+from raftq.sim.environment.virtual_loop import SimLoop
 
 NAME = "n1 as replica 7"
 

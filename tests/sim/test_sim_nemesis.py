@@ -5,9 +5,9 @@ import random
 
 import pytest
 
-from raftq.sim.environment.loop import SimLoop
+from raftq.sim.environment.virtual_loop import SimLoop
+from raftq.sim.faults.fault_plan import KINDS, SETTLE_US, Fault, draw_plan
 from raftq.sim.faults.nemesis import Nemesis
-from raftq.sim.faults.plan import KINDS, SETTLE_US, Fault, draw_plan
 
 SECOND = 1_000_000
 

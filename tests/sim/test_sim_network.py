@@ -5,11 +5,10 @@ import asyncio
 import pytest
 
 from raftq.base.ids import Micros
-from raftq.sim.environment.loop import SimLoop, SimulationError
-from raftq.sim.environment.network import Fabric, Latency
-from raftq.sim.environment.process import Process
-from raftq.sim.environment.slow_link import SimSlowLink
-from raftq.sim.environment.stream import SILENCE_JITTER_US, SILENCE_US
+from raftq.sim.environment.sim_network import Fabric, Latency
+from raftq.sim.environment.sim_process import Process
+from raftq.sim.environment.tcp_stream import SILENCE_JITTER_US, SILENCE_US, SimSlowLink
+from raftq.sim.environment.virtual_loop import SimLoop, SimulationError
 
 SECOND = 1_000_000
 

@@ -7,10 +7,10 @@ import pytest
 from raftq.log.storage.segment import is_segment
 from raftq.sim.checks.partition_model import PartitionModel
 from raftq.sim.checks.redundancy import INSTALLS
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.faults.plan import ROLLING_LOSS
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.faults.fault_plan import ROLLING_LOSS
 from raftq.sim.outage_scenario import OUTAGE_PLANS, OutagePlan, run_outages
-from raftq.sim.run import simulate
+from raftq.sim.simulation import simulate
 
 pytestmark = pytest.mark.simulation
 
@@ -110,7 +110,7 @@ def test_a_copy_that_is_not_synced_does_not_count():
 def test_corruption_may_hit_every_copy_but_the_last(is_certainly_needed, monkeypatch):
     monkeypatch.setattr(PartitionModel, "is_certainly_needed", lambda *_: is_certainly_needed)
     if not is_certainly_needed:  # As for a kept file, whose messages are in no entry.
-        monkeypatch.setattr("raftq.sim.checks.last_copy._have_entries", lambda *_: True)
+        monkeypatch.setattr("raftq.sim.checks.redundancy._have_entries", lambda *_: True)
 
     def flip_message(disk, _choose):
         path = next(path for path in segments(disk) if b"message 2" in disk.contents(path))

@@ -7,7 +7,7 @@ and publishes go on.
 
 import pytest
 
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.simulation import SimPlan, run_plan
 
 SEEDS = range(1, 5)
 STABLE_SECONDS = 2.0

@@ -9,14 +9,13 @@ import pytest
 from raftq.base import retry_defaults
 from raftq.base.limits import LOWEST_LIVE_LEVEL, SECOND
 from raftq.log.host.tuning import DEFAULT_TUNING
-from raftq.sim.checks.coverage import ON_A_COPY, PLAIN, UPGRADE, CoveragePair
-from raftq.sim.checks.plain_results import ProgramResults, SentMessages
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.deployment.setup import OPEN, ClusterSetup, draw_setup
+from raftq.sim.checks.feature_coverage import ON_A_COPY, PLAIN, UPGRADE, CoveragePair
+from raftq.sim.deployment.cluster_setup import OPEN, ClusterSetup, draw_setup
+from raftq.sim.deployment.sim_cluster import SimCluster
 from raftq.sim.environment.entropy import generator
 from raftq.sim.feature_mix import WORKLOAD_TURNS, FeatureMix, draw_feature_mix
-from raftq.sim.run import SimPlan, run_plan, simulation, violations_of, wait_until
-from raftq.sim.workloads.plain import PlainLoad
+from raftq.sim.simulation import SimPlan, run_plan, simulation, violations_of, wait_until
+from raftq.sim.workloads.plain_programs import PlainLoad, ProgramResults, SentMessages
 from raftq.sim.workloads.side_load import watched
 
 pytestmark = pytest.mark.simulation

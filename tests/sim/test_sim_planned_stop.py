@@ -10,7 +10,7 @@ import statistics
 import pytest
 from sim_stopwatch import Stopwatch
 
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.simulation import SimPlan, run_plan
 
 SEEDS = range(1, 4)
 MEDIAN_MAX = 25

@@ -4,11 +4,11 @@ import pytest
 
 from raftq.base.jumps import FIRST_FLOOR, Jump
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.server.backup import catalog
+from raftq.broker.server import backup_operations
 from raftq.broker.server.controller import partition_moves
 from raftq.broker.server.replicas import floors
 from raftq.client.transport.routing import Router
-from raftq.sim.copies.positions.episode import WAYS_BACK, StoredPositions
+from raftq.sim.copies.position_episodes import WAYS_BACK, StoredPositions
 from raftq.sim.copy_scenario import run_positions
 
 SEEDS_MAX = 60
@@ -51,7 +51,7 @@ def test_fencing_tokens_that_go_back_are_found(monkeypatch):
 
 
 def test_two_restores_with_the_same_floor_are_found(monkeypatch):
-    for module in (catalog, partition_moves):
+    for module in (backup_operations, partition_moves):
         monkeypatch.setattr(module, "floor_at", lambda _: FIRST_FLOOR)
     assert_are_found(["position reused"], StoredPositions.restored_backup, first_seed=3)
 

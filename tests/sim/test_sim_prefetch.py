@@ -3,7 +3,7 @@
 import pytest
 
 from raftq.client.consuming.feed import ConsumerFeed
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.simulation import SimPlan, run_plan
 
 pytestmark = pytest.mark.simulation
 

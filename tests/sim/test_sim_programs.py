@@ -12,9 +12,9 @@ import pytest
 from raftq import AsyncClient, Message, Producer, RaftqError
 from raftq.errors import ConnectionFailed, QueueNotFound
 from raftq.sim.program_scenario import ProgramPlan, majority_restarts, no_fault, program_is_cut_off, run_programs
-from raftq.sim.programs import activities
-from raftq.sim.programs.model import JOBS, VISIBILITY_SECONDS
-from raftq.sim.run import simulate
+from raftq.sim.programs import client_program
+from raftq.sim.programs.program_model import JOBS, VISIBILITY_SECONDS
+from raftq.sim.simulation import simulate
 
 SEEDS_MAX = 60
 
@@ -58,28 +58,28 @@ def test_arguments_that_are_read_after_a_suspension_are_found(monkeypatch):
         return await asyncio.create_task(submit(producer, **arguments))
 
     wrap(monkeypatch, Producer, "submit", submit_late)
-    assert_is_found("wrong headers", no_fault, activities.produce)
+    assert_is_found("wrong headers", no_fault, client_program.produce)
 
 
 def test_a_close_that_forgets_its_producers_is_found(monkeypatch):
     monkeypatch.setattr(AsyncClient, "close", lambda *_, **__: asyncio.sleep(0))
-    assert_is_found("forgotten by close", no_fault, activities.produce)
+    assert_is_found("forgotten by close", no_fault, client_program.produce)
 
 
 def test_a_close_that_drops_messages_without_a_warning_is_found(monkeypatch):
     wrap(monkeypatch, AsyncClient, "close", lambda close, client, **_: close(client, flush=False))
     monkeypatch.setattr(logging.getLogger("raftq.client"), "disabled", True)
-    assert_is_found("wrong warnings", no_fault, activities.produce)
+    assert_is_found("wrong warnings", no_fault, client_program.produce)
 
 
 def test_a_close_that_drops_messages_without_an_error_is_found(monkeypatch):
     wrap(monkeypatch, AsyncClient, "close", lambda close, client, **_: close(client, flush=False))
-    assert_is_found("silent close", no_fault, activities.produce)
+    assert_is_found("silent close", no_fault, client_program.produce)
 
 
 def test_a_nack_that_overtakes_an_ack_is_found(monkeypatch):
     monkeypatch.setattr("raftq.client.consuming.consumer.claim_ack", lambda _: True)
-    assert_is_found("second settlement", no_fault, activities.send_many, activities.consume)
+    assert_is_found("second settlement", no_fault, client_program.send_many, client_program.consume)
 
 
 def test_an_unknown_outcome_that_passes_for_not_applied_is_found(monkeypatch):
@@ -90,7 +90,7 @@ def test_an_unknown_outcome_that_passes_for_not_applied_is_found(monkeypatch):
             raise ConnectionFailed(outcome="not_applied", failed=error.failed) from error
 
     wrap(monkeypatch, AsyncClient, "send_many", deny)
-    assert_is_found("false not_applied", majority_restarts, activities.send_many)
+    assert_is_found("false not_applied", majority_restarts, client_program.send_many)
 
 
 def test_an_incomplete_listing_is_found(monkeypatch):
@@ -98,7 +98,7 @@ def test_an_incomplete_listing_is_found(monkeypatch):
         return (await list_queues(client))[1:]
 
     wrap(monkeypatch, AsyncClient, "list_queues", list_fewer)
-    assert_is_found("stale listing", no_fault, activities.list_queues)
+    assert_is_found("stale listing", no_fault, client_program.list_queues)
 
 
 def test_an_existing_queue_that_is_called_missing_is_found(monkeypatch):
@@ -106,18 +106,18 @@ def test_an_existing_queue_that_is_called_missing_is_found(monkeypatch):
         raise QueueNotFound
 
     monkeypatch.setattr(AsyncClient, "send", refuse)
-    assert_is_found("false QueueNotFound", no_fault, activities.send)
+    assert_is_found("false QueueNotFound", no_fault, client_program.send)
 
 
 def test_two_writers_of_one_name_are_found(monkeypatch):
     wrap(monkeypatch, AsyncClient, "producer", lambda create, *args, **_: create(*args))
-    assert_is_found("split producer", no_fault, activities.list_queues)
+    assert_is_found("split producer", no_fault, client_program.list_queues)
 
 
 def test_a_holder_that_never_learns_of_its_loss_is_found(monkeypatch):
     monkeypatch.setattr(Message, "is_lost", False)
     monkeypatch.setattr(Message, "cancel_if_lost", nullcontext)
     # More and longer jobs shorten the search.
-    monkeypatch.setattr(activities, "_TARGETS", (JOBS,))
-    monkeypatch.setattr(activities, "_HOLD_SECONDS", (3 * VISIBILITY_SECONDS,))
-    assert_is_found("unnoticed loss", program_is_cut_off, activities.send_many, activities.hold)
+    monkeypatch.setattr(client_program, "_TARGETS", (JOBS,))
+    monkeypatch.setattr(client_program, "_HOLD_SECONDS", (3 * VISIBILITY_SECONDS,))
+    assert_is_found("unnoticed loss", program_is_cut_off, client_program.send_many, client_program.hold)

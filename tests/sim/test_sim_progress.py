@@ -9,16 +9,15 @@ import pytest
 
 from raftq.base.limits import MAX_MESSAGE_BYTES
 from raftq.errors import InvalidArgument
-from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.loop import MICROS, SimLoop
-from raftq.sim.environment.network import Fabric
-from raftq.sim.environment.throttle import CpuThrottle
-from raftq.sim.progress import phases
+from raftq.sim.environment.entropy import HASH_SEED
+from raftq.sim.environment.hardware import CpuThrottle, Hardware
+from raftq.sim.environment.sim_network import Fabric
+from raftq.sim.environment.virtual_loop import MICROS, SimLoop
+from raftq.sim.progress import run_phases
 from raftq.sim.progress.conditions import ENDINGS, Conditions, Cost, draw_conditions
 from raftq.sim.progress.exercises import ONE_COMMIT, Exercise, Large, Small
 from raftq.sim.progress.run import run_progress
-from raftq.sim.progress.testbed import SimTestbed
-from raftq.sim.reexec import HASH_SEED
+from raftq.sim.progress.run_phases import SimTestbed
 
 pytestmark = pytest.mark.simulation
 
@@ -27,8 +26,8 @@ FAST = Conditions(groups=1, onset=0.5)
 
 @pytest.fixture(autouse=True)
 def short_phases(monkeypatch):
-    monkeypatch.setattr(phases, "SLOW_SECONDS_MIN", 4)
-    monkeypatch.setattr(phases, "RECOVERY_SECONDS", 2)
+    monkeypatch.setattr(run_phases, "SLOW_SECONDS_MIN", 4)
+    monkeypatch.setattr(run_phases, "RECOVERY_SECONDS", 2)
 
 
 def under(*exercises, **changes):
@@ -158,7 +157,7 @@ def test_elections_that_do_not_stop_are_a_violation(monkeypatch):
 
 def test_a_slow_failover_is_a_violation(monkeypatch):
     assert under(ending="recover-freeze").violations == ()
-    monkeypatch.setitem(phases.FAILOVER_SECONDS, "freeze", 0.1)
+    monkeypatch.setitem(run_phases.FAILOVER_SECONDS, "freeze", 0.1)
     assert "failover (freeze) took" in under(ending="recover-freeze").violations[0]
 
 

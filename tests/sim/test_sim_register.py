@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftq.sim.checks.register import NEVER_COMPLETED, Created, Deleted, NameHistory, is_linearizable
-from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.name_linearizability import NEVER_COMPLETED, Created, Deleted, NameHistory, is_linearizable
+from raftq.sim.checks.replicated_log import ViolationError
 
 LOST = NEVER_COMPLETED
 

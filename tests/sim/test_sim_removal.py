@@ -6,18 +6,17 @@ import pytest
 
 from raftq.base import batch
 from raftq.base.endings import KEY_DELETED, SUPERSEDED
-from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
+from raftq.broker.queue.commands.retention_commands import ForgetKeys, RemoveMessages
 from raftq.broker.queue.config import QueueConfig
-from raftq.sim.checks.appends import KeyRead
-from raftq.sim.checks.coverage import ACTIONS, EFFECTS, ERASURE, ON_A_COPY, REMOVAL, CoveragePair
-from raftq.sim.checks.history import CommittedPublish
-from raftq.sim.checks.key_calls import KeyCall
-from raftq.sim.checks.key_logs import MARK_HEADER, Deletion, KeyLog
+from raftq.sim.checks.append_linearizability import KeyRead
+from raftq.sim.checks.committed_history import CommittedPublish
+from raftq.sim.checks.feature_coverage import ACTIONS, EFFECTS, ERASURE, ON_A_COPY, REMOVAL, CoveragePair
+from raftq.sim.checks.key_logs import MARK_HEADER, Deletion, KeyCall, KeyLog
 from raftq.sim.checks.partition_model import MessageState, PartitionModel
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.checks.stored import check_stored
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.checks.stored_messages import check_stored
 from raftq.sim.feature_mix import draw_feature_mix, next_seed_for
-from raftq.sim.run import simulate
+from raftq.sim.simulation import simulate
 
 WHERE = (2, 0)
 READ = KeyRead(("log", 0), b"a")

@@ -7,9 +7,9 @@ import pytest
 
 from raftq import AsyncClient
 from raftq.base.limits import REQUEUE_DELAY_US, SECOND
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.environment.tcp_stream import SimSlowLink
+from raftq.sim.environment.virtual_loop import SimLoop
 from raftq.sim.faults.mutations import planted
 
 pytestmark = pytest.mark.simulation

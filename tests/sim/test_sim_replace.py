@@ -9,8 +9,8 @@ acknowledged is lost, one leader per term, equal replicas in the end.
 import pytest
 
 from raftq.base.ids import METADATA_GROUP
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.simulation import SimPlan, run_plan
 
 pytestmark = pytest.mark.simulation
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.sim.run import simulate
+from raftq.sim.simulation import simulate
 
 pytestmark = pytest.mark.simulation
 

@@ -4,11 +4,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftq.broker.server.admin import sessions
-from raftq.sim.deployment.setup import draw_setup
-from raftq.sim.failover import run_failover
-from raftq.sim.run import simulate
-from raftq.sim.workloads.workload import PERMISSIONS
+from raftq.broker.server.admin import session_operations
+from raftq.sim.deployment.cluster_setup import draw_setup
+from raftq.sim.failover_mode import run_failover
+from raftq.sim.simulation import simulate
+from raftq.sim.workloads.main_workload import PERMISSIONS
 
 TINY = {"nodes": 3, "seconds": 5, "operations": 100, "faults": 0}
 
@@ -29,9 +29,9 @@ def test_a_run_with_logins_and_an_upgrade_is_clean_and_repeatable():
 
 
 def test_a_users_own_session_attaches_in_one_commit(monkeypatch):
-    attach, claim = Mock(wraps=sessions.commands.encode_attach), Mock(wraps=sessions.encode_claim)
-    monkeypatch.setattr(sessions.commands, "encode_attach", attach)
-    monkeypatch.setattr(sessions, "encode_claim", claim)
+    attach, claim = Mock(wraps=session_operations.commands.encode_attach), Mock(wraps=session_operations.encode_claim)
+    monkeypatch.setattr(session_operations.commands, "encode_attach", attach)
+    monkeypatch.setattr(session_operations, "encode_claim", claim)
     assert run_failover(4, ["power_loss_of_all"]).violations == ()
     assert (attach.called, claim.called) == (True, False)
 

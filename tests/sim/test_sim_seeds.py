@@ -7,7 +7,7 @@ seeds. `tools/simulate` runs as many as there is time for.
 import pytest
 from sim_seed import SHORT
 
-from raftq.sim.run import simulate
+from raftq.sim.simulation import simulate
 
 pytestmark = pytest.mark.simulation
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftq.sim.progress import phases
+from raftq.sim.progress import run_phases
 from raftq.sim.progress.conditions import Conditions, Cost
 from raftq.sim.progress.exercises import ONE_COMMIT, Exercise
 from raftq.sim.progress.run import run_progress
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.simulation
 
 @pytest.fixture(autouse=True)
 def short_phases(monkeypatch):
-    monkeypatch.setattr(phases, "SLOW_SECONDS_MIN", 1)
+    monkeypatch.setattr(run_phases, "SLOW_SECONDS_MIN", 1)
 
 
 @pytest.mark.parametrize(

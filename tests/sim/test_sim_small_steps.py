@@ -3,10 +3,10 @@
 import pytest
 
 from raftq.broker.queue.administration import operations, tick
-from raftq.broker.queue.consuming import overdue, session_commands
+from raftq.broker.queue.consuming import checked_sources, session_commands
 from raftq.broker.queue.state import deliveries
 from raftq.broker.queue.structures import packed_rows
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.simulation import SimPlan, run_plan
 
 pytestmark = pytest.mark.simulation
 
@@ -20,5 +20,5 @@ def test_small_steps_break_no_guarantee(seed, monkeypatch):
     monkeypatch.setattr(tick, "STEP_WORK", 4)
     monkeypatch.setattr(session_commands, "REQUEUE_WORK", 2)
     monkeypatch.setattr(operations, "SORTED_AT_ONCE", 2)
-    monkeypatch.setattr(overdue, "EXPIRED_SPANS_MAX", 2)
+    monkeypatch.setattr(checked_sources, "EXPIRED_SPANS_MAX", 2)
     assert run_plan(seed, SimPlan(nodes=3, seconds=8, operations=300, faults=2)).violations == ()

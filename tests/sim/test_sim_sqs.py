@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.simulation import SimPlan, run_plan
 
 pytestmark = pytest.mark.simulation
 

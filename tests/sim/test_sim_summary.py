@@ -1,8 +1,7 @@
 """Sums of many runs."""
 
-from raftq.sim.checks import buffers
-from raftq.sim.run import SimResult
-from raftq.sim.summary import RunTotals
+from raftq.sim.checks import buffer_rules
+from raftq.sim.simulation import RunTotals, SimResult
 from raftq.sim.workloads import hogs
 
 
@@ -41,7 +40,7 @@ def test_runs_are_summed_up():
         "passing_releases": 0,
         "kept_repairs": 2,
         "packing_replicas": 0,
-        **{name.replace(" ", "_"): 0 for name in (*buffers.COUNTERS, *hogs.COUNTERS)},
+        **{name.replace(" ", "_"): 0 for name in (*buffer_rules.COUNTERS, *hogs.COUNTERS)},
         "waits_for_memory": 7,
         "faults": {"kill": 3, "pause": 1},
     }

@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftq.broker.queue.state import retries, sweeps
+from raftq.broker.queue.state import operation_progress, retries
 from raftq.broker.queue.structures import packed_rows
-from raftq.sim.run import SimPlan, run_plan
-from raftq.sim.workloads.consuming import Redriver
+from raftq.sim.simulation import SimPlan, run_plan
+from raftq.sim.workloads.consuming_workers import Redriver
 
 pytestmark = pytest.mark.simulation
 
@@ -15,7 +15,7 @@ FEATURES = (("failures",), ("failures", "limits"), ("failures", "keys", "lifetim
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(24))
 def test_a_run(seed, monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 2)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 2)
     monkeypatch.setattr(packed_rows, "CHUNK_ROWS", 2)
     monkeypatch.setattr(retries, "BEHIND_SPANS", 1)
     monkeypatch.setattr(Redriver, "share", 0.05)

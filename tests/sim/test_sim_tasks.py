@@ -14,9 +14,8 @@ from raftq.broker.queue.administration import jumping
 from raftq.sim.task_scenario import TaskRun, run_tasks
 from raftq.sim.tasks import model
 from raftq.sim.tasks.model.allowances import Allowance
-from raftq.sim.tasks.model.catalog import PRIVATE_ARGUMENT, PRIVATE_ERROR, PRIVATE_RESULT, Configuration
-from raftq.sim.tasks.model.history import History
 from raftq.sim.tasks.model.judge import judge
+from raftq.sim.tasks.model.task_history import PRIVATE_ARGUMENT, PRIVATE_ERROR, PRIVATE_RESULT, Configuration, History
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 MODEL_SOURCE = "".join(path.read_text() for path in Path(model.__file__).parent.glob("*.py"))

@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftq.broker.queue.administration import waking
-from raftq.sim.checks.coverage import ON_A_COPY, WAKING, CoveragePair
-from raftq.sim.deployment.setup import ClusterSetup
+from raftq.broker.queue.administration import chosen_messages
+from raftq.sim.checks.feature_coverage import ON_A_COPY, WAKING, CoveragePair
+from raftq.sim.deployment.cluster_setup import ClusterSetup
 from raftq.sim.feature_mix import WORKLOAD_TURNS, FeatureMix, draw_feature_mix
-from raftq.sim.refusals import refused_among
-from raftq.sim.run import SimPlan, run_plan
+from raftq.sim.refused_combinations import refused_among
+from raftq.sim.simulation import SimPlan, run_plan
 
 pytestmark = pytest.mark.simulation
 
@@ -36,7 +36,7 @@ def test_an_early_delivery_is_no_violation_after_a_wake():
 
 
 def test_a_wake_that_does_nothing_is_found(monkeypatch):
-    monkeypatch.setattr(waking, "_take_scheduled", lambda *_: [])
-    monkeypatch.setattr(waking, "_wake_retries", lambda *_: [])
+    monkeypatch.setattr(chosen_messages, "_take_scheduled", lambda *_: [])
+    monkeypatch.setattr(chosen_messages, "_wake_retries", lambda *_: [])
     [found] = short_run().violations
     assert "has left offset" in found

@@ -11,11 +11,11 @@ from support.server_offline import save
 from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 
 from raftq.base.task_groups import cancel_all
-from raftq.past.events import events_of_steps
 from raftq.past.inventory import data_directories, local_nodes
-from raftq.spark.client import PipelineClient
-from raftq.spark.logs import plan
-from raftq.spark.logs.spans import spans_of
+from raftq.past.log_events import events_of_steps
+from raftq.spark.cluster_connection import PipelineClient
+from raftq.spark.logs import read_plan
+from raftq.spark.logs.node_spans import spans_of
 from raftq.spark.pipeline.consumers.scripts import RecordedAttempt
 
 
@@ -106,9 +106,9 @@ def record(workload, directory, seed=1):
 
 def attempts_in(directory):
     """Rows like those of the table `attempts`, in the order of delivery, for logs with no rare events."""
-    planned = plan.plan_nodes(local_nodes(data_directories([directory])), None)
+    planned = read_plan.plan_nodes(local_nodes(data_directories([directory])), None)
     attempts = []
-    for group, members in plan.by_group(one for one in planned if one.group).items():
+    for group, members in read_plan.by_group(one for one in planned if one.group).items():
         by_message = defaultdict(list)
         for event in events_of_steps(*spans_of(members)[0].replay()):
             for offset in range(event.offset, event.stop):

@@ -7,9 +7,9 @@ from support.server_world import SECOND
 
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage import small_file
-from raftq.log.storage.kept import format as formats
-from raftq.log.storage.sizes import Sizes
-from raftq.past.kept import open_kept, read_piece
+from raftq.log.storage.disk_space import Sizes
+from raftq.log.storage.kept import kept_format as formats
+from raftq.past.kept_file_reader import open_kept, read_piece
 from raftq.past.location import list_names
 
 TUNING = Tuning(

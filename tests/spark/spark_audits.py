@@ -3,7 +3,7 @@
 from raftq.past.inventory import data_directories, local_nodes
 from raftq.spark.audits.scanned_logs import read_logs
 from raftq.spark.run import audit_with
-from raftq.spark.tasks import IN_PROCESS
+from raftq.spark.task_runner import IN_PROCESS
 
 
 def scanned(root):

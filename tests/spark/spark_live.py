@@ -14,7 +14,7 @@ from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.server.context import NodeConfig
 from raftq.embedded import Cluster
 from raftq.log.host.tuning import DEFAULT_TUNING
-from raftq.spark.connection import Connection, loop_thread
+from raftq.spark.cluster_connection import Connection, loop_thread
 from raftq.spark.pipeline import live
 
 KEY = bytes(range(32))

@@ -15,8 +15,8 @@ import pyarrow.dataset
 
 import raftq
 from raftq.spark.analysis.analyze import analyze
-from raftq.spark.export_audit import audit as export_audit
-from raftq.spark.export_audit import comparison
+from raftq.spark.export_audit import audit_tasks as export_audit
+from raftq.spark.export_audit import row_comparison
 from raftq.spark.ledger import Ledgers
 from raftq.spark.pipeline import export
 from raftq.spark.pipeline.recordings import export_files
@@ -102,7 +102,7 @@ def exports(spark):
 
 def dying_comparison(*arguments):
     """The executor dies when one task has returned its evidence, and another is about to."""
-    evidence = comparison.compare(*arguments)
+    evidence = row_comparison.compare(*arguments)
     if (DIRECTORY / "compared").exists() and not (DIRECTORY / "killed-in-proof").exists():
         kill(own_executor(), "proof")
         os._exit(1)

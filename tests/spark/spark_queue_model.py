@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from raftq.spark.analysis import timelines
+from raftq.spark.analysis import detailed_timelines
 from raftq.spark.analysis.aggregates import (
     PERIODS_MAX,
     Aggregates,
@@ -23,10 +23,10 @@ from raftq.spark.analysis.aggregates import (
     SubscriptionAggregates,
     Totals,
 )
-from raftq.spark.analysis.columns import TIME
+from raftq.spark.analysis.array_columns import TIME
 from raftq.spark.analysis.pairing import PERIODS
 from raftq.spark.analysis.queries import aggregate
-from raftq.spark.analysis.waits import AnalysisScope
+from raftq.spark.analysis.wait_table import AnalysisScope
 from raftq.spark.datasets import dataset_of
 
 EPOCH = 1_700_000_000
@@ -151,14 +151,14 @@ def aggregates_of(waits, *, seconds, slo):
         missed=sum(period.missed for period in periods),
         waiting=len(waits) - len(delivered),
     )
-    timeline = timeline_of(waits, timelines.window_over(**span), seconds)
+    timeline = timeline_of(waits, detailed_timelines.window_over(**span), seconds)
     details = Details(timeline=timeline, periods=worst)
     return Aggregates(slo_seconds=slo, subscriptions=[SubscriptionAggregates(totals, details)], **span)
 
 
 def timeline_of(waits, window, seconds):
     origin, step = window.start / 1e6 - EPOCH, window.step / 1e6
-    sums = [defaultdict(float) for _ in range(timelines.BUCKETS)]
+    sums = [defaultdict(float) for _ in range(detailed_timelines.BUCKETS)]
 
     def bucket_at(time):
         number = -1 if time is None else int((time - origin) // step)

@@ -18,7 +18,7 @@ from raftq.log.raft.membership import Membership
 from raftq.log.raft.ready import Write
 from raftq.log.storage.group_log import GroupLog, Sizes
 from raftq.spark.source import RaftqDataSource
-from raftq.spark.tables import columns_of, schema_of, signed
+from raftq.spark.table_schemas import columns_of, schema_of, signed
 
 LOG_TIME = 1_700_000_000_000_000
 QUEUE = 7

@@ -25,13 +25,13 @@ from raftq.embedded import Cluster
 from raftq.errors import InvalidArgument, QueueNotFound
 from raftq.spark.analysis import aggregates, parquet_files
 from raftq.spark.analysis import analyze as analyze_module
+from raftq.spark.analysis.analysis_report import make_report
 from raftq.spark.analysis.analyze import analyze
-from raftq.spark.analysis.error_groups import error_group
+from raftq.spark.analysis.frequent_values import error_group
 from raftq.spark.analysis.html_report import render_html
 from raftq.spark.analysis.pairing import PERIODS
-from raftq.spark.analysis.reading import SpanReading
-from raftq.spark.analysis.report import make_report
-from raftq.spark.connection import loop_thread
+from raftq.spark.analysis.span_reading import SpanReading
+from raftq.spark.cluster_connection import loop_thread
 from raftq.spark.datasets import dataset_of
 
 

@@ -11,11 +11,11 @@ from spark_compacted import Leader
 from spark_replicas import LOG_TIME, QUEUE, Author
 from support.both_engines import on_both_engines
 
-from raftq.archive.format import ArchiveOrigin, GroupListing
+from raftq.archive.chain import read_chain
+from raftq.archive.group_writer import GroupWriter, IntervalSizes
 from raftq.archive.journal import Journal, JournalPace
-from raftq.archive.reader import read_chain
+from raftq.archive.record_format import ArchiveOrigin, GroupListing
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.writer import GroupWriter, IntervalSizes
 from raftq.base.env.clock import RealClock
 from raftq.broker.queue import commands
 from raftq.broker.queue.consuming import deliver
@@ -23,7 +23,7 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.structures.spans import MessageSpan
 from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.log.raft.entry import Command
-from raftq.past.record import BEGINNING, ReplayableRange
+from raftq.past.recorded_log import BEGINNING, ReplayableRange
 from raftq.spark.run import audit
 
 PRODUCER = {"producer": 9, "epoch": 0}
@@ -118,14 +118,14 @@ def test_a_double_delivery_is_found(log, monkeypatch):
 
 def test_both_engines_find_a_loss_and_a_duplicate(log, spark):
     log.extend(log.leader.command([b"c"], offset=4, sequence=2, **PRODUCER))
-    work = ["raftq.spark.audits.archives.parts.check_interval"]
+    work = ["raftq.spark.audits.archives.interval_results.check_interval"]
     report = on_both_engines(spark, work, log.path, full=True)
     assert (report.messages, report.archive.audited) == (4, 2)
     assert {each.name for each in report.audits if not each.passed} >= {"offsets", "duplicates"}
 
 
 def test_auto_counts_only_the_intervals_without_a_saved_result(log, monkeypatch):
-    monkeypatch.setattr("raftq.spark.audits.archives.audit.SMALL_BYTES", 1)
+    monkeypatch.setattr("raftq.spark.audits.archives.archive_audit.SMALL_BYTES", 1)
     monkeypatch.setattr("raftq.spark.run.session", Mock(side_effect=RuntimeError("Spark starts")))
     assert audit(log.path).engine == "in-process"
     with pytest.raises(RuntimeError, match="Spark starts"):

@@ -18,14 +18,14 @@ from support.server_world import ServerCluster
 from support.small_segments import SMALL
 
 import raftq
-from raftq.archive.writer import IntervalSizes
-from raftq.base.failures import without_ciphertext
+from raftq.archive.group_writer import IntervalSizes
+from raftq.base.failure_texts import without_ciphertext
 from raftq.embedded import Cluster
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.analysis.attempts import attempts
 from raftq.spark.analysis.history import read_history
-from raftq.spark.connection import loop_thread
+from raftq.spark.cluster_connection import loop_thread
 
 TOLERANCE = 0.15
 """The seconds by which a client's view of a time may differ from the log's."""

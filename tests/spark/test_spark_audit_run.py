@@ -17,11 +17,10 @@ from raftq.errors import InvalidArgument
 from raftq.log.raft.entry import Command
 from raftq.past.verify import read_directory
 from raftq.spark import run
-from raftq.spark.audits import machine as machine_audit
-from raftq.spark.audits import tally
-from raftq.spark.audits.machine import machine
+from raftq.spark.audits import machine_audit, tally
+from raftq.spark.audits.machine_audit import machine
 from raftq.spark.logs import machine_replay
-from raftq.spark.logs.plan import plan
+from raftq.spark.logs.read_plan import plan
 from raftq.spark.run import audit_with
 from raftq.spark.source import FORMAT, read_table, register
 

@@ -28,16 +28,16 @@ from xxhash import xxh3_64_intdigest
 from raftq.log.raft import Membership
 from raftq.log.raft.entry import MEMBERSHIP, Command
 from raftq.log.raft.membership import encode
-from raftq.log.storage.recovered import encode_recovered
-from raftq.past.coverage import Evidence
-from raftq.spark.audits import cuts
-from raftq.spark.tables import signed
+from raftq.log.storage.salvage import encode_recovered
+from raftq.past.replica_coverage import Evidence
+from raftq.spark.audits import replica_spans
+from raftq.spark.table_schemas import signed
 
 
 @pytest.fixture(autouse=True, params=["whole", "divided"])
 def _boundaries(request, monkeypatch):
     if request.param == "divided":
-        monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", 1)
+        monkeypatch.setattr(replica_spans, "INTERVAL_ENTRIES", 1)
         monkeypatch.setattr("raftq.spark.logs.offset_buckets.BUCKET_OFFSETS", 3)
 
 

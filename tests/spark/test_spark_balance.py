@@ -13,9 +13,9 @@ from support.archive_workload import record, save_both
 from support.archive_world import archive
 from support.server_world import ServerCluster
 
-from raftq.archive.writer import IntervalSizes
+from raftq.archive.group_writer import IntervalSizes
 from raftq.cli.logs.analyze import show
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.analysis.html_report import render_html
 from raftq.spark.run import audit
 

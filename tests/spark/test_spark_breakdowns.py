@@ -10,10 +10,10 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from spark_incident_site import body_of, played
 from spark_queue_model import EPOCH, aggregate_rows, attempt, during, rows_of, run_fleet
 
-from raftq.spark.analysis import analyze, charts
+from raftq.spark.analysis import analyze, html_report
 from raftq.spark.analysis.aggregates import Bucket
+from raftq.spark.analysis.analysis_report import make_report
 from raftq.spark.analysis.html_report import render_html
-from raftq.spark.analysis.report import make_report
 
 START = 60
 
@@ -156,7 +156,7 @@ def test_slow_jobs_at_a_limit_need_no_more_consumers(findings_of):
 def test_time_labels_neither_collide_nor_leave_their_chart(seconds):
     for start in range(0, 60, 7):
         timeline = [Bucket(EPOCH + start + step * seconds / 120, seconds / 120) for step in range(120)]
-        labels = charts.draw(charts.BACKLOG, timeline, shaded=[], slo_seconds=1).time_ticks
+        labels = html_report.draw(html_report.BACKLOG, timeline, shaded=[], slo_seconds=1).time_ticks
         # A character is at most 6 units wide.
         boxes = [(x - 3 * len(text), x + 3 * len(text)) for x, text in labels]
         assert boxes

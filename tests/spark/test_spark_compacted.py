@@ -23,14 +23,13 @@ from raftq.base import batch
 from raftq.cli.main import app
 from raftq.errors import Corrupted
 from raftq.past.verify import read_directory
-from raftq.spark.audits import history as histories
-from raftq.spark.audits.history import read_history
-from raftq.spark.audits.machine import machine
-from raftq.spark.audits.released import released
+from raftq.spark.audits import compaction_history as histories
+from raftq.spark.audits.compaction_history import read_history, released
+from raftq.spark.audits.machine_audit import machine
 from raftq.spark.logs import machine_replay
-from raftq.spark.logs.plan import plan
+from raftq.spark.logs.read_plan import plan
 from raftq.spark.run import audit_with
-from raftq.spark.tables import signed
+from raftq.spark.table_schemas import signed
 
 RELEASED = 24
 """The last entry before the first message that is needed."""
@@ -213,7 +212,7 @@ def test_compacted_bodies_are_read_in_portions(leader, tmp_path, monkeypatch):
     whole = read_history([one])
     chunks = [c._replace(only=range(at, at + 1)) for c in one.chunks() for at in c.indexes]
     monkeypatch.setattr(type(one), "chunks", lambda _: chunks)
-    monkeypatch.setattr("raftq.spark.logs.plan.PORTION_ENTRIES", 1)
+    monkeypatch.setattr("raftq.spark.logs.read_plan.PORTION_ENTRIES", 1)
     assert whole.groups[0].findings
     assert read_history([one]) == whole
 
@@ -229,7 +228,7 @@ def test_entries_that_are_gone_without_a_command_are_found(tmp_path):
 
 
 def test_nothing_is_replayed_where_nothing_is_gone(cluster, monkeypatch):
-    monkeypatch.setattr("raftq.spark.audits.history.states", None)
+    monkeypatch.setattr("raftq.spark.audits.compaction_history.states", None)
     assert read_history(plan([cluster / "n3"])) == ((), (), 0)
 
 

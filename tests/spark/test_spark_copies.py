@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.export_audit.audit import audit_export
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.export_audit.audit_tasks import audit_export
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings import export_files

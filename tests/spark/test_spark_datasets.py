@@ -15,10 +15,9 @@ from pyspark.sql.classic.dataframe import DataFrame
 
 from raftq.errors import QueueNotFound
 from raftq.spark import datasets
-from raftq.spark.datasets import dataset_of
-from raftq.spark.routing import routed
+from raftq.spark.datasets import dataset_of, routed
 from raftq.spark.shuffle import Shuffle
-from raftq.spark.tasks import TaskRunner
+from raftq.spark.task_runner import TaskRunner
 
 
 @pytest.mark.parametrize("tasks", [1, 2, 3, 8, 50])

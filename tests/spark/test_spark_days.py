@@ -10,9 +10,9 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from bench.days.fleet import EPOCH, Fleet
 from bench.days.plans import DAY, INCIDENTS, MAIN_QUEUE, Incident, Job, QueuePlan, plan
 from bench.days.score import mark, play
-from raftq.base.worker_errors import UNKNOWN_TASK
+from raftq.base.failure_texts import UNKNOWN_TASK
 from raftq.spark.analysis.aggregates import Stretch
-from raftq.spark.analysis.report import make_report
+from raftq.spark.analysis.analysis_report import make_report
 
 SEEDS = (0, 9, 37, 2, 39, 22, 14, 33, 7, 44)
 """A healthy day, and one for each kind of incident in which it made jobs late."""

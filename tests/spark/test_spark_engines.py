@@ -25,25 +25,25 @@ from spark_replicas import (
 from support.both_engines import on_both_engines
 
 from raftq.errors import InvalidArgument
-from raftq.spark import engines, run
+from raftq.spark import run, task_runner
 from raftq.spark.audits import log_audit
-from raftq.spark.audits.html_report import render_html
+from raftq.spark.audits.audit_html import render_html
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.run import audit, audit_with
 from raftq.spark.shuffle import Shuffle
-from raftq.spark.tasks import IN_PROCESS
+from raftq.spark.task_runner import IN_PROCESS
 
 CHECKOUT = Path(__file__).parents[2]
 
 WORK_OF_TASKS = (
     "raftq.past.inventory.plan_scan",
-    "raftq.spark.logs.rows.open_file",
+    "raftq.spark.logs.log_rows.open_file",
     "raftq.spark.logs.offset_buckets.LedgerSummary",
-    "raftq.spark.audits.runner.check_copies",
-    "raftq.spark.audits.replays._begin",
+    "raftq.spark.audits.log_audit.check_copies",
+    "raftq.spark.audits.replica_spans._begin",
     "raftq.spark.audits.acknowledged._BucketCheck",
-    "raftq.spark.audits.sequences._duplicates",
-    "raftq.spark.audits.machine.python_path",
+    "raftq.spark.audits.sequence_audit._duplicates",
+    "raftq.spark.audits.machine_audit.python_path",
 )
 """Scans, reads of entries and ledgers, and the checks, replays and comparisons of intervals."""
 
@@ -62,7 +62,7 @@ LARGE_SHUFFLE = """
 import re, resource, signal, sys
 from functools import partial
 from raftq.spark.shuffle import Shuffle
-from raftq.spark.tasks import IN_PROCESS
+from raftq.spark.task_runner import IN_PROCESS
 
 def peak_mib():
     with open("/proc/self/status") as status:
@@ -200,7 +200,7 @@ def test_a_clusters_master_means_spark(losses, monkeypatch, master, is_submitted
     options = {"master": master}
     if is_submitted:
         options = {}
-        monkeypatch.setattr(engines, "submitted_master", lambda: master)
+        monkeypatch.setattr(task_runner, "submitted_master", lambda: master)
     assert engine_of(losses, **options) == "spark"
     with pytest.raises(InvalidArgument, match="choose the engine spark or auto"):
         engine_of(losses, engine="in-process", **options)
@@ -208,7 +208,7 @@ def test_a_clusters_master_means_spark(losses, monkeypatch, master, is_submitted
 
 @pytest.mark.usefixtures("_no_spark")
 def test_a_local_master_leaves_the_choice_open(losses, monkeypatch):
-    monkeypatch.setattr(engines, "submitted_master", lambda: "local[*]")
+    monkeypatch.setattr(task_runner, "submitted_master", lambda: "local[*]")
     assert engine_of(losses, master="local[8]") == "in-process"
     assert engine_of(losses, master="local[8]", engine="IN_PROCESS") == "in-process"
 
@@ -216,9 +216,9 @@ def test_a_local_master_leaves_the_choice_open(losses, monkeypatch):
 def test_a_given_session_is_used_unless_it_is_local_and_declined(losses):
     local, connect = session_on("local[2]"), SimpleNamespace()
     assert audit_with(local, losses, only=["offsets"], engine="in-process").engine == "in-process"
-    assert engines.engine_for_session("auto", local) == "spark"
+    assert task_runner.engine_for_session("auto", local) == "spark"
     for session in (session_on("yarn"), connect):
-        assert engines.engine_for_session("auto", session) == "spark"
+        assert task_runner.engine_for_session("auto", session) == "spark"
         with pytest.raises(InvalidArgument, match="the session belongs to a Spark cluster"):
             audit_with(session, losses, engine="in-process")
     with pytest.raises(InvalidArgument, match="needs a session"):

@@ -18,24 +18,24 @@ from support.replication import replicated
 import raftq
 from raftq.base.batch import encode_stamp
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.commit import encode_commit
+from raftq.broker.queue.commands.core import encode_commit
 from raftq.broker.queue.consuming import deliver, settle
 from raftq.broker.queue.structures.spans import MessageSpan
 from raftq.embedded import Cluster
 from raftq.errors import Busy, Corrupted, InvalidArgument, QueueNotFound
 from raftq.log.raft.entry import Command
-from raftq.past.coverage import Coverage
-from raftq.past.events import LogEvent
 from raftq.past.inventory import scan, scan_all
+from raftq.past.log_events import LogEvent
+from raftq.past.replica_coverage import Coverage
+from raftq.spark.audit_report import AUDITS, AuditReport
 from raftq.spark.audits.activity import HourlyActivity
-from raftq.spark.audits.html_report import render_html
+from raftq.spark.audits.audit_html import render_html
 from raftq.spark.audits.scanned_logs import read_logs
-from raftq.spark.connection import Connection, loop_thread
-from raftq.spark.logs.plan import plan
-from raftq.spark.logs.remote import remote_nodes, renewing_log_leases
-from raftq.spark.report import AUDITS, AuditReport
+from raftq.spark.cluster_connection import Connection, loop_thread
+from raftq.spark.logs.node_source import remote_nodes, renewing_log_leases
+from raftq.spark.logs.read_plan import plan
 from raftq.spark.run import audit, audit_with
-from raftq.spark.tasks import IN_PROCESS
+from raftq.spark.task_runner import IN_PROCESS
 
 NAMES = ("deliveries", "settled", "transactions")
 
@@ -144,7 +144,7 @@ def test_a_scan_by_url_can_be_divided(cluster, monkeypatch):
     nodes, counts = remote_nodes(Connection(cluster.url)), []
     with renewing_log_leases(nodes):
         whole = scan(nodes[0], 1).replica
-        monkeypatch.setattr("raftq.past.steps.TASK_BYTES", 1)
+        monkeypatch.setattr("raftq.past.divided_jobs.TASK_BYTES", 1)
         [divided] = scan_all([(nodes[0], 1)], elsewhere, keep_snapshots=True)
     assert (divided.replica.ranges, divided.replica.problems) == (whole.ranges, ())
     assert max(counts) > 1

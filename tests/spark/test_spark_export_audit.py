@@ -24,16 +24,16 @@ import raftq
 from raftq.cli.main import app
 from raftq.copies.stores.opening import open_store
 from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.connection import Connection
-from raftq.spark.export_audit import audit as audit_module
-from raftq.spark.export_audit import comparison
-from raftq.spark.export_audit.audit import audit_export
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.cluster_connection import Connection
+from raftq.spark.export_audit import audit_tasks as audit_module
+from raftq.spark.export_audit import row_comparison
+from raftq.spark.export_audit.audit_tasks import audit_export
 from raftq.spark.export_audit.offset_runs import OffsetRuns
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.export import export
 from raftq.spark.source import register
-from raftq.spark.tables import arrow_schema
+from raftq.spark.table_schemas import arrow_schema
 
 MANIFEST = "_raftq_export.json"
 PROVED = ("rows", "matched", "acknowledged", "confirmed")
@@ -420,7 +420,7 @@ def test_the_ledger_finds_bodies_that_source_and_export_both_have_wrong(world, t
 def test_the_source_is_read_only_in_the_range(world, copy, monkeypatch):
     def compare(settings, tasks):
         read.extend(each.split.held for each in tasks)
-        return comparison.compare(settings, tasks)
+        return row_comparison.compare(settings, tasks)
 
     first, _, last = files(copy, world.name)
     first.unlink()

@@ -11,13 +11,12 @@ from support.server_world import CLIENT_PORT, ServerCluster
 from support.small_segments import SMALL
 
 from raftq.errors import OffsetOutOfRange
-from raftq.sim.backups.store import MemoryStore
-from raftq.spark.client import PipelineClient
-from raftq.spark.connection import Connection
+from raftq.sim.backups.copy_sites import MemoryStore
+from raftq.spark.cluster_connection import Connection, PipelineClient
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings.recording import RecordingCursor
-from raftq.spark.pipeline.recordings.sources import _open_cluster
+from raftq.spark.pipeline.recordings.recording_sources import _open_cluster
 
 URL = f"raftq://n1:{CLIENT_PORT}"
 END = 44

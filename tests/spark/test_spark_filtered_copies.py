@@ -14,12 +14,12 @@ from spark_live import InProcess, live_cluster
 import raftq
 from raftq.base.batch.returned import marker_for
 from raftq.base.reserved_names import RETURNED_HEADER
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.holds import list_holds
-from raftq.federation.mirrors.mirror import Mirror
-from raftq.spark import tasks as spark_tasks
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.federation.mirrors.retention_holds import list_holds
+from raftq.spark import task_runner as spark_tasks
 from raftq.spark.analysis.history import read_history
-from raftq.spark.connection import Connection
+from raftq.spark.cluster_connection import Connection
 from raftq.spark.pipeline.mirror_audit import MirrorReport, audit_mirror
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.run import audit_with

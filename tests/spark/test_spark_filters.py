@@ -18,7 +18,7 @@ from support.server_moves import groups_of, move
 from support.server_offline import exported, rows, save
 from support.server_world import ServerCluster
 
-from raftq.archive.writer import IntervalSizes
+from raftq.archive.group_writer import IntervalSizes
 from raftq.base import levels
 from raftq.base.batch.returned import marker_for
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
@@ -27,12 +27,12 @@ from raftq.broker.queue.producing import filtering
 from raftq.copies.backup.create import create
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.stores.opening import open_store
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.analysis import analyze as analyze_module
 from raftq.spark.analysis import scans
 from raftq.spark.analysis.analyze import analyze
 from raftq.spark.analysis.pairing import ATTEMPTS
-from raftq.spark.analysis.reading import read_periods
+from raftq.spark.analysis.span_reading import read_periods
 from raftq.spark.run import audit_with
 from raftq.spark.time_span import TimeSpan
 

@@ -8,13 +8,12 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_queue_model import SLO, aggregate_rows, attempt, during, rows_of, run_fleet
 
-from raftq.base.worker_errors import WORKER_DIED
+from raftq.base.failure_texts import WORKER_DIED
 from raftq.spark.analysis.aggregates import Stretch
-from raftq.spark.analysis.causes import kinds
-from raftq.spark.analysis.causes.kinds import Cause
-from raftq.spark.analysis.incidents import incidents_of
-from raftq.spark.analysis.problems import DEAD_LETTERS, SLO_MISSED, Problem
-from raftq.spark.analysis.report import make_report
+from raftq.spark.analysis.analysis_report import make_report
+from raftq.spark.analysis.causes import episode_evidence
+from raftq.spark.analysis.causes.episode_evidence import Cause
+from raftq.spark.analysis.problems import DEAD_LETTERS, SLO_MISSED, Problem, incidents_of
 
 SECONDS = 1200
 
@@ -135,8 +134,8 @@ def problem(name, kind, start, stop, cause=None):
 @pytest.mark.parametrize(("time", "is_related"), [(50, True), (5_000, False)])
 def test_the_calm_between_the_periods_of_an_incident_is_no_part_of_it(time, is_related):
     problems = [
-        problem("sms", SLO_MISSED, 0, 100, kinds.LIMIT_REACHED),
-        problem("sms", SLO_MISSED, 9_000, 9_100, kinds.LIMIT_REACHED),
+        problem("sms", SLO_MISSED, 0, 100, episode_evidence.LIMIT_REACHED),
+        problem("sms", SLO_MISSED, 9_000, 9_100, episode_evidence.LIMIT_REACHED),
         problem("sms", DEAD_LETTERS, time, time + 1),
         problem("other", SLO_MISSED, time, time + 20),
     ]

@@ -12,11 +12,11 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_queue_model import EPOCH, SLO, Wait, aggregate_rows, during, rows_of, run_fleet
 
-from raftq.spark.analysis import figures
+from raftq.spark.analysis import number_formats
 from raftq.spark.analysis.aggregates import Aggregates, ErrorGroup, KeyLoad, SubscriptionAggregates, Totals
-from raftq.spark.analysis.error_groups import error_group
+from raftq.spark.analysis.analysis_report import make_report
+from raftq.spark.analysis.frequent_values import error_group
 from raftq.spark.analysis.html_report import render_html
-from raftq.spark.analysis.report import make_report
 
 SECONDS = 1200
 
@@ -235,4 +235,4 @@ def test_different_errors_stay_apart():
 
 @pytest.mark.parametrize(("share", "text"), [(1, "100%"), (0.99999, "99.9%"), (0.29, "29%"), (0, "0%"), (None, "-")])
 def test_only_a_perfect_share_is_written_as_100_percent(share, text):
-    assert figures.percentage(share) == text
+    assert number_formats.percentage(share) == text

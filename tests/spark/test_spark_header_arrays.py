@@ -11,8 +11,7 @@ import pyarrow as pa
 from raftq.base.batch import decode_headers, encode_headers
 from raftq.base.filters.near_misses import header_text
 from raftq.errors import ProtocolError
-from raftq.spark.header_arrays import text_maps
-from raftq.spark.headers import HEADERS, header_maps
+from raftq.spark.header_arrays import HEADERS, header_maps, text_maps
 
 NUMBERS = [sign * number for number in (0, 23, 24, 255, 256, 1 << 16, 1 << 32, (1 << 63) - 1) for sign in (1, -1)]
 VALUES = [*NUMBERS, True, False, None, "", "é", "x" * 24, "y" * 300, b"", b"plain"]

@@ -20,23 +20,23 @@ from raftq.broker.queue.state.partition import Partition
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.log.log_replay import Replay
 from raftq.log.raft.entry import Command
-from raftq.past.events import LogEvent
-from raftq.past.record import BEGINNING, Start
-from raftq.spark.audits import cuts, integrity, replays, sequences
+from raftq.past.log_events import LogEvent
+from raftq.past.recorded_log import BEGINNING, Start
+from raftq.spark.audit_report import AUDITS
+from raftq.spark.audits import integrity, replica_spans, sequence_audit
 from raftq.spark.audits.activity import HourlyActivity
-from raftq.spark.audits.html_report import render_html
+from raftq.spark.audits.audit_html import render_html
 from raftq.spark.audits.intervals import IntervalSummary, LedgerCheck, audit_intervals, check_interval
 from raftq.spark.audits.lifecycle import EventSummary
-from raftq.spark.audits.machine import machine
-from raftq.spark.audits.stored import StoredSummary
+from raftq.spark.audits.machine_audit import machine
+from raftq.spark.audits.stored_entries import StoredSummary
 from raftq.spark.audits.tally import EntryId
 from raftq.spark.ledger import read_ledgers
 from raftq.spark.logs import offset_buckets
-from raftq.spark.logs.plan import plan
-from raftq.spark.report import AUDITS
+from raftq.spark.logs.read_plan import plan
 from raftq.spark.run import audit_with
 from raftq.spark.shuffle import Shuffle
-from raftq.spark.tasks import IN_PROCESS, TaskRunner
+from raftq.spark.task_runner import IN_PROCESS, TaskRunner
 
 COUNT = len(BODIES)
 NAMES = ("deliveries", "settled", "transactions")
@@ -97,7 +97,7 @@ def failed(audits):
 
 def test_the_balance_heads_the_report_and_a_sole_replica_is_replayed_once(tmp_path, monkeypatch):
     Replica(tmp_path, Jobs(3)).end()
-    monkeypatch.setattr("raftq.spark.audits.machine._replay", None)
+    monkeypatch.setattr("raftq.spark.audits.machine_audit._replay", None)
     report = audit_with(None, tmp_path, allow_partial=True)
     [row] = report.to_map()["balance"]
     assert report.verdict == "passed"
@@ -239,15 +239,15 @@ def test_an_unreadable_interval_gets_no_summary(monkeypatch):
 
 def test_a_replica_is_replayed_from_several_snapshots(tmp_path, monkeypatch):
     Replica(tmp_path, Jobs(17)).end()
-    monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", 5)
-    assert len(cuts.cut_group(plan([tmp_path]), with_replays=True).replays) > 1
+    monkeypatch.setattr(replica_spans, "INTERVAL_ENTRIES", 5)
+    assert len(replica_spans.cut_group(plan([tmp_path]), with_replays=True).replays) > 1
     found = audited(tmp_path, "settled")
     assert (found.checked, found.findings) == (17 * COUNT, ())
 
 
 def test_a_node_may_delete_its_snapshots_after_the_scan(tmp_path, monkeypatch):
     Replica(tmp_path, Jobs(17)).end()
-    monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", 5)
+    monkeypatch.setattr(replica_spans, "INTERVAL_ENTRIES", 5)
     logs = scanned(tmp_path)
     for path in tmp_path.glob("group-1/snapshot-*"):
         path.unlink()
@@ -269,12 +269,12 @@ def test_cuts_change_no_duplicate_and_no_disorder(seed, tmp_path, monkeypatch):
             late += number < highest.get(key, 0)
             highest[key] = max(number, highest.get(key, 0))
     write_replica(tmp_path, author.entries)
-    whole = results(audit_with(None, tmp_path, only=sequences.NAMES).audits)
+    whole = results(audit_with(None, tmp_path, only=sequence_audit.NAMES).audits)
     assert whole["duplicates"][1] >= 4
     assert whole["order"][1] == late
-    monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", seed + 1)
+    monkeypatch.setattr(replica_spans, "INTERVAL_ENTRIES", seed + 1)
     monkeypatch.setattr("raftq.spark.logs.offset_buckets.BUCKET_OFFSETS", random.randint(1, 9))
-    assert results(audit_with(None, tmp_path, only=sequences.NAMES).audits) == whole
+    assert results(audit_with(None, tmp_path, only=sequence_audit.NAMES).audits) == whole
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -297,16 +297,16 @@ def test_cuts_change_no_finding_of_a_replay(seed, tmp_path, monkeypatch):
     boundaries = sorted(random.sample(range(1, 39), 2 * seed + 1))
     assert results(map(join(jobs.parts(*boundaries))[0].get, NAMES)) == whole
     Replica(tmp_path, jobs, snapshots=[each - 39 for each in boundaries]).end()
-    monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", random.randint(1, 3))
+    monkeypatch.setattr(replica_spans, "INTERVAL_ENTRIES", random.randint(1, 3))
     assert results(audit_with(None, tmp_path, only=NAMES).audits) == whole
 
 
-@pytest.mark.parametrize("room", [1, replays.SAVED_STATE_BYTES])
+@pytest.mark.parametrize("room", [1, replica_spans.SAVED_STATE_BYTES])
 def test_a_replay_gives_the_same_report_whether_its_state_is_handed_over(room, tmp_path, monkeypatch):
     Replica(tmp_path, Jobs(9), snapshots=()).end()
     whole = audit_with(None, tmp_path, only=NAMES)
-    monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", 1)
-    monkeypatch.setattr(replays, "SAVED_STATE_BYTES", room)
+    monkeypatch.setattr(replica_spans, "INTERVAL_ENTRIES", 1)
+    monkeypatch.setattr(replica_spans, "SAVED_STATE_BYTES", room)
     divided = audit_with(None, tmp_path, only=NAMES)
     assert (results(divided.audits), divided.activity) == (results(whole.audits), whole.activity)
 
@@ -347,9 +347,9 @@ def peaks(monkeypatch):
         found["summaries"] = max(found["summaries"], len(alive))
 
     monkeypatch.setattr(TaskRunner, "run", lambda _, work: [entries.clear() or each() for each in work])
-    monkeypatch.setattr("raftq.spark.tasks.WINDOW_PER_SLOT", 2)
+    monkeypatch.setattr("raftq.spark.task_runner.WINDOW_PER_SLOT", 2)
     spy(Shuffle, "map_here", lambda _: entries.clear())
-    for each in (Replay, "steps"), (integrity, "decode"), (sequences, "decode"):
+    for each in (Replay, "steps"), (integrity, "decode"), (sequence_audit, "decode"):
         spy(*each, read)
     for each in StoredSummary, EventSummary:
         spy(each, "__init__", created)
@@ -358,7 +358,7 @@ def peaks(monkeypatch):
 
 @pytest.mark.parametrize("is_archive", [False, True])
 def test_tasks_and_the_driver_do_not_grow_with_the_log(is_archive, peaks, tmp_path, monkeypatch):
-    monkeypatch.setattr(cuts, "INTERVAL_ENTRIES", 4)
+    monkeypatch.setattr(replica_spans, "INTERVAL_ENTRIES", 4)
     seen = []
     for count in 12, 60:
         jobs, root = Jobs(count), tmp_path / str(count)

@@ -15,7 +15,7 @@ from support.stopped_cluster import Offline
 
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.broker.server.replicas import floors
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.run import audit
 
 

@@ -23,19 +23,19 @@ from raftq.base.limits import MAX_PARTITIONS
 from raftq.broker.queue.administration import jumping
 from raftq.cli.main import app
 from raftq.errors import ClusterMismatch, OffsetOutOfRange
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
 from raftq.past.files import Files
 from raftq.past.lives import history
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.audits import offsets
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.audits import offset_audit
 from raftq.spark.audits.tally import FindingTally
-from raftq.spark.connection import Connection
+from raftq.spark.cluster_connection import Connection
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.mirror_audit import MirrorReport, audit_mirror
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.pipeline.writing import stored_rows
+from raftq.spark.pipeline.writing import write_history
 from raftq.spark.pipeline.writing.sink import QueueWriter
 from raftq.spark.run import audit
 
@@ -329,20 +329,20 @@ def test_a_mirror_matches_although_both_sides_have_jumped(world, tmp_path):
     ids=["at the floor", "loss after the jump", "no jump between"],
 )
 def test_only_a_logged_floor_explains_a_gap(jump_index, start, missing_from):
-    series = offsets.OffsetSeries(queue=1, partition=0, arrival=0, is_imported=False)
-    spans = {series: offsets.BatchSpan(first_index=10, start=0, stop=3, last_index=10)}
-    span = offsets.BatchSpan(first_index=20, start=start, stop=start + 1, last_index=20)
+    series = offset_audit.OffsetSeries(queue=1, partition=0, arrival=0, is_imported=False)
+    spans = {series: offset_audit.BatchSpan(first_index=10, start=0, stop=3, last_index=10)}
+    span = offset_audit.BatchSpan(first_index=20, start=start, stop=start + 1, last_index=20)
     tally = FindingTally()
-    offsets.extend(1, spans, series, span, tally, floors=[offsets.LoggedFloor(jump_index, FIRST_FLOOR)])
+    offset_audit.extend(1, spans, series, span, tally, floors=[offset_audit.LoggedFloor(jump_index, FIRST_FLOOR)])
     expected = [] if missing_from is None else [f"offsets {missing_from} to {start - 1} are missing"]
     assert [each.detail for each in tally.findings] == expected
 
 
 def test_the_position_of_a_stored_row_holds_any_partition_and_offset():
     places = [(0, 2**53 - 2), (1, 0), (MAX_PARTITIONS - 1, 2**53 - 2)]
-    positions = np.array([stored_rows.position(*place) for place in places], np.int64)
-    restored = stored_rows.from_runs(stored_rows.to_runs(positions))
-    assert list(stored_rows.spans(restored)) == [(number, range(at, at + 1)) for number, at in places]
+    positions = np.array([write_history.position(*place) for place in places], np.int64)
+    restored = write_history.from_runs(write_history.to_runs(positions))
+    assert list(write_history.spans(restored)) == [(number, range(at, at + 1)) for number, at in places]
 
 
 def test_advancing_counts_only_messages():

@@ -10,9 +10,9 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_live import live_cluster
 
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.mirror import Mirror
-from raftq.spark.connection import Connection
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.spark.cluster_connection import Connection
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.mirror_audit import MirrorReport, audit_mirror
 from raftq.spark.pipeline.replay import replay

@@ -23,17 +23,17 @@ from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.stores.opening import open_store
 from raftq.errors import Corrupted, OffsetOutOfRange
 from raftq.log.storage import small_file
-from raftq.log.storage.kept import format as formats
+from raftq.log.storage.kept import kept_format as formats
 from raftq.past import inventory
 from raftq.past.cluster import Cluster
 from raftq.past.files import Files
-from raftq.past.kept import open_kept, read_piece
+from raftq.past.kept_file_reader import open_kept, read_piece
 from raftq.past.lives import history
 from raftq.past.location import list_names
 from raftq.past.states import queue_at
 from raftq.past.verify import verify
-from raftq.spark.audits.history import read_history
-from raftq.spark.logs.plan import plan
+from raftq.spark.audits.compaction_history import read_history
+from raftq.spark.logs.read_plan import plan
 from raftq.spark.run import audit, audit_with
 
 EVENTS = [b"event %03d" % number for number in range(60)]
@@ -196,7 +196,7 @@ def test_the_sizes_of_tasks_change_no_finding(root, loss, monkeypatch):
     LOSSES[loss](root / "n1/group-2")
     rewrite(root / "n2/group-1", alter)
     whole = verify([root])
-    monkeypatch.setattr("raftq.past.steps.TASK_ROWS", 1)
+    monkeypatch.setattr("raftq.past.divided_jobs.TASK_ROWS", 1)
     divided = verify([root])
     assert divided.differences == whole.differences
     for one, other in zip(divided.checked, whole.checked, strict=True):

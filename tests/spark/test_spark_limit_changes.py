@@ -5,8 +5,8 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from raftq.base.limits import SECOND
-from raftq.spark.analysis.queue_limits import QueueLimits
-from raftq.spark.analysis.summaries import LogMark, limits_of
+from raftq.spark.analysis.aggregates import QueueLimits
+from raftq.spark.analysis.read_summaries import LogMark, limits_of
 
 
 def mark(event, at, *, group=1, queue=1):

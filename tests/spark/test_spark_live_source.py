@@ -21,11 +21,11 @@ from raftq.base import batch
 from raftq.base.batch.format import checksum
 from raftq.base.env.entropy import RealEntropy
 from raftq.base.env.tls import certificates
-from raftq.base.labels import OwnLabels
-from raftq.base.wire.reading import StoredBatch
+from raftq.base.reserved_names import OwnLabels
+from raftq.base.wire.read_requests import StoredBatch
 from raftq.client.encryption import Keyring
 from raftq.errors import Corrupted
-from raftq.spark import connection
+from raftq.spark import cluster_connection
 from raftq.spark.batch_arrays import BatchArrays
 from raftq.spark.pipeline import blocks, live
 from raftq.spark.source import RaftqDataSource
@@ -114,7 +114,7 @@ def test_the_bulk_check_passes_no_invalid_batch():
 
 @pytest.mark.parametrize("compression", ["none", "zstd"])
 def test_each_message_is_read_once(cluster, compression, monkeypatch):
-    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.queue_reads.READ_BYTES", 1)
     name = cluster.queue(500, partitions=3, compression=compression)
     cluster.fill(name, range(500, 600))
     cluster.client.send(name, b"")
@@ -178,7 +178,7 @@ def test_the_drivers_ca_reaches_executors(tmp_path, monkeypatch):
 
 
 def test_a_connection_prints_no_secret():
-    made = connection.Connection.resolve("raftq://ada:hunter2@a:1", encryption_keys={"q": KEY})
+    made = cluster_connection.Connection.resolve("raftq://ada:hunter2@a:1", encryption_keys={"q": KEY})
     assert str(made) == repr(made) == "raftq://a:1"
 
 
@@ -269,7 +269,7 @@ def test_explicit_offsets_that_are_gone_are_an_error(cluster):
 
 
 def test_retention_that_overtakes_a_running_task_is_an_error(cluster, monkeypatch):
-    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.queue_reads.READ_BYTES", 1)
     name = cluster.queue(retain="log")
     for number in range(4):
         cluster.fill(name, [number])

@@ -18,12 +18,9 @@ from pyspark import cloudpickle
 from spark_live import live_cluster
 from spark_wrong_clock import wrong_clock
 
-from raftq.bench.load.protocol import Target
-from raftq.bench.load.spark import link
-from raftq.bench.load.spark.driver_clock import DriverClock
-from raftq.bench.load.spark.executors import Executors
-from raftq.bench.load.spark.link import Hello, SignedStream
-from raftq.bench.load.spark.roster import Roster, check_reach
+from raftq.bench.load import spark_generators
+from raftq.bench.load.generator_protocol import Target
+from raftq.bench.load.spark_generators import DriverClock, Executors, Hello, Roster, SignedStream, check_reach
 from raftq.bench.load.workload import Workload
 from raftq.embedded.tls import local_certificates
 from raftq.errors import ConnectionFailed, InvalidArgument, RaftqError
@@ -186,7 +183,7 @@ def test_a_repeated_task_or_a_wrong_key_is_turned_away_and_silence_is_a_loss(mon
             [channel] = await roster.links()
             with pytest.raises(ConnectionFailed, match="closed"):
                 await (await join(server, b"right")).read()
-            monkeypatch.setattr(link, "SILENCE_SECONDS", 0.05)
+            monkeypatch.setattr(spark_generators, "SILENCE_SECONDS", 0.05)
             first.write("of the first")
             assert await channel.receive() == "of the first"
             with pytest.raises(RaftqError, match=r"executor was lost.* on there is gone: it was silent"):

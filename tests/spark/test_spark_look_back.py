@@ -22,17 +22,17 @@ from support.archive_world import archiver, intervals
 from support.server_moves import groups_of, move
 from support.server_world import ServerCluster
 
+from raftq.archive.group_writer import IntervalSizes
 from raftq.archive.repository import ArchiveRepository, find_archive
-from raftq.archive.writer import IntervalSizes
 from raftq.jobs.calls.format import Call, encode
-from raftq.sim.backups.store import MemoryStore
-from raftq.spark import parquet_bytes
+from raftq.sim.backups.copy_sites import MemoryStore
+from raftq.spark import datasets
 from raftq.spark.analysis import analyze as analyze_module
-from raftq.spark.analysis import interests, offset_ranges, reading, scans
+from raftq.spark.analysis import look_back, scans, span_reading
 from raftq.spark.analysis.analyze import analyze
-from raftq.spark.analysis.interests import ReadPurpose
-from raftq.spark.analysis.sources import ArchiveReadPlan
-from raftq.spark.archived_logs.selection import ArchivedLogs
+from raftq.spark.analysis.look_back import ReadPurpose
+from raftq.spark.analysis.read_plans import ArchiveReadPlan
+from raftq.spark.archived_logs.part_selection import ArchivedLogs
 from raftq.spark.time_span import TimeSpan
 
 MAIL = encode(Call(task="mail"))
@@ -53,7 +53,7 @@ def in_full(monkeypatch, read):
         return ArchiveReadPlan(repository, options, *others, **keywords)
 
     with monkeypatch.context() as patch:
-        patch.setattr(reading, "ArchiveReadPlan", whole_plan)
+        patch.setattr(span_reading, "ArchiveReadPlan", whole_plan)
         return read()
 
 
@@ -67,7 +67,7 @@ def check_report(monkeypatch, root, **options):
 
 def periods_of(root, span, purpose):
     options = scans.reader_options(root, None, {})
-    found = reading.read_periods(None, options, span, ExitStack(), purpose=purpose).periods
+    found = span_reading.read_periods(None, options, span, ExitStack(), purpose=purpose).periods
     rows = pa.concat_tables(found.collect()).to_pylist()
     return counted(row for row in rows if row["delivered_at"] or purpose is ReadPurpose.HISTORY)
 
@@ -270,7 +270,7 @@ def test_any_span_equals_that_of_a_full_replay(tmp_path, monkeypatch, seed):
     for number in range(4):
         since = draw.uniform(start, end - 1)
         until = draw.choice([None, min(since + draw.uniform(1, 20), end)])
-        monkeypatch.setattr(interests, "_RANGES_MAX", 2 if number == 0 else 1_024)
+        monkeypatch.setattr(look_back, "_RANGES_MAX", 2 if number == 0 else 1_024)
         _, replayed, whole = check_report(monkeypatch, root, since=since, until=until)
         saved_intervals += whole - replayed
         span = TimeSpan.parse(since, until)
@@ -294,8 +294,8 @@ def test_damage_that_hides_the_past_of_a_message_is_one_gap(pasts, tmp_path):
 
 def test_ranges_beyond_the_limit_keep_their_widest_holes():
     starts, stops = np.array([[50, 0, 3, 4, 10], [51, 1, 6, 5, 12]])
-    assert offset_ranges.covering(starts, stops, limit=9).tolist() == [[0, 1], [3, 6], [10, 12], [50, 51]]
-    assert offset_ranges.covering(starts, stops, limit=2).tolist() == [[0, 12], [50, 51]]
+    assert look_back.covering(starts, stops, limit=9).tolist() == [[0, 1], [3, 6], [10, 12], [50, 51]]
+    assert look_back.covering(starts, stops, limit=2).tolist() == [[0, 12], [50, 51]]
 
 
 def test_packed_periods_are_small_and_unchanged(tmp_path):
@@ -307,7 +307,7 @@ def test_packed_periods_are_small_and_unchanged(tmp_path):
 
     root, _, _ = record(tmp_path, scenario)
     options = scans.reader_options(root, None, {})
-    [periods] = reading.read_periods(None, options, TimeSpan(), ExitStack()).periods.collect()
+    [periods] = span_reading.read_periods(None, options, TimeSpan(), ExitStack()).periods.collect()
     for table in (periods, periods[7:9], periods[:0]):
-        assert parquet_bytes.unpack(parquet_bytes.pack(table)) == table
-    assert len(parquet_bytes.pack(periods)) < 10 * len(periods)
+        assert datasets.unpack_tables(datasets.pack_tables(table)) == table
+    assert len(datasets.pack_tables(periods)) < 10 * len(periods)

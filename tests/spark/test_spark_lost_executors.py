@@ -17,14 +17,14 @@ from support.archive_world import archive, intervals, work
 from support.server_world import ServerCluster
 
 import raftq.spark
-from raftq.archive.writer import IntervalSizes
+from raftq.archive.group_writer import IntervalSizes
 from raftq.base.limits import MIB
 from raftq.errors import Busy
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.analysis.analyze import analyze
 from raftq.spark.analysis.attempts import attempts
 from raftq.spark.shuffle import Shuffle
-from raftq.spark.tasks import TaskRunner
+from raftq.spark.task_runner import TaskRunner
 
 KEY = (0, 0, 0)
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from raftq.base.batch import PUBLISH, STAMP_BYTES
 from raftq.log.raft import membership
 from raftq.log.raft.entry import MEMBERSHIP, Command, build
-from raftq.spark.logs.rows import EntryRow, batch_rows
+from raftq.spark.logs.log_rows import EntryRow, batch_rows
 
 
 def test_a_membership_of_three_is_not_taken_for_a_publish():

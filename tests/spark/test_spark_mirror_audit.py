@@ -6,8 +6,8 @@ import pytest
 
 from raftq.client.partitions import Columns
 from raftq.embedded import Node
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.mirror import Mirror, producer_name
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror, producer_name
 
 audit = pytest.importorskip("raftq.spark.pipeline.mirror_audit", reason="needs the spark extra")
 

@@ -16,7 +16,7 @@ from spark_live import live_cluster, read, rows_of, shipped
 
 from raftq.base.wire import operations as ops
 from raftq.errors import OffsetOutOfRange
-from raftq.spark.connection import Connection
+from raftq.spark.cluster_connection import Connection
 from raftq.spark.pipeline import live
 from raftq.spark.pipeline.writing.sink import QueueWriter
 

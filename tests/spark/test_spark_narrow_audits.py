@@ -23,21 +23,20 @@ from support.server_world import ServerCluster
 from typer.testing import CliRunner
 
 import raftq
+from raftq.archive.group_writer import IntervalSizes
 from raftq.archive.repository import ArchiveRepository
-from raftq.archive.writer import IntervalSizes
 from raftq.cli.main import app
 from raftq.embedded import Node, runtime
 from raftq.log.host.tuning import Tuning
+from raftq.log.storage.file_access import PlainFile
 from raftq.log.storage.group_log import Sizes
-from raftq.log.storage.offline import PlainFile
-from raftq.past.record import utc
-from raftq.sim.backups.store import MemoryStore
+from raftq.past.recorded_log import utc
+from raftq.sim.backups.copy_sites import MemoryStore
+from raftq.spark.audit_report import FINDINGS_MAX, Scope
 from raftq.spark.audits.tally import FindingTally, violation
-from raftq.spark.logs import remote
-from raftq.spark.logs.plan import plan
-from raftq.spark.report import FINDINGS_MAX
+from raftq.spark.logs import node_source
+from raftq.spark.logs.read_plan import plan
 from raftq.spark.run import audit
-from raftq.spark.scope import Scope
 
 GUIDE = Path(__file__).parents[2] / "docs" / "guide" / "audit.md"
 SHORT = Tuning(snapshot_entries=20, sizes=Sizes(4096, 4096, 0))
@@ -94,7 +93,9 @@ only_directories = pytest.mark.parametrize("site", ["data"], indirect=True)
 @pytest.fixture(autouse=True)
 def simulated_time_has_passed(monkeypatch):
     """An archive proves nothing beyond the auditor's clock."""
-    monkeypatch.setattr("raftq.spark.audits.archives.audit.RealClock", lambda: SimpleNamespace(wall=lambda: 2**62))
+    monkeypatch.setattr(
+        "raftq.spark.audits.archives.archive_audit.RealClock", lambda: SimpleNamespace(wall=lambda: 2**62)
+    )
 
 
 def audited(site, **options):
@@ -118,7 +119,7 @@ def bytes_read(monkeypatch):
         monkeypatch.setattr(owner, method, counting)
 
     count(PlainFile, "read", lambda file, *_: file.path)
-    count(remote._RemoteFile, "read", lambda file, *_: file.path)
+    count(node_source._RemoteFile, "read", lambda file, *_: file.path)
     count(ArchiveRepository, "verified_bytes", lambda _, file: file.name)
     return counts
 

@@ -23,8 +23,8 @@ import pyarrow.dataset
 from spark_live import InProcess, live_cluster
 
 import raftq
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.export_audit.audit import audit_export
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.export_audit.audit_tasks import audit_export
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings.export_files import MANIFEST, read_manifest
 from raftq.spark.pipeline.replay import replay

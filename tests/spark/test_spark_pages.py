@@ -7,10 +7,10 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from raftq.past.accounting.balance import Balance
-from raftq.past.events import LogEvent
+from raftq.past.log_events import LogEvent
+from raftq.spark.audit_report import AuditReport
 from raftq.spark.audits.activity import HourlyActivity
-from raftq.spark.audits.html_report import render_html
-from raftq.spark.report import AuditReport
+from raftq.spark.audits.audit_html import render_html
 
 MARKUP = '"><script>x</script>&amp;'
 

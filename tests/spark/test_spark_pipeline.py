@@ -21,11 +21,11 @@ from support.archive_world import archive, work
 from support.server_world import ServerCluster
 
 import raftq
-from raftq.archive.writer import IntervalSizes
-from raftq.sim.backups.store import MemoryStore
-from raftq.spark.options import DataSourceOptions
+from raftq.archive.group_writer import IntervalSizes
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.source import register
+from raftq.spark.source_options import DataSourceOptions
 from raftq.spark.time_zones import parse_zone
 from raftq.spark.versions import VERSION
 
@@ -183,7 +183,7 @@ def test_a_submitted_job_at_a_site(tmp_path):
 def test_this_versions_spark_submit_is_recognized(tmp_path):
     home, job, log = Path(pyspark.__file__).parent, tmp_path / "job.py", tmp_path / "driver.log"
     job.write_text(
-        "from raftq.spark.engines import engine_for_master\nassert engine_for_master('auto', 'local[2]') == 'spark'"
+        "from raftq.spark.task_runner import engine_for_master\nassert engine_for_master('auto', 'local[2]') == 'spark'"
     )
     submit = (home / "bin" / "spark-submit", "--master", "local-cluster[1,1,1024]")
     variables = {

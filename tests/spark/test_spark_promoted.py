@@ -14,26 +14,26 @@ from typer.testing import CliRunner
 
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
-from raftq.broker.server.standby.skipped import SkippedOffsets
+from raftq.broker.server.standby_partitions import SkippedOffsets
 from raftq.cli.main import app
 from raftq.copies.backup.create import create
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.embedded import Node
 from raftq.errors import OffsetOutOfRange
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.connection import Connection
+from raftq.log.storage.disk_space import Sizes
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.cluster_connection import Connection
 from raftq.spark.logs import machine_replay
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.mirror_audit import MirrorReport, audit_mirror
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.run import audit
 from raftq.spark.source import RaftqReader
-from raftq.spark.tables import schema_of
+from raftq.spark.table_schemas import schema_of
 
 NEW = 7
 """It stands for the first offset after the promotion, which is the floor from feature level 10."""

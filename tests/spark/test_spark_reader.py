@@ -35,9 +35,9 @@ from raftq.base.batch import key_hash
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.log.storage.patch import Patch
 from raftq.past.inventory import data_directories
-from raftq.spark.logs import plan
+from raftq.spark.logs import read_plan
 from raftq.spark.source import RaftqDataSource, RaftqReader
-from raftq.spark.tables import TABLES, schema_of, signed
+from raftq.spark.table_schemas import TABLES, schema_of, signed
 
 BIG = (1 << 64) - 7
 
@@ -362,10 +362,10 @@ def test_small_segments_are_packed_and_large_ones_are_not(tmp_path, monkeypatch)
         author.publish({"bodies": [bytes(1000)]})
     write_replica(tmp_path / "n1", author.entries, unit=1, segment_bytes=8 << 10)
     assert len(segments(tmp_path / "n1")) > 4
-    planned = plan.plan([tmp_path])
-    assert len(plan.portions(planned)) == 1
-    monkeypatch.setattr(plan, "PORTION_BYTES", 17 << 10)
-    several = plan.portions(planned)
+    planned = read_plan.plan([tmp_path])
+    assert len(read_plan.portions(planned)) == 1
+    monkeypatch.setattr(read_plan, "PORTION_BYTES", 17 << 10)
+    several = read_plan.portions(planned)
     assert 1 < len(several) < sum(map(len, several))
     assert rows(tmp_path, "entries", ["index"]) == list(range(1, 41))
     assert set(rows(tmp_path, "entries", ["chain_ok"])) == {True}

@@ -11,7 +11,7 @@ from support.stopped_cluster import find_body, force
 
 from raftq.errors import OffsetOutOfRange
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 from raftq.past.verify import verify
 from raftq.spark.run import audit_with
 

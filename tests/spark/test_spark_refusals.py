@@ -12,7 +12,7 @@ from raftq.spark.pipeline.live import SCHEMA
 from raftq.spark.pipeline.mirror_audit import audit_mirror
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.source import RaftqDataSource
-from raftq.spark.tasks import TaskRunner
+from raftq.spark.task_runner import TaskRunner
 from raftq.spark.usage import usage
 
 

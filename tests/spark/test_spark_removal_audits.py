@@ -19,14 +19,14 @@ from support.server_moves import groups_of, move
 from support.server_offline import exported, life, rows, save
 from support.server_world import SECOND, SHORT_LOGS, ServerCluster
 
-from raftq.broker.queue.commands.losses import LostRange
+from raftq.broker.queue.commands.recovery_commands import LostRange
 from raftq.copies.backup.create import create
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.stores.opening import open_store
 from raftq.past.inventory import data_directories, local_nodes
-from raftq.sim.backups.store import MemoryStore
-from raftq.spark.audits.history import GroupHistory, read_history
-from raftq.spark.logs.plan import catalog_of
+from raftq.sim.backups.copy_sites import MemoryStore
+from raftq.spark.audits.compaction_history import GroupHistory, read_history
+from raftq.spark.logs.read_plan import catalog_of
 from raftq.spark.pipeline.export import export
 from raftq.spark.run import audit_with
 
@@ -173,7 +173,7 @@ def test_imported_singles_are_not_missing_until_they_are_copied_to_kept_files(sa
         passing = GroupHistory(group=1, bounds=(), findings=(), unkept=unkept)
         return history._replace(groups=(*history.groups, passing))
 
-    monkeypatch.setattr("raftq.spark.audits.runner.read_history", read_with_passing)
+    monkeypatch.setattr("raftq.spark.audits.log_audit.read_history", read_with_passing)
     found, _ = audited(saved.root / "moved", saved.ledger, only=["acknowledged"])
     assert found == []
 

@@ -15,20 +15,19 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 import pyarrow as pa
 from support.sparse_world import END, GONE, LEFT, LOG, SIZES, WHOLE, SparseWorld, fill, overwrite
 
-from raftq.client.reading import requests
-from raftq.client.reading.absent import OffsetSet
+from raftq.client.reading import queue_reads
+from raftq.client.reading.absent_offsets import OffsetSet
 from raftq.errors import OffsetOutOfRange
-from raftq.federation.mirrors.comparison import CopiedRun, MirrorComparison
-from raftq.federation.mirrors.mirror import Mirror, producer_name
+from raftq.federation.mirrors.mirror_comparison import CopiedRun, MirrorComparison
+from raftq.federation.mirrors.queue_mirror import Mirror, producer_name
 from raftq.log.storage.group_log import GroupLog
-from raftq.spark.client import PipelineClient, producer_id
-from raftq.spark.connection import Connection
+from raftq.spark.cluster_connection import Connection, PipelineClient, producer_id
 from raftq.spark.pipeline import blocks, export, live, mirror_audit
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.recording import Recording, RecordingCursor
-from raftq.spark.pipeline.recordings.sources import _open_cluster
-from raftq.spark.pipeline.writing import input_rows, sink, stored_rows
-from raftq.spark.pipeline.writing.fencing import take_token
+from raftq.spark.pipeline.recordings.recording_sources import _open_cluster
+from raftq.spark.pipeline.writing import input_rows, sink, write_history
+from raftq.spark.pipeline.writing.write_fencing import take_token
 from raftq.spark.pipeline.writing.write_history import WriteRun
 
 KEYS = [b"%d" % number for number in range(8)]
@@ -72,7 +71,7 @@ def test_a_query_has_any_bounds(world, monkeypatch):
         await world.compact(client, WHOLE)
         assert await query(world, client) == [LEFT]
         await check(client)
-        monkeypatch.setattr(requests, "READ_BYTES", 1)
+        monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
         await check(client)
 
     world.play(scenario, PipelineClient)
@@ -117,7 +116,7 @@ async def tasks_of(world, client, **options):
 
 @pytest.mark.parametrize("options", [{}, {"minPartitions": "3"}, {"until": "2200-01-01"}], ids=str)
 def test_a_query_has_every_key_whenever_its_tasks_run(world, options, monkeypatch):
-    monkeypatch.setattr(requests, "READ_BYTES", 1)
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
 
     async def keys_of(client, task):
         keys = []
@@ -178,7 +177,7 @@ def test_only_the_first_piece_of_a_micro_batch_moves_on_with_retention():
 
 @pytest.mark.parametrize("bound", ["endingOffsets", "endingTimestamp"])
 def test_a_query_stays_within_an_end_that_it_is_given(world, bound, monkeypatch):
-    monkeypatch.setattr(requests, "READ_BYTES", 1)
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
 
     async def scenario(client):
         await client.create_queue("log", **LOG)
@@ -197,7 +196,7 @@ def test_a_query_stays_within_an_end_that_it_is_given(world, bound, monkeypatch)
 
 
 def test_a_query_skips_the_duplicates_that_it_has_spooled(world, monkeypatch):
-    monkeypatch.setattr(requests, "READ_BYTES", 1)
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
 
     async def scenario(client):
         await client.create_queue("log", dedup_window=3_600, **LOG)
@@ -219,12 +218,12 @@ def test_a_query_skips_the_duplicates_that_it_has_spooled(world, monkeypatch):
 
 
 def with_kinds(**changes):
-    kinds = requests.QueueReads.kinds
+    kinds = queue_reads.QueueReads.kinds
 
     async def changed_page(*arguments):
         return await kinds(*arguments) | changes
 
-    return patch.object(requests.QueueReads, "kinds", changed_page)
+    return patch.object(queue_reads.QueueReads, "kinds", changed_page)
 
 
 def test_a_discard_without_a_reason_is_a_duplicate_only_if_it_has_a_dedup_id(world):
@@ -429,7 +428,7 @@ async def run_write(client, *tasks):
             rows = pa.record_batch({"key": [b"key"], "body": [body]})
             await attempt.write(input_rows.messages_of(rows, {"key": 0, "body": 1}, has_text_headers=False))
         results.append(await attempt.finish())
-    matched = stored_rows.from_runs([run for result in results for run in result.matched])
+    matched = write_history.from_runs([run for result in results for run in result.matched])
     if len(set(matched)) < len(matched):
         results.append(await sink._publish_surplus(client, queue, write, matched))
     return sum(result.published for result in results)
@@ -463,7 +462,7 @@ def test_a_repeated_write_publishes_a_new_row_that_equals_a_removed_one(world):
 
 
 def test_removed_offsets_that_span_two_responses_are_left_out(world, monkeypatch):
-    monkeypatch.setattr(requests, "READ_BYTES", 1)  # Each response has one batch.
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)  # Each response has one batch.
 
     async def scenario(client):
         await client.create_queue("log", **AUDITED_LOG)

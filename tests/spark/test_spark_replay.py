@@ -17,16 +17,15 @@ from typer.testing import CliRunner
 import raftq
 from raftq.base import batch
 from raftq.base.placement.partitioner import partition_for
-from raftq.base.wire.reading import StoredBatch
+from raftq.base.wire.read_requests import StoredBatch
 from raftq.cli.main import app
 from raftq.errors import Busy, ClusterMismatch, Corrupted
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.pipeline import blocks, live
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.pipeline import blocks, live, replay_player
 from raftq.spark.pipeline.export import export
-from raftq.spark.pipeline.measurements import LatencyHistogram
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.pipeline.replaying import player
+from raftq.spark.pipeline.replay_report import LatencyHistogram
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +101,7 @@ def test_a_killed_task_resumes_into_a_used_queue_with_other_partitions(source, t
     name = source.queue(700, partitions=2)
     target.client.create_queue(name, partitions=5, max_messages=4000)
     target.client.send(name, b"-1")
-    kill_at(monkeypatch, player._FlowPublisher, "_send", 3)
+    kill_at(monkeypatch, replay_player._FlowPublisher, "_send", 3)
     report = replay(source.url, target.url, speed="max", queues=[name], tasks=1)
     assert (report.messages, report.verified) == (700, True)
     assert report.resumed > 0
@@ -134,13 +133,13 @@ def test_relative_timing_is_kept(source, target, timing, speed):
 
 @pytest.mark.parametrize("field", ["bodies", "keys", "headers", "times"])
 def test_verification_finds_a_planted_difference(source, target, monkeypatch, field):
-    name, original = source.queue(5), player._columns
+    name, original = source.queue(5), replay_player._columns
 
     def changed(*arguments):
         columns = original(*arguments)
         return columns._replace(**{field: columns.bodies[::-1] if field == "bodies" else None})
 
-    monkeypatch.setattr(player, "_columns", changed)
+    monkeypatch.setattr(replay_player, "_columns", changed)
     done = run("replay", source.url, "--to", target.url, "-q", name, "--speed", "max")
     assert done.exit_code == 1
     assert "differs from the source" in done.stderr
@@ -250,7 +249,7 @@ def test_a_first_export_starts_at_what_is_retained_when_it_reads(source, tmp_pat
 
 def test_a_retried_replay_never_skips_other_messages_than_it_stored(source, target, monkeypatch):
     name = source.queue(9)
-    played, run = [], player._ReplayPublisher.run
+    played, run = [], replay_player._ReplayPublisher.run
 
     async def killed_once(self):
         played.append(await run(self))
@@ -260,7 +259,7 @@ def test_a_retried_replay_never_skips_other_messages_than_it_stored(source, targ
             raise TaskKilled
         return played[-1]
 
-    monkeypatch.setattr(player._ReplayPublisher, "run", killed_once)
+    monkeypatch.setattr(replay_player._ReplayPublisher, "run", killed_once)
     with pytest.raises(raftq.OffsetOutOfRange, match="cannot tell where to continue"):
         replay(source.url, target.url, speed="max", queues=[name], allow_gaps=True)
 
@@ -269,7 +268,7 @@ def test_a_killed_export_continues(source, tmp_path, monkeypatch):
     name = source.queue()
     for number in range(5):
         source.fill(name, [number])
-    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.queue_reads.READ_BYTES", 1)
     monkeypatch.setattr(export_files, "FILE_BYTES", 1)
     calls = kill_at(monkeypatch, export_files, "_commit", 4)
     assert export(source.url, tmp_path, queues=[name]).messages == 5

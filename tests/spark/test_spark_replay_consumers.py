@@ -18,14 +18,14 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.connection import Connection
-from raftq.spark.pipeline.consumers import playing, recorded, slots
-from raftq.spark.pipeline.consumers.origins import pack
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.cluster_connection import Connection
+from raftq.spark.pipeline import replay_player
+from raftq.spark.pipeline.consumers import consumer_slots, played_consumers, recorded_attempts
+from raftq.spark.pipeline.consumers.played_consumers import pack
 from raftq.spark.pipeline.consumers.scripts import RecordedAttempt
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.pipeline.replaying import player
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +53,9 @@ class MadeUp:
                 times = {"sent": 0, "due": due, "delivered": due, "ended": due + 1_000}
                 attempts.append(RecordedAttempt(message.partition, message.offset, outcome, **times, handling=1_000))
         self.blocks.setdefault(queue, []).append(pack(queue, subscription, attempts))
-        self.subscriptions.append(playing.RecordedSubscription(queue, subscription, len(attempts), 50_000, slots=1))
+        self.subscriptions.append(
+            played_consumers.RecordedSubscription(queue, subscription, len(attempts), 50_000, slots=1)
+        )
 
     def map(self, task, parts):
         """One task at a time, as on a Spark with fewer cores than it promised."""
@@ -72,9 +74,9 @@ def made_up(cluster, monkeypatch):
     attempts = MadeUp(cluster)
     monkeypatch.setattr(spark_tasks, "executors", lambda *_: nullcontext(InProcess()))
     monkeypatch.setattr(spark_tasks, "own_session", lambda *_: nullcontext())
-    monkeypatch.setattr(recorded, "read_attempts", lambda *_, **__: nullcontext(attempts))
-    monkeypatch.setattr(slots, "_POLL_SECONDS", 0.02)
-    monkeypatch.setattr(playing, "_ACKNOWLEDGEMENT_SECONDS", 0.1)
+    monkeypatch.setattr(recorded_attempts, "read_attempts", lambda *_, **__: nullcontext(attempts))
+    monkeypatch.setattr(consumer_slots, "_POLL_SECONDS", 0.02)
+    monkeypatch.setattr(played_consumers, "_ACKNOWLEDGEMENT_SECONDS", 0.1)
     return attempts
 
 
@@ -139,14 +141,14 @@ def test_a_killed_task_continues(cluster, made_up, monkeypatch):
     name = cluster.queue(30, partitions=2)
     made_up.add(name, dies=lambda body: int(body) % 4 == 0)
     calls = count(1)
-    settle = slots.ConsumerSlots._settle
+    settle = consumer_slots.ConsumerSlots._settle
 
     async def dying(*arguments):
         if next(calls) == 15:
             raise TaskKilled
         await settle(*arguments)
 
-    monkeypatch.setattr(slots.ConsumerSlots, "_settle", dying)
+    monkeypatch.setattr(consumer_slots.ConsumerSlots, "_settle", dying)
     report = copy(cluster, name)
     assert (report.verified, report.messages) == (True, 30)
     assert dead_bodies(cluster, f"copy-{name}") == list(range(0, 30, 4))
@@ -169,13 +171,13 @@ def test_a_delay_is_scaled_like_an_arrival_and_is_no_wait(cluster, made_up, monk
     name = cluster.queue(1, delay=3_600)
     made_up.add(name, delay_us=3_600_000_000)
     handled = SimpleNamespace(after=None)
-    settle = slots.ConsumerSlots._settle
+    settle = consumer_slots.ConsumerSlots._settle
 
     async def noting(self, message, step):
         handled.after = time.time() - message.source.log_time_us(message.offset) / 1e6
         await settle(self, message, step)
 
-    monkeypatch.setattr(slots.ConsumerSlots, "_settle", noting)
+    monkeypatch.setattr(consumer_slots.ConsumerSlots, "_settle", noting)
     report = copy(cluster, name, speed=10_000)
     assert handled.after >= 0.36
     assert report.subscriptions[0].replayed.wait_seconds["max"] < handled.after * 1.01 - 0.35
@@ -242,8 +244,8 @@ def test_refusals(cluster, made_up, tmp_path):
 def test_verification_reads_what_the_consumers_have_settled(cluster, made_up, monkeypatch):
     name = cluster.queue(5)
     made_up.add(name)
-    columns = player._columns
-    monkeypatch.setattr(player, "_columns", lambda *given: columns(*given)._replace(keys=None))
+    columns = replay_player._columns
+    monkeypatch.setattr(replay_player, "_columns", lambda *given: columns(*given)._replace(keys=None))
     assert "differs from the source" in copy(cluster, name).mismatches[0]
 
 

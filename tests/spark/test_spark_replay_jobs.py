@@ -10,7 +10,7 @@ from spark_incident_site import played
 
 from raftq.base.limits import SECOND
 from raftq.spark.analysis.history import read_history
-from raftq.spark.pipeline.consumers import recorded
+from raftq.spark.pipeline.consumers import recorded_attempts
 from raftq.spark.pipeline.replay import check_consumers
 
 
@@ -36,6 +36,6 @@ def test_an_aborted_job_has_had_a_slot_until_its_abort(spark, tmp_path):
 
     played(play, tmp_path, until=30)
     with read_history(spark, tmp_path, queues="jobs") as history:
-        [block] = recorded.blocks_of(recorded._attempt_rows(history, 0)).collect()
+        [block] = recorded_attempts.blocks_of(recorded_attempts._attempt_rows(history, 0)).collect()
     assert (block.handled, block.slots) == (1, 1)
     assert block.handling / SECOND == pytest.approx(20, abs=1)

@@ -6,8 +6,8 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 import raftq
 from bench import replay_prediction as bench
-from raftq.bench.brokers.ours import Raftq
-from raftq.bench.clusters import blocking_cluster
+from raftq.bench.brokers.driver import blocking_cluster
+from raftq.bench.brokers.raftq_client import Raftq
 
 TOLERANCE = 0.35
 """Half or twice the slots would be off by 50% or more."""

@@ -8,9 +8,8 @@ import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
-from raftq.spark.pipeline.consumers import figures, recorded
-from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate
-from raftq.spark.pipeline.consumers.key_order import key_contention
+from raftq.spark.pipeline.consumers import consumer_slots, recorded_attempts
+from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate, key_contention
 from raftq.spark.pipeline.consumers.scripts import RecordedAttempt, ScriptAction, ScriptStep, own_delay, script_of
 
 MS = 1_000
@@ -75,9 +74,9 @@ def test_slots_in_step_are_not_taken_for_one():
 
 
 def test_blocks_continue_each_other(monkeypatch):
-    monkeypatch.setattr(recorded, "BLOCK_ATTEMPTS", 100)
+    monkeypatch.setattr(recorded_attempts, "BLOCK_ATTEMPTS", 100)
     attempts = [attempt(0 if n < 5 else 10 * (n - 4), 10 * (n + 1), offset=n) for n in range(300)]
-    blocks = list(recorded.estimated_blocks(iter(attempts)))
+    blocks = list(recorded_attempts.estimated_blocks(iter(attempts)))
     assert [len(block) for block in blocks] == [100] * 3
     assert {one.handling for block in blocks for one in block} == {10 * MS}
 
@@ -121,7 +120,7 @@ def test_the_tasks_of_spark_do_not_divide_a_subscription(spark):
     session.conf.set("spark.sql.shuffle.partitions", 2)
     try:
         rows = session.createDataFrame(list(zip(*(table | names).values(), strict=True)), [*table, *names])
-        [block] = recorded.blocks_of(rows).collect()
+        [block] = recorded_attempts.blocks_of(rows).collect()
     finally:
         # Creating a DataFrame activates its session. Later tests need the shared one to be active.
         spark.createDataFrame([], "offset bigint")
@@ -181,8 +180,8 @@ def test_every_script_settles_its_message_without_waiting_for_the_future():
 
 
 def test_figures_stay_small_and_keep_the_peak(monkeypatch):
-    monkeypatch.setattr(figures, "_TICKS_MAX", 500)
-    tally = figures.SubscriptionTally()
+    monkeypatch.setattr(consumer_slots, "_TICKS_MAX", 500)
+    tally = consumer_slots.SubscriptionTally()
     step = ScriptStep(ScriptAction.ACK, due=0, is_recorded=True)
     hour = 3_600_000 * MS
     for number in range(1_000):

@@ -22,14 +22,13 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from spark_live import InProcess, live_cluster
 
 from raftq.base import batch
-from raftq.base.wire.reading import StoredBatch
-from raftq.spark import tasks as spark_tasks
+from raftq.base.wire.read_requests import StoredBatch
+from raftq.spark import task_runner as spark_tasks
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings.unfiltered import DuplicateGuesser, Unfiltered
 from raftq.spark.pipeline.replay import replay
-from raftq.spark.pipeline.replaying.dedup_ids import TargetIds
-from raftq.spark.pipeline.replaying.time_order import TimeOrder
+from raftq.spark.pipeline.replay_player import TargetIds, TimeOrder
 
 WINDOW = 0.3
 """Of deduplication and reordering. The source's decisions count, so a slow machine changes nothing."""
@@ -298,7 +297,7 @@ def test_an_id_is_sent_again_only_when_the_target_has_surely_forgotten_it():
 
 @pytest.mark.parametrize("small_bytes", [1, 1 << 20])
 def test_timestamp_order_does_not_depend_on_block_boundaries(monkeypatch, small_bytes):
-    monkeypatch.setattr("raftq.spark.pipeline.replaying.time_order._SMALL_BYTES", small_bytes)
+    monkeypatch.setattr("raftq.spark.pipeline.replay_player._SMALL_BYTES", small_bytes)
     chance = random.Random(1)
     times = [(at, at + chance.randint(-15, 15)) for at in range(100, 300)]
     block = block_of([(at, b"", None, timestamp) for at, timestamp in times])

@@ -18,17 +18,17 @@ from support import seaweed
 from typer.testing import CliRunner
 
 from raftq.cli.main import app
-from raftq.client.ports import real_outside
+from raftq.client.environment import real_outside
 from raftq.copies.stores.opening import open_store
 from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import AccessDenied, Busy, Corrupted, InvalidArgument, OffsetOutOfRange
-from raftq.spark import tasks as spark_tasks
+from raftq.spark import task_runner as spark_tasks
 from raftq.spark.pipeline.export import export
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.s3_files import LOCKS
 from raftq.spark.pipeline.replay import replay
 from raftq.spark.source import RaftqReader
-from raftq.spark.tables import schema_of
+from raftq.spark.table_schemas import schema_of
 
 
 @pytest.fixture(scope="module")
@@ -89,7 +89,7 @@ def test_an_interrupted_export_continues_despite_its_lock(cluster, s3, s3_proxy,
     name, uploads, is_down = cluster.queue(), count(1), False
     for number in range(5):
         cluster.fill(name, [number])
-    monkeypatch.setattr("raftq.client.reading.requests.READ_BYTES", 1)
+    monkeypatch.setattr("raftq.client.reading.queue_reads.READ_BYTES", 1)
     monkeypatch.setattr(export_files, "FILE_BYTES", 1)
 
     def failing(_method, path):

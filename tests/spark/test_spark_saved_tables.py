@@ -24,20 +24,20 @@ from support.small_segments import SMALL
 from typer.testing import CliRunner
 
 from raftq import Client
-from raftq.archive.writer import GroupWriter, IntervalSizes
+from raftq.archive.group_writer import GroupWriter, IntervalSizes
 from raftq.cli.main import app
 from raftq.copies.stores.opening import open_store
 from raftq.embedded import Node
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.format import Call, encode
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.analysis import analyze as analyze_module
-from raftq.spark.analysis import event_tables, pairing_tasks, reading, scans, sources
+from raftq.spark.analysis import event_tables, pairing, read_plans, scans, span_reading
 from raftq.spark.analysis.analyze import analyze
-from raftq.spark.analysis.error_groups import error_group
+from raftq.spark.analysis.frequent_values import error_group
 from raftq.spark.analysis.history import read_history
-from raftq.spark.analysis.reading import read_periods
 from raftq.spark.analysis.saved_tables import SavedTables
+from raftq.spark.analysis.span_reading import read_periods
 from raftq.spark.java import SparkUnavailableError
 from raftq.spark.time_span import ALL_TIME
 
@@ -108,8 +108,8 @@ def test_tables_serve_any_span_queue_and_slo(varied, tmp_path):
 def test_the_division_of_the_work_changes_nothing(varied, monkeypatch):
     expected = run(varied.root, slo=3)
     monkeypatch.setattr(event_tables, "_CHANGES_MAX", 7)
-    monkeypatch.setattr(pairing_tasks, "_BLOCK_OFFSETS", 2)
-    monkeypatch.setattr(pairing_tasks, "bucket_count", lambda *_: 5)
+    monkeypatch.setattr(pairing, "_BLOCK_OFFSETS", 2)
+    monkeypatch.setattr(pairing, "bucket_count", lambda *_: 5)
     assert run(varied.root, slo=3) == expected
 
 
@@ -127,9 +127,9 @@ def test_spark_starts_only_for_a_large_step_and_changes_nothing(step, spark, var
     starts = []
     monkeypatch.setattr(analyze_module, "_own_session", start)
     if step == "pairing":
-        monkeypatch.setattr(reading, "_IN_PROCESS_ROWS_MAX", 1)
+        monkeypatch.setattr(span_reading, "_IN_PROCESS_ROWS_MAX", 1)
     elif step is not None:
-        monkeypatch.setattr(reading, "_is_large", is_large)
+        monkeypatch.setattr(span_reading, "_is_large", is_large)
     assert run(varied.root, **options) == expected
     assert starts == ([step] if step else [])
 
@@ -146,7 +146,7 @@ def test_a_data_directory_needs_spark_only_if_it_is_large_or_a_cluster_is_named(
     assert [queue["attempts"] for queue in run(tmp_path)[0]["queues"]] == [1]
     with pytest.raises(SparkUnavailableError):
         analyze(tmp_path, master="spark://127.0.0.1:7077")
-    monkeypatch.setattr(reading, "_IN_PROCESS_BYTES_MAX", 100)
+    monkeypatch.setattr(span_reading, "_IN_PROCESS_BYTES_MAX", 100)
     with pytest.raises(SparkUnavailableError):
         analyze(tmp_path)
 
@@ -163,7 +163,7 @@ def test_excerpts_give_the_periods_of_a_history(spark, varied):
 
 def test_spark_writes_tables_that_it_can_query(spark, simple, tmp_path, monkeypatch):
     expected = run(simple.root)
-    monkeypatch.setattr(pairing_tasks, "bucket_count", lambda *_: 2)
+    monkeypatch.setattr(pairing, "bucket_count", lambda *_: 2)
     assert run(simple.root, tables=tmp_path, spark=spark) == expected
     acks = spark.read.parquet(str(tmp_path / "events")).where("event = 'acked'")
     messages = spark.read.parquet(str(tmp_path / "messages"))
@@ -197,7 +197,7 @@ def test_a_harmed_interval_is_replayed_and_saved_again(simple, tmp_path, harm):
 def test_tables_of_another_version_are_replaced(simple, tmp_path, monkeypatch):
     expected = run(simple.root, tables=tmp_path)
     before = set(tmp_path.glob("*/*.parquet"))
-    monkeypatch.setattr(sources, "SavedTables", partial(SavedTables, version=0))
+    monkeypatch.setattr(read_plans, "SavedTables", partial(SavedTables, version=0))
     assert run(simple.root, tables=tmp_path) == expected
     assert not before & files_in(tmp_path)
 

@@ -9,9 +9,9 @@ from raftq.embedded import Cluster
 
 
 def test_jobs_log_in_and_usage_adds_up(spark, tmp_path):
-    from raftq.spark.connection import Connection
+    from raftq.spark.cluster_connection import Connection
     from raftq.spark.pipeline.export import export
-    from raftq.spark.pipeline.recordings.sources import open_recording
+    from raftq.spark.pipeline.recordings.recording_sources import open_recording
     from raftq.spark.source import register
     from raftq.spark.usage import usage
 
@@ -49,7 +49,7 @@ def test_a_replay_from_a_secured_cluster_into_an_open_one_takes_the_switch(spark
     from typer.testing import CliRunner
 
     from raftq.cli.main import app
-    from raftq.spark.connection import Connection
+    from raftq.spark.cluster_connection import Connection
     from raftq.spark.pipeline.replay import replay
 
     monkeypatch.delenv("RAFTQ_ALLOW_OPEN", raising=False)

@@ -14,9 +14,9 @@ from support.server_world import SECOND, ServerCluster
 
 from raftq.base.task_groups import together
 from raftq.errors import InvalidArgument, Timeout
+from raftq.spark.pipeline.consumers.consumer_slots import ConsumerSlots, ScriptedMessage
 from raftq.spark.pipeline.consumers.handling_times import busy_slots, estimate
 from raftq.spark.pipeline.consumers.scripts import ScriptAction, ScriptStep, script_of
-from raftq.spark.pipeline.consumers.slots import ConsumerSlots, ScriptedMessage
 
 
 def step(action=ScriptAction.ACK, seconds=0.0, *, retry=0.0, error=""):

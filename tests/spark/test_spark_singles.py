@@ -7,13 +7,12 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from types import SimpleNamespace
 
 from raftq.base.batch import Stamp
-from raftq.spark.audits.acknowledged import LogExtent, _BucketCheck
-from raftq.spark.audits.buckets import BatchRecord
-from raftq.spark.audits.stored import StateLoad
+from raftq.spark.audits.acknowledged import BatchRecord, LogExtent, _BucketCheck
+from raftq.spark.audits.stored_entries import StateLoad
 from raftq.spark.audits.tally import FindingTally
-from raftq.spark.backups.scan import LedgerReceipt, ScannedPieces, _ReceiptDigests
+from raftq.spark.backups.backup_checks import LedgerReceipt, ScannedPieces, _ReceiptDigests
 from raftq.spark.ledger import LedgerRow
-from raftq.spark.logs.copies import GroupCopies, choose, note
+from raftq.spark.logs.batch_copies import GroupCopies, choose, note
 
 SOURCE = 1
 TARGET = 2

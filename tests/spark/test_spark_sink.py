@@ -23,9 +23,8 @@ import raftq
 from raftq.base.placement.partitioner import partition_for
 from raftq.client.partitions import Columns, PartitionWriter
 from raftq.client.transport.url import parse_url
-from raftq.spark.client import PipelineClient
-from raftq.spark.connection import Connection
-from raftq.spark.pipeline.writing import fencing, identity, sink, write_history
+from raftq.spark.cluster_connection import Connection, PipelineClient
+from raftq.spark.pipeline.writing import sink, write_fencing, write_history
 from raftq.spark.pipeline.writing.sink import QueueStreamWriter, QueueWriter, WriteResult
 
 
@@ -461,7 +460,7 @@ def test_a_late_task_does_not_disturb_a_checkpoint_that_was_put_back(cluster, pl
 def test_runs_are_ordered_although_the_clocks_of_their_drivers_differ(cluster, plan, run, monkeypatch):
     name = cluster.queue()
     with monkeypatch.context() as patch:
-        patch.setattr(fencing, "time", SimpleNamespace(time_ns=lambda: 2 * time.time_ns()))
+        patch.setattr(write_fencing, "time", SimpleNamespace(time_ns=lambda: 2 * time.time_ns()))
         ahead = plan(name, 0)
     ahead.task(0, [rows([1])])
     run(name, [[1, 2]], 0)
@@ -513,7 +512,7 @@ class ConnectClient:
 def test_a_batch_write_through_connect_can_be_repeated_from_any_thread(cluster, run, options):
     name, client = cluster.queue(), ConnectClient()
     client.get_tags().add("own")
-    identity.tag_requests(SimpleNamespace(client=client))
+    sink.tag_requests(SimpleNamespace(client=client))
     assert "own" in client.get_tags()
     with ThreadPoolExecutor() as pool:
         for properties in (client.job_properties(), pool.submit(client.job_properties).result()):
@@ -525,7 +524,7 @@ def test_micro_batches_without_a_version_are_not_taken_for_repeats(cluster, run,
     """The function of `foreachBatch` registers the source again, in the server's process."""
     monkeypatch.setenv("SPARK_CONNECT_LOCAL_URL", "sc://localhost")
     name, client = cluster.queue(), ConnectClient()
-    identity.tag_requests(SimpleNamespace(client=client))
+    sink.tag_requests(SimpleNamespace(client=client))
     options = {"properties": client.job_properties(), "writeId": "job"}
     run(name, [[1]], commit=False, **options)
     with pytest.raises(raftq.InvalidArgument, match="set writeVersion"):

@@ -16,15 +16,14 @@ from support.small_segments import SMALL
 
 from raftq.archive.repository import find_archive
 from raftq.errors import Corrupted
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.analysis import analyze as analyze_module
+from raftq.spark.analysis.read_plans import LogReadPlan
 from raftq.spark.analysis.scans import GAP_ADVICE
-from raftq.spark.analysis.sources import LogReadPlan
-from raftq.spark.files.options import parse_options
-from raftq.spark.files.selecting import select_archive, select_nodes
-from raftq.spark.logs.plan import plan
-from raftq.spark.logs.rows import entry_rows, publishes
-from raftq.spark.logs.spans import spans_of
+from raftq.spark.files.file_options import parse_options, select_archive, select_nodes
+from raftq.spark.logs.log_rows import entry_rows, publishes
+from raftq.spark.logs.node_spans import spans_of
+from raftq.spark.logs.read_plan import plan
 
 
 @pytest.fixture(scope="module")

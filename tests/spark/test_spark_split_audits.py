@@ -128,7 +128,7 @@ def test_a_batch_beside_its_singles_is_listed_once(saved, tmp_path):
 def test_a_changed_single_differs_from_a_whole_batch(saved, tmp_path, monkeypatch, offset, task_rows):
     root = shutil.copytree(saved.kept, tmp_path / "data")
     split(root / "n2/group-2", altered=offset)
-    monkeypatch.setattr("raftq.past.steps.TASK_ROWS", task_rows)
+    monkeypatch.setattr("raftq.past.divided_jobs.TASK_ROWS", task_rows)
     [difference] = verify([root]).differences
     assert f"offset {offset}: 1 kept batches differ" in difference
     assert f"and ({root / 'n2/group-2'})" in difference

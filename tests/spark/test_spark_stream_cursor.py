@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.queue_reads import QueueReads
 from raftq.embedded import Cluster, Node
 from raftq.spark.pipeline import live
 from raftq.spark.source import RaftqDataSource, register

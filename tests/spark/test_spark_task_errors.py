@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftq.errors import QueueNotFound, RaftqError
-from raftq.spark import tasks
+from raftq.spark import task_runner
 
 
 @pytest.mark.parametrize(
@@ -23,10 +23,10 @@ def test_the_marker_in_a_traceback_restores_the_error(raised, kind, reason, mess
 
     def collect():
         try:
-            tasks._run(task, None)
-        except tasks.TaskFailed:
+            task_runner._run(task, None)
+        except task_runner.TaskFailed:
             raise RuntimeError(f"Job aborted: {traceback.format_exc()}") from None
 
     with pytest.raises(RaftqError) as caught:
-        tasks._collect(SimpleNamespace(collect=collect))
+        task_runner._collect(SimpleNamespace(collect=collect))
     assert (type(caught.value), caught.value.reason, str(caught.value)) == (kind, reason, message)

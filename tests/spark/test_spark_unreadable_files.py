@@ -9,7 +9,7 @@ import pytest
 
 pytest.importorskip("pyarrow", reason="needs the extra spark")
 
-from raftq.spark.ledger_files import find_files
+from raftq.spark.ledger import find_files
 from raftq.spark.pipeline.recordings import export_files
 
 

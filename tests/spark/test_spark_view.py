@@ -20,12 +20,11 @@ from support.server_offline import save
 from support.server_world import CLIENT_PORT, ServerCluster
 from support.small_segments import SMALL
 
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.queue_reads import QueueReads
 from raftq.copies.backup.repository import BackupRepository
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
-from raftq.sim.backups.store import MemoryStore
-from raftq.spark.client import PipelineClient
-from raftq.spark.connection import Connection
+from raftq.sim.backups.copy_sites import MemoryStore
+from raftq.spark.cluster_connection import Connection, PipelineClient
 from raftq.spark.source import RaftqDataSource
 
 URL = f"raftq://n1:{CLIENT_PORT}"
@@ -184,8 +183,8 @@ def test_an_expired_message_is_not_taken_for_a_cancelled_one(release, monkeypatc
             await client.send("q", b"twice", dedup_id=str(number))
         await asyncio.sleep(2)
 
-    monkeypatch.setattr("raftq.broker.server.admin.offsets.PAGE_KIND_RANGES", 2)
-    monkeypatch.setattr("raftq.broker.queue.administration.unsettled._PAGE_RANGES", 2)
+    monkeypatch.setattr("raftq.broker.server.admin.offset_operations.PAGE_KIND_RANGES", 2)
+    monkeypatch.setattr("raftq.broker.queue.administration.undelivered._PAGE_RANGES", 2)
     with ServerCluster("n1", groups=1) as world, release():
         world.carry_out(scenario)
         assert column(from_cluster(world)) == [b"expired", b"once"] * 5

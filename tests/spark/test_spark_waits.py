@@ -9,19 +9,19 @@ from spark_replicas import QUEUE, Author, rows, write_replica
 
 from raftq.base import levels
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands import SESSIONLESS, move
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.losses import DiscardLost, encode_discard_lost
+from raftq.broker.queue.commands import SESSIONLESS, move_commands
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.recovery_commands import DiscardLost, encode_discard_lost
 from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import InvalidArgument
 from raftq.log.log_replay import Replay
 from raftq.log.machine import Meta
 from raftq.log.raft.entry import Command
-from raftq.past.record import BEGINNING
+from raftq.past.recorded_log import BEGINNING
 from raftq.spark.analysis.event_tables import event_tables_of, joined
-from raftq.spark.logs.events import steps_of
+from raftq.spark.logs.event_scan import steps_of
 from raftq.spark.source import RaftqDataSource
-from raftq.spark.tables import schema_of
+from raftq.spark.table_schemas import schema_of
 
 SECOND = 1_000_000
 
@@ -117,9 +117,9 @@ def test_a_subscription_that_joins_in_steps_waits_for_each_message_once():
 def test_only_a_move_to_another_cluster_removes_the_backlog(destination, removed):
     leader = with_failures()
     leader.add(Command(encode_activate_level(levels.BACKLOGS_IN_STEPS.level)))
-    for action in (move.FENCE, move.DEPART):
-        step = move.Move(action, QUEUE, 0, move=9, destination=destination)
-        leader.add(Command(move.encode_move(step)))
+    for action in (move_commands.FENCE, move_commands.DEPART):
+        step = move_commands.Move(action, QUEUE, 0, move=9, destination=destination)
+        leader.add(Command(move_commands.encode_move(step)))
     events = waits(leader)
     assert offsets_of(row for row in events if row["event"] == "removed") == removed
     assert [row["move"] for row in events if row["event"] == "departed"] == [9]
@@ -132,9 +132,9 @@ def test_a_delivery_that_a_recovery_requeues_during_a_move_ends_before_the_backl
     leader.add(Command(commands.encode_open_session()))
     taker = commands.DeliverRequest(leader.replies[0].session, 0, 1, 1, QUEUE, "default", 1)
     leader.add(Command(commands.encode_deliver([taker])))
-    leader.add(Command(move.encode_move(move.Move(move.FENCE, QUEUE, 0, move=9))))
+    leader.add(Command(move_commands.encode_move(move_commands.Move(move_commands.FENCE, QUEUE, 0, move=9))))
     leader.add(Command(encode_discard_lost(DiscardLost(((QUEUE, 0, 1, 2),)))))
-    leader.add(Command(move.encode_move(move.Move(move.UNFENCE, QUEUE, 0, move=9))))
+    leader.add(Command(move_commands.encode_move(move_commands.Move(move_commands.UNFENCE, QUEUE, 0, move=9))))
     events = [row for row in waits(leader) if row["subscription"] and row["offset"] == 0]
     kinds = [row["event"] for row in events if row["count"]]
     assert kinds == ["waiting", "delivered", "requeued", "backlog"]

@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from raftq.archive.writer import IntervalSizes
+from raftq.archive.group_writer import IntervalSizes
 from raftq.errors import StaleReceipt, TransactionAborted
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.source import RaftqDataSource
-from raftq.spark.tables import arrow_schema, columns_of, schema_of
+from raftq.spark.table_schemas import arrow_schema, columns_of, schema_of
 from support.archive_world import archive
 from support.server_moves import cancel, groups_of, held_at_fence, move, start_move
 from support.server_offline import save

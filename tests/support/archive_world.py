@@ -5,14 +5,14 @@ from contextlib import contextmanager
 from functools import partial
 
 from raftq.archive.archiver import Archiver, ArchiverProcess
+from raftq.archive.chain import read_chain
+from raftq.archive.group_writer import IntervalSizes
 from raftq.archive.journal import JournalPace
-from raftq.archive.reader import read_chain
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.rounds import ArchiverOptions
-from raftq.archive.writer import IntervalSizes
 from raftq.errors import RaftqError
 from raftq.past.cluster import Cluster
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from support.server_world import CLIENT_PORT
 
 SMALL_FILES = IntervalSizes(interval_entries=40, chunk_bytes=16_000, merge_bytes=8_000)

@@ -3,7 +3,7 @@
 from raftq.copies.backup.create import create
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.backup.restore import restore
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 from support.server_world import ServerCluster
 
 HOUR = 3_600

@@ -11,11 +11,10 @@ from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.log.machine import Applied
 from raftq.log.raft.entry import COMMANDS, commands
 from raftq.past.accounting.stretches import History
-from raftq.sim import run as simulator
-from raftq.sim.deployment.monitor import ReplicaMonitor
-from raftq.spark.audits.lifecycle import EventSummary
-from raftq.spark.audits.stored_matches import check_batches
-from raftq.spark.logs.events import steps_of
+from raftq.sim import simulation as simulator
+from raftq.sim.deployment.replica_monitor import ReplicaMonitor
+from raftq.spark.audits.lifecycle import EventSummary, check_batches
+from raftq.spark.logs.event_scan import steps_of
 
 BEGINNING = (0, 0, None)
 """A start is an index, its log time and the snapshot there."""

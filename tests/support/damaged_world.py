@@ -4,7 +4,7 @@ from itertools import combinations
 
 from raftq import AsyncClient
 from raftq.base.placement import partition_for
-from raftq.broker.server.replicas.store import amnesia_path
+from raftq.broker.server.replicas.replica_store import amnesia_path
 from raftq.embedded.readiness import not_ready
 from raftq.log.storage import small_file
 from support.growing_world import Growing

@@ -2,8 +2,8 @@
 
 from raftq.broker.server.replicas import floors
 from raftq.client.partitions import PartitionClient
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.operators.recovering import offline
+from raftq.sim.environment.virtual_loop import SimLoop
+from raftq.sim.operators.recovery_runbooks import offline
 from raftq.sim.operators.site import SimSite
 from support.server_world import SHORT_LOGS
 

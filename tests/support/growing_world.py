@@ -1,7 +1,7 @@
 """A simulated cluster that gains and loses nodes."""
 
 from raftq.broker.server import Address, Node, NodeConfig
-from raftq.broker.server.routing.leaders import voter_nodes
+from raftq.broker.server.routing.router import voter_nodes
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.log.host import Member

@@ -5,7 +5,7 @@ import pytest
 from raftq.broker.server.replicas import recover
 from raftq.errors import InvalidArgument
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 from support.lost_majority import Offline
 from support.server_world import SECOND
 

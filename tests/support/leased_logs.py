@@ -3,7 +3,7 @@
 import asyncio
 
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 from raftq.past.cluster import Cluster
 from support.server_world import CLIENT_PORT, SECOND
 

@@ -1,6 +1,6 @@
 """A simulated cluster that loses all nodes but one, and the directory of that survivor."""
 
-from raftq.broker.server.replicas import manifest, recover
+from raftq.broker.server.replicas import recover, replica_manifest
 from raftq.broker.server.replicas.inspection import inspect_all
 from raftq.log.host import identity as identities
 from support.server_world import NAMES
@@ -42,12 +42,12 @@ class Offline:
     @staticmethod
     def _look(environment):
         identity = identities.stored(environment.disk, boot=environment.boot)
-        return inspect_all(environment.disk, identity, manifest.load(environment.disk))
+        return inspect_all(environment.disk, identity, replica_manifest.load(environment.disk))
 
     def decide(self, groups=GROUPS, *, accepts_loss=False):
         def work(environment):
             identity = identities.stored(environment.disk, boot=environment.boot)
-            holdings = inspect_all(environment.disk, identity, manifest.load(environment.disk))
+            holdings = inspect_all(environment.disk, identity, replica_manifest.load(environment.disk))
             recover.check(identity, holdings, list(groups), accepts_loss=accepts_loss)
             return recover.decide(environment, identity, holdings, list(groups))
 

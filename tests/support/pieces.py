@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from raftq.log.storage.kept.format import KeptPiece, PieceBuilder, PlacementKey, StoredBatch
+from raftq.log.storage.kept.kept_format import KeptPiece, PieceBuilder, PlacementKey, StoredBatch
 
 
 def encode_piece(

@@ -15,7 +15,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from raftq.bench.brokers.processes import free_ports
+from raftq.bench.brokers.broker_processes import free_ports
 
 
 def find_programs():

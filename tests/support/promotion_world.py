@@ -6,9 +6,9 @@ import pytest
 
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.limits import LOWEST_LIVE_LEVEL
-from raftq.copies.standby.run import MirrorRun
+from raftq.copies.standby.standby_mirror import MirrorRun
 from raftq.errors import Timeout
-from raftq.sim.checks.copies import Record
+from raftq.sim.checks.copied_queue import Record
 from support.standby_world import sync
 
 INDEXED = {"retain": "log", "index_keys": True}

@@ -4,10 +4,10 @@ import asyncio
 import pickle
 from contextlib import nullcontext
 
-from raftq.spark import tasks as spark_tasks
+from raftq.spark import task_runner as spark_tasks
 from raftq.spark.pipeline.recordings import export_files
 from raftq.spark.pipeline.recordings.recording import RecordingCursor
-from raftq.spark.pipeline.recordings.sources import open_recording
+from raftq.spark.pipeline.recordings.recording_sources import open_recording
 
 
 class Backwards:

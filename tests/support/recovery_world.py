@@ -10,7 +10,7 @@ from raftq.embedded.readiness import not_ready
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.log.host import Member
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.operators import recovering
+from raftq.sim.operators import recovery_runbooks
 from support.server_world import CLIENT_PORT, PEER_PORT, SHORT_LOGS, ServerCluster
 
 
@@ -102,13 +102,13 @@ class Disaster(ServerCluster):
         return sorted(found)
 
     def offline(self, name, work):
-        return self.call(recovering.offline(self.machines[name], work))
+        return self.call(recovery_runbooks.offline(self.machines[name], work))
 
     def recover(self, name, groups, *, rejoins=False):
         """Stop the node, recover these groups in its directory, and start it."""
         if self.machines[name].is_up:
             self.kill(name)
-        self.offline(name, partial(recovering.recover_groups, groups=groups, rejoins=rejoins))
+        self.offline(name, partial(recovery_runbooks.recover_groups, groups=groups, rejoins=rejoins))
         self.start(name)
 
     def replace(self, *names):
@@ -125,7 +125,9 @@ class Disaster(ServerCluster):
 
     def follow_runbook(self, lost, **options):
         survivors = [name for name in self.names if name not in lost]
-        outcome = self.call(recovering.recover_cluster(self, self.operator, survivors=survivors, lost=lost, **options))
+        outcome = self.call(
+            recovery_runbooks.recover_cluster(self, self.operator, survivors=survivors, lost=lost, **options)
+        )
         if outcome.is_whole:
             self.new_client()
         return outcome

@@ -8,10 +8,10 @@ from raftq.past.files import Files
 from raftq.past.lives import history
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.recording import RecordingCursor
-from raftq.spark.pipeline.recordings.sources import open_recording
+from raftq.spark.pipeline.recordings.recording_sources import open_recording
 from raftq.spark.run import audit_with
 from raftq.spark.source import RaftqDataSource
-from raftq.spark.tables import arrow_schema, schema_of
+from raftq.spark.table_schemas import arrow_schema, schema_of
 
 
 def save(world, root):

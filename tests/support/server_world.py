@@ -3,18 +3,17 @@
 import asyncio
 
 from raftq.base import batch
-from raftq.base.wire import cbor, errors, handshake, reading, requests
-from raftq.base.wire.connection import ClientEnd
-from raftq.base.wire.frames import FrameKind, FrameReader
+from raftq.base.wire import cbor, errors, handshake, read_requests, requests
+from raftq.base.wire.frames import ClientEnd, FrameKind, FrameReader
 from raftq.broker.server import Address, Node, NodeConfig
 from raftq.client.client import AsyncClient
 from raftq.errors import Busy, ConnectionFailed, NoQuorum
 from raftq.log.host import Member
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric, Latency
+from raftq.sim.environment.sim_network import Fabric, Latency
+from raftq.sim.environment.virtual_loop import SimLoop
 from support.simulated_waiting import run_until
 
 SECOND = 1_000_000
@@ -145,9 +144,9 @@ class Wire(asyncio.BufferedProtocol):
         return requests.decode_settled(body).stale
 
     def read(self, queue, offset=0, *, partition=0, wait_us=0, max_bytes=RECEIVE_BYTES):
-        read = reading.ReadRequest(queue["id"], partition, offset, max_bytes, wait_us)
-        _, body = self.answer(FrameKind.READ, *reading.encode_read(read), seconds=60)
-        return reading.decode_batches(body)
+        read = read_requests.ReadRequest(queue["id"], partition, offset, max_bytes, wait_us)
+        _, body = self.answer(FrameKind.READ, *read_requests.encode_read(read), seconds=60)
+        return read_requests.decode_batches(body)
 
     def open_session(self, group):
         found = self.control(do="open_session", group=group)

@@ -1,7 +1,7 @@
 """Waiting until a condition holds, by running a simulated loop."""
 
 from raftq.base.limits import SECOND
-from raftq.sim.environment.loop import SimulationError
+from raftq.sim.environment.virtual_loop import SimulationError
 from support.waiting import name_of
 
 

@@ -3,10 +3,10 @@
 import asyncio
 
 from raftq.base.endings import KEY_DELETED
-from raftq.broker.queue.commands.removal import encode_remove_messages
+from raftq.broker.queue.commands.retention_commands import encode_remove_messages
 from raftq.broker.queue.replies import Removed
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
 from support.kept_files import TUNING
 from support.server_world import CLIENT_PORT, ServerCluster
 

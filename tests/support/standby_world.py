@@ -6,9 +6,9 @@ from copy import deepcopy
 from functools import partial
 
 from raftq import AsyncClient
-from raftq.copies.standby.mirror import StandbyMirror
+from raftq.copies.standby.standby_mirror import StandbyMirror
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.operators import recovering
+from raftq.sim.operators import recovery_runbooks
 from support.server_world import CLIENT_PORT, SHORT_LOGS, ServerCluster
 
 HOUR = 3_600
@@ -122,6 +122,6 @@ def roll_back(sites, before, between):
 def recover_whole(sites):
     """The primary's only node is recovered with its metadata, which gives the cluster a new id."""
     sites.east.kill("e1")
-    recover = partial(recovering.recover_groups, groups=[0], rejoins=False)
-    sites.run(lambda _: recovering.offline(sites.east.machines["e1"], recover), sites.west)
+    recover = partial(recovery_runbooks.recover_groups, groups=[0], rejoins=False)
+    sites.run(lambda _: recovery_runbooks.offline(sites.east.machines["e1"], recover), sites.west)
     sites.east.start()

@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 
 from raftq.broker.server.replicas import recover
-from raftq.log.storage.reader import entries_in, read_replica
+from raftq.log.storage.offline_reader import entries_in, read_replica
 from support.lost_majority import Offline
 from support.replacing import restore
 from support.server_world import SECOND, ServerCluster

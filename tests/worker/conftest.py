@@ -3,7 +3,7 @@
 import pytest
 
 import raftq
-from raftq.client.blocking.bridge import Bridge
+from raftq.client.thread_bridge import Bridge
 from raftq.embedded import Cluster
 
 

@@ -19,8 +19,8 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.client.blocking.bridge import Bridge
 from raftq.client.consuming.prefetch import DEFAULT_PREFETCH
+from raftq.client.thread_bridge import Bridge
 from raftq.worker.worker import CONCURRENCY_MAX
 
 until = partial(waiting.until, seconds=40, every=0.02)

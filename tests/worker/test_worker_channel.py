@@ -20,8 +20,8 @@ from raftq.worker.channel import (
     Started,
     encode,
 )
+from raftq.worker.handler_process import HandlerProcess, pickled
 from raftq.worker.hooks import Hooks
-from raftq.worker.process import HandlerProcess, pickled
 
 HANDLER = """
 import os

@@ -7,7 +7,7 @@ import pytest
 
 import raftq
 from raftq.client.consuming import feed
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.queue_reads import QueueReads
 
 BACKLOG, BUFFER = 300, 20
 

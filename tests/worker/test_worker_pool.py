@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from raftq.client.message import BatchSource
-from raftq.sim.environment.loop import SimLoop
+from raftq.sim.environment.virtual_loop import SimLoop
 from raftq.worker import channel
+from raftq.worker.channel import ProcessLimits
 from raftq.worker.dispatch import ISOLATION_SECONDS, NOT_STARTED, DispatchedJob
 from raftq.worker.jobs import JobOptions, runs_alone
 from raftq.worker.pool import ProcessPool
-from raftq.worker.recycling import ProcessLimits
 
 
 class Process:

@@ -5,11 +5,10 @@ from functools import partial
 
 import pytest
 
-from raftq.sim.fleet.members import SimulatedHandlers
-from raftq.sim.fleet.plan import FleetPlan, PlannedJob, WorkerPlan
-from raftq.sim.fleet.run import run_fleet
+from raftq.sim.fleet.fleet_plan import FleetPlan, PlannedJob, WorkerPlan
+from raftq.sim.fleet.fleet_run import SimulatedHandlers, run_fleet
 from raftq.worker import channel
-from raftq.worker.recycling import ProcessLimits
+from raftq.worker.channel import ProcessLimits
 
 pytestmark = pytest.mark.simulation
 

@@ -7,7 +7,7 @@ from support.waiting import until
 
 import raftq
 from raftq.worker.jobs import JobOptions
-from raftq.worker.retries import worker_backoff
+from raftq.worker.retry_rules import worker_backoff
 
 NEW = {"backoff_us": 500_000, "max_backoff_us": 60_000_000, "delivery_limit": 70}
 AT_LEVEL_9 = {"backoff_us": 500_000, "delivery_limit": 70}

@@ -11,7 +11,7 @@ import raftq
 from raftq.base.limits import SECOND
 from raftq.cli.main import app
 from raftq.worker.flags import BadFlag, parse_schedules
-from raftq.worker.ticks import PendingTicks, first_start
+from raftq.worker.recurring import PendingTicks, first_start
 
 SPRING, AUTUMN = datetime(2027, 3, 27, 23, tzinfo=UTC), datetime(2027, 10, 30, 23, tzinfo=UTC)
 

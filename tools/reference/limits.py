@@ -1,12 +1,12 @@
 """The limits that users can reach. The texts are here, and the values come from the code."""
 
 from raftq.base import limits
-from raftq.base.placement import federation
+from raftq.base.placement import federation_layout
 from raftq.base.security.scram import MAX_PASSWORD
-from raftq.broker.metadata import commands, queues
+from raftq.broker.metadata import commands, queue_lifecycle
 from raftq.broker.queue import config
 from raftq.broker.queue.administration.operations import MAX_SUBSCRIPTIONS
-from raftq.broker.queue.administration.retention import MAX_HOLDS
+from raftq.broker.queue.administration.truncation import MAX_HOLDS
 from raftq.client.producing.producer import WINDOW_MAX
 from raftq.gateway import protocol as http
 from raftq.worker.worker import CONCURRENCY_MAX, PROCESSES_MAX
@@ -51,13 +51,13 @@ SECTIONS: dict[str, dict[str, int | str]] = {
     "Queues": {
         "characters in the name of a queue or subscription": limits.MAX_QUEUE_NAME,
         "`partitions`": limits.MAX_PARTITIONS,
-        "`partitions` of a `dedicated` queue": queues.MAX_DEDICATED_PARTITIONS,
+        "`partitions` of a `dedicated` queue": queue_lifecycle.MAX_DEDICATED_PARTITIONS,
         "subscriptions": MAX_SUBSCRIPTIONS,
         "cursors": limits.MAX_CURSORS,
         "mirrors": MAX_HOLDS,
         "`labels`": config.MAX_LABELS,
         "characters in the name or value of a label": config.MAX_LABEL_CHARACTERS,
-        "configuration, with its labels": _size(queues.MAX_CONFIG_BYTES),
+        "configuration, with its labels": _size(queue_lifecycle.MAX_CONFIG_BYTES),
         "`priorities`": limits.MAX_PRIORITIES,
         "`delivery_limit`": limits.MAX_DELIVERY_LIMIT,
         "`max_in_flight`, `max_in_flight_per_key`": limits.MAX_IN_FLIGHT_MESSAGES,
@@ -82,9 +82,9 @@ SECTIONS: dict[str, dict[str, int | str]] = {
         "nodes": limits.MAX_NODES,
         "characters in the name of a node": limits.MAX_NODE_NAME,
         "groups": commands.MAX_GROUPS,
-        "queues": queues.MAX_QUEUES,
-        "partitions of all queues": queues.MAX_ALL_PARTITIONS,
-        "bytes in the options and labels of all queues": queues.MAX_ALL_CONFIG_BYTES,
+        "queues": queue_lifecycle.MAX_QUEUES,
+        "partitions of all queues": queue_lifecycle.MAX_ALL_PARTITIONS,
+        "bytes in the options and labels of all queues": queue_lifecycle.MAX_ALL_CONFIG_BYTES,
         "named producers of a group, counted per partition": limits.MAX_PRODUCERS,
         "unnamed producers of a group; the least recently used is evicted": limits.MAX_UNNAMED_PRODUCERS,
         "sessions of a group; the least recently used is evicted": limits.MAX_SESSIONS,
@@ -95,8 +95,8 @@ SECTIONS: dict[str, dict[str, int | str]] = {
             limits.STATE_CEILING_BYTES
         ),
         "free disk space below which sends fail with `StorageFull`": _size(limits.DISK_RESERVE_BYTES),
-        "clusters of a federation": federation.MAX_CLUSTERS,
-        "queues of a federation": federation.MAX_QUEUES,
+        "clusters of a federation": federation_layout.MAX_CLUSTERS,
+        "queues of a federation": federation_layout.MAX_QUEUES,
     },
     "Users": {
         "users": limits.MAX_USERS,

@@ -11,8 +11,8 @@ from reference.page import codes, escaped, table, with_generated
 LEVELS = {"critical": "Errors", "error": "Errors", "exception": "Errors", "warning": "Warnings", "info": "Information"}
 
 SHARED_WITH_CHECK = {
-    "jobs/absorbing.py": "own_queue_advice",
-    "jobs/core/queue_rules.py": ".*",
+    "jobs/coalescing_rules.py": "own_queue_advice",
+    "jobs/core/startup.py": ".*",
     "jobs/worker_plan.py": "findings",
 }
 """By module, a pattern for the functions that word a warning for both a worker and `--check`."""

@@ -10,19 +10,17 @@ from urllib.request import ProxyHandler, build_opener
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftq.archive.metrics import ArchiveCollector
-from raftq.archive.stats import ArchiveStats
+from raftq.archive.progress_metrics import ArchiveCollector, ArchiveStats
 from raftq.base.ids import QueueId
-from raftq.base.observability.certificates import CertificateCollector
-from raftq.base.observability.dropped_lines import DROPPED_LINES_METRIC, DroppedLinesCollector
+from raftq.base.observability.collectors import DROPPED_LINES_METRIC, CertificateCollector, DroppedLinesCollector
 from raftq.base.wire import operations as ops
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.standby.metrics import StandbyCollector
-from raftq.copies.standby.progress import QueueProgress, StandbyProgress
+from raftq.copies.backup.cluster_requests import ClusterRequests
+from raftq.copies.standby.mirror_metrics import StandbyCollector
+from raftq.copies.standby.mirror_progress import QueueProgress, StandbyProgress
 from raftq.embedded import Node
 from raftq.errors import QueueNotFound
-from raftq.federation.mirrors.metrics import MirrorCollector
-from raftq.federation.mirrors.mirror import MirrorStats
+from raftq.federation.mirrors.mirror_metrics import MirrorCollector
+from raftq.federation.mirrors.queue_mirror import MirrorStats
 from raftq.gateway.metrics import GatewayMetrics
 from raftq.worker.admin import WorkerCollector
 from raftq.worker.health import WorkerHealth

@@ -1,19 +1,16 @@
 """The columnar batch: one or more messages of one producer, in one format from producer to consumer.
 
-Import from this module. It encodes a batch (`encode`), checks one (`read_header`,
-`verify_checksum`, `verify`), reads one (`Batch`), and defines the *stamp*, the header that gives a batch its
-offsets in the log.
+Import from this module. It encodes a batch (`encode`), checks one (`read_header`, `verify_checksum`, `verify`),
+reads one (`Batch`), and defines the *stamp*, the header that gives a batch its offsets in the log.
 
-`format.py` specifies the bytes, `builder.py` encodes them, `headers.py` encodes message headers,
-`codecs.py` compresses, `merging.py` joins batches of one message for consumers and readers (`merge_run`), and
-`splitting.py` makes such a batch from one message of a larger one (`Batch.single`).
+`format.py` specifies the bytes, `builder.py` encodes them, `headers.py` encodes message headers, and `codecs.py`
+compresses. `singles.py` joins batches of one message for consumers and readers (`merge_run`), and makes such a batch
+from one message of a larger one (`Batch.single`).
 
 Rules:
-
 1. A broker fully verifies a batch from a client, and a client verifies the checksum of a batch from
    a broker. Nothing reads an unverified batch.
-2. Reading is lazy and by range. Only a compressed batch is unpacked whole, when its messages are
-   read.
+2. Reading is lazy and by range. Only a compressed batch is unpacked whole, when its messages are read.
 3. Brokers store and replicate a batch unchanged, and work from its header and columns. They read
    messages only for dead letters and filters, to re-encode the part of a batch that a consumer gets
    (`Batch.cut`, `Batch.excerpt`, `merge_run`), and to split an old batch (`Batch.single`).
@@ -70,16 +67,18 @@ from raftq.base.batch.headers import (
     encode_headers,
     significant_bits,
 )
-from raftq.base.batch.measuring import BatchRemainder, largest_single
-from raftq.base.batch.merging import (
+from raftq.base.batch.singles import (
     RUN_SINGLES_MAX,
+    BatchRemainder,
     LoggedBatch,
+    encode_single,
+    largest_single,
     may_merge,
     merge_run,
+    singles_size,
     unmerged_payload_bytes,
     unpacked_singles,
 )
-from raftq.base.batch.splitting import encode_single, singles_size
 from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.base.limits import FORMAT_VERSION, MAX_BATCH_MESSAGES
 from raftq.errors import Corrupted, UnsupportedVersion

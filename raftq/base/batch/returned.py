@@ -2,7 +2,7 @@
 
 A dead letter returns from a dead-letter queue as a new message. A header, the *marker*, names the one
 subscription that it is for, the *addressee*. To all others the message is *foreign*. The state machine discards it
-for them (`raftq.broker.queue.producing.foreign`), and clients acknowledge unseen the copies that still reach them.
+for them (`raftq.broker.queue.producing.filtering`), and clients acknowledge unseen the copies that still reach them.
 
 A marker counts only in the queue and with the timestamp that it states. Otherwise a handler that
 copies a returned message's headers to a new message would hide that message from other subscriptions.

@@ -3,28 +3,23 @@
 Nodes and clients use only these, so the same code runs on real hardware and in the deterministic
 simulator (`raftq.sim`). The modules here are the real implementations:
 
-    clock, entropy, boot          time, randomness and the machine's boot id
+    clock, entropy                time and randomness
     ambient                       the clocks and randomness of the calling process, for the task layer
-    machine                       the kernel, and the file system of the data directory
-    disk, aio, disk_threads       the data directory, and background syncs by Linux AIO or threads
-    lookups                       whether files exist, without hiding I/O errors
-    syncing                       a blocking sync of a file or directory, by path
+    machine_info                  the kernel, its boot id, the data directory's file system, the memory limit
+    disk, background_io           the data directory, and background syncs by Linux AIO or threads
+    local_files, secret_files     files by their paths; those with passwords, tokens, keys and certificates
     spool                         a reader's overflow into a temporary file
-    secret_files                  files with passwords, tokens, keys and certificates
-    descriptors, owner            the open-file limit; ownership of files that root creates
-    network, streams, tls/        TCP, writes to a connection, and TLS over any network
+    network, tls/                 TCP and host names; TLS over any network
     lent_socket                   a connection's socket, borrowed by a thread other than the loop's
-    resolver                      host names, and their last addresses while DNS is down
-    loop, offload                 the event loop, and CPU-bound work off it
     child_sockets                 Unix sockets to a node in a child process
-    process, signals, stdio       forks, exit, SIGHUP and the standard streams
-    service_manager, freezes      readiness and heartbeats for systemd; what counts as frozen
-    log_buffer, service_output    output that a stalled log collector cannot block
-    threads, reloading            real threads under gevent; surviving a gunicorn reload
-    pauses, container             the times in which a process did not run; its memory limit
+    loop, threads                 the event loop; real threads under gevent, and CPU-bound work on them
+    process, signals, stdio       forks, exit and open files; SIGTERM and SIGHUP; the standard streams
+    service_manager               readiness and heartbeats for systemd; what counts as frozen
+    service_output                output that a stalled log collector cannot block
+    gunicorn_reload               waiting for the old worker's lock on the data directory
+    pauses                        the times in which a process did not run
 
 Rules
-
 1. All calls and callbacks run on one event-loop thread, except the work of `Disk.in_background`.
    Callers may use asyncio's `call_soon`, `call_later`, `create_future`, `create_task` and `timeout`,
    but none of its I/O.
@@ -33,7 +28,7 @@ Rules
    of *the same file* has completed. A new name is durable only after `sync_directory`.
 4. Never retry a failed sync: its data may be lost even if later syncs succeed. The caller must stop
    using the replica.
-5. Connections deliver bytes to an `asyncio.BufferedProtocol`. Write with `raftq.base.env.streams`,
+5. Connections deliver bytes to an `asyncio.BufferedProtocol`. Write with `raftq.base.env.network.write`,
    which silently drops writes to a broken connection.
 """
 

@@ -29,11 +29,10 @@ from functools import partial
 from typing import Literal, TypeVar
 
 from raftq.base.env import Buffer, File, NotOpenedError
-from raftq.base.env.aio import AioSync, AioUnavailableError
+from raftq.base.env.background_io import AioSync, AioUnavailableError, DiskThreads, Done, Work
 from raftq.base.env.clock import monotonic_seconds
-from raftq.base.env.descriptors import DescriptorReserve
-from raftq.base.env.disk_threads import DiskThreads, Done, Work
-from raftq.base.env.owner import owner_of
+from raftq.base.env.local_files import owner_of
+from raftq.base.env.process import DescriptorReserve
 from raftq.base.env.threads import Promise, RealThread, close_descriptor
 from raftq.base.limits import IOV_MAX, KIB, MIB
 from raftq.errors import InvalidArgument

@@ -21,8 +21,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar, cast
 
 from raftq.base.env.clock import monotonic_seconds
-from raftq.base.env.descriptors import fill_standard_descriptors, raise_open_file_limit
-from raftq.base.env.resolver import getaddrinfo_on_thread
+from raftq.base.env.network import getaddrinfo_on_thread
+from raftq.base.env.process import fill_standard_descriptors, raise_open_file_limit
 from raftq.base.env.threads import unpatched
 from raftq.errors import InvalidArgument, NotInstalled
 

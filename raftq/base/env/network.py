@@ -1,13 +1,14 @@
 """The real network: TCP through the running loop's own sockets.
 
-Rules
+`write`, `write_vectors` and `reset` act on a connection with the same result on every event loop and Python version.
 
+Rules
 1. Outgoing and accepted connections get the same options: no Nagle delay, keepalives and write
    buffer limits. A silent peer's connection breaks after `SILENCE_SECONDS`, so no descriptor leaks.
 2. The factory's protocol is installed before the first byte arrives.
 3. A protocol that got `connection_made` gets `connection_lost`, even if its dial is cancelled.
 4. The wildcard `::` accepts IPv4 as well as IPv6, so one setting serves a host with either or both.
-5. While DNS fails or hangs, a name is dialled at its last addresses (`resolver.py`). Another process
+5. While DNS fails or hangs, a name is dialled at its last addresses (`HostName`). Another process
    may have those by now, so a caller must check in its handshake whom it has reached.
 """
 
@@ -18,18 +19,34 @@ import functools
 import ipaddress
 import os
 import socket
+import struct
+import sys
 from asyncio.proactor_events import BaseProactorEventLoop
 from collections import Counter
-from collections.abc import Iterator
-from typing import Any, cast
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
 
 import aiohappyeyeballs
+from aiohappyeyeballs import AddrInfoType
 
 from raftq.base.addresses import Address
-from raftq.base.env import Listener, ProtocolFactory
-from raftq.base.env.resolver import DnsLookup, HostName
+from raftq.base.env import Buffer, Listener, ProtocolFactory, Transport
+from raftq.base.env.threads import run_on_thread, unpatched
 from raftq.base.task_groups import shielded
 from raftq.errors import InvalidArgument
+
+FRESH_ADDRESS_SECONDS: Final = 0.1
+"""For how long after the start of a lookup a dial prefers waiting for it to using known addresses."""
+
+STUCK_LOOKUP_SECONDS: Final = 5.0
+"""After this long another lookup starts beside one that has not ended, because DNS may be back."""
+
+LOOKUPS_PER_NAME_MAX: Final = 3
+
+_POOLED_RESOLVERS: Final = ("asyncio.base_events", "uvloop.loop")
+"""The modules whose `getaddrinfo` takes a thread from a small pool that other work needs too."""
 
 SILENCE_SECONDS = 10
 """How long sent data or keepalive probes may stay unacknowledged before the connection breaks."""
@@ -48,6 +65,92 @@ count against a container's memory but not against the node's budget, and which 
 
 NEXT_ADDRESS_SECONDS = 0.1
 """How long one address of a name is tried before the next is tried as well (RFC 8305)."""
+
+_NO_LINGER: Final = struct.pack("HH" if sys.platform == "win32" else "ii", 1, 0)
+"""A `struct linger` that is switched on, for 0 seconds."""
+
+
+async def getaddrinfo_on_thread(host: str | None, port: int | None, **options: int) -> Any:
+    """Resolve without libuv's thread pool: once that is started, forked children crash at exit."""
+    resolve = partial(unpatched("socket", "getaddrinfo"), host, port, **options)
+    return await run_on_thread(resolve, name="raftq-resolve")
+
+
+class DnsLookup(NamedTuple):
+    """A lookup that has started. Its task returns the failure, or None after a success."""
+
+    task: asyncio.Task[OSError | None]
+    began: float
+
+
+class HostName:
+    """What is known about one host name and port.
+
+    Rules
+
+    1. Every dial asks for a lookup, so a changed address takes effect however long the old one was used.
+    2. No failure erases an address, not even the response that the name does not exist. Kubernetes gives
+       that response for a pod that is not ready, and the pod may need its peers to become ready.
+    3. A lookup cannot be interrupted, so it outlives its dial, and later dials share it. Otherwise a
+       resolver that hangs would get another thread with every attempt.
+    """
+
+    def __init__(self, host: str, port: int) -> None:
+        self.addresses: list[AddrInfoType] = []
+        """The result of the latest lookup that succeeded."""
+        self._host = host
+        self._port = port
+        self._lookups: list[DnsLookup] = []
+        self._started = 0
+        self._latest_success = 0
+        """The number of the lookup that gave `addresses`."""
+
+    def look_up(self) -> DnsLookup:
+        """Start a lookup, or return the one that is under way."""
+        loop = asyncio.get_running_loop()
+        self._lookups = [
+            lookup for lookup in self._lookups if not lookup.task.done() and lookup.task.get_loop() is loop
+        ]
+        if self._lookups:
+            newest = self._lookups[-1]
+            is_stuck = loop.time() - newest.began >= STUCK_LOOKUP_SECONDS
+            if not is_stuck or len(self._lookups) >= LOOKUPS_PER_NAME_MAX:
+                return newest
+        self._started += 1
+        lookup = DnsLookup(loop.create_task(self._resolve(self._started)), began=loop.time())
+        self._lookups.append(lookup)
+        return lookup
+
+    async def wait_for_addresses(self, lookup: DnsLookup) -> None:
+        """Wait for the lookup, but only briefly if addresses are known.
+
+        Raises: OSError if the lookup fails and none are known.
+        """
+        if self.addresses:
+            seconds = lookup.began + FRESH_ADDRESS_SECONDS - asyncio.get_running_loop().time()
+            await asyncio.wait([lookup.task], timeout=max(seconds, 0))
+            return
+        failure = await shielded(lookup.task)
+        if failure is not None and not self.addresses:
+            raise failure
+
+    async def _resolve(self, number: int) -> OSError | None:
+        getaddrinfo: Any = asyncio.get_running_loop().getaddrinfo
+        if getattr(getaddrinfo, "__module__", None) in _POOLED_RESOLVERS:
+            getaddrinfo = getaddrinfo_on_thread
+        try:
+            addresses = list(await getaddrinfo(self._host, self._port, type=socket.SOCK_STREAM))
+        except UnicodeError:
+            return OSError(f"{self._host!r} is not a valid host name")
+        except OSError as error:
+            return error
+        if not addresses:
+            return OSError(f"{self._host!r} has no address")
+        # A lookup that was stuck must not bring back an address that a later one has replaced.
+        if number > self._latest_success:
+            self._latest_success = number
+            self.addresses = addresses
+        return None
 
 
 def parse_address(text: str) -> Address:
@@ -334,3 +437,35 @@ class RealNetwork:
         closed = asyncio.Event()
         server = await loop.create_server(lambda: _SocketSetup(factory, closed), backlog=LISTEN_BACKLOG, **where)
         return RealListener(server, closed)
+
+
+def write(transport: Transport, data: Buffer) -> None:
+    """Write `data`, or drop it if the connection is closing. uvloop would raise an error."""
+    if not transport.is_closing():
+        transport.write(data)
+
+
+def write_vectors(transport: Transport, vectors: Sequence[Buffer]) -> None:
+    """Write `vectors` without joining them, or drop them if the connection is closing.
+
+    Use this instead of `transport.writelines`, which has two bugs in some versions of Python 3.12
+    and later. On a lost connection it leaves the descriptor registered with the loop, so the next
+    socket that gets its number hangs. And it never finishes sending an empty last vector, so the
+    loop spins and the connection cannot close.
+    """
+    while vectors and not len(vectors[-1]):
+        vectors = vectors[:-1]
+    if vectors and not transport.is_closing():
+        transport.writelines(vectors)
+
+
+def reset(transport: Transport) -> None:
+    """Break the connection, and discard what the other side has not received.
+
+    `transport.abort` discards only the loop's buffer. The kernel would go on retransmitting its own after the close.
+    """
+    connection: Any = transport.get_extra_info("socket")
+    if connection is not None and not transport.is_closing():
+        with suppress(OSError):  # The other side may have reset it already.
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+    transport.abort()

@@ -1,4 +1,7 @@
-"""Signal handling that all of raftq's long-running commands share."""
+"""Signal handling that all of raftq's long-running commands share.
+
+SIGTERM stops a command. SIGHUP does not, and reloads all certificates of the process.
+"""
 
 import asyncio
 import logging
@@ -9,11 +12,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
+from weakref import WeakSet
 
+from raftq.base.env.service_manager import ServiceManager
 from raftq.base.env.service_output import exit_at_once, write_error_line
 from raftq.base.env.threads import RealThread
-from raftq.base.journal import with_priority
+from raftq.base.systemd_journal import with_priority
 
 SHUTDOWN_SECONDS = 20.0
 """A node in its own process exits this long after it began to stop, even if its disk hangs."""
@@ -88,3 +93,29 @@ def stop_on_signal(
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+class Reloadable(Protocol):
+    """A `TlsIdentity`."""
+
+    def reload(self) -> None: ...
+
+
+identities: Final[WeakSet[Reloadable]] = WeakSet()
+"""All that this process has loaded, and still uses."""
+
+
+def reload_on_hangup(service: ServiceManager) -> None:
+    """From now on, SIGHUP reloads them on the running event loop. Call it on the main thread."""
+    loop = asyncio.get_running_loop()
+
+    def reload() -> None:
+        with service.reloading():
+            for identity in list(identities):
+                identity.reload()
+
+    def handle(*_: object) -> None:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(reload)
+
+    signal.signal(signal.SIGHUP, handle)

@@ -3,13 +3,16 @@
 gevent turns `threading.Thread` into a greenlet, and an event loop that runs in a greenlet blocks
 all the others. So raftq's threads are always real, and a greenlet waits for them through its hub.
 The patch may be applied before or after this module is imported.
+
+`offload` runs CPU-bound or blocking work on such threads, so that it does not stall the event loop.
 """
 
 import _thread
 import asyncio
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
@@ -22,6 +25,9 @@ from raftq.base.platforms import is_posix
 from raftq.errors import InvalidArgument
 
 Result = TypeVar("Result")
+
+Item = TypeVar("Item")
+_ITEMS_PER_THREAD = 16
 
 
 def unpatched(module: str, name: str) -> Any:
@@ -245,3 +251,27 @@ async def run_on_thread(work: Callable[[], Result], *, name: str) -> Result:
     except RuntimeError:  # The interpreter is exiting, and a client is flushing.
         return work()
     return await result.get()
+
+
+def set_threads(count: int) -> None:
+    """Let the running loop offload `count` calls at a time, for work that mostly waits."""
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(count, "raftq-offload"))
+
+
+def map_on_threads(work: Callable[[Item], Result], items: Sequence[Item], threads: int) -> Iterator[Result]:
+    """Yield `work` of each item in order, for blocking work. Only a window of results is in memory."""
+    window = threads * _ITEMS_PER_THREAD
+    with ThreadPoolExecutor(threads, "raftq-map") as pool:
+        for start in range(0, len(items), window):
+            yield from pool.map(work, items[start : start + window])
+
+
+async def offload(work: Callable[..., Result], *arguments: Any) -> Result:
+    """Call `work` on a thread; inline where there is none, in the simulator or at interpreter exit."""
+    if is_own_thread():  # An executor's threads delay the exit, and are greenlets under gevent.
+        return await run_on_thread(partial(work, *arguments), name="raftq-offload")
+    try:
+        pending = asyncio.get_running_loop().run_in_executor(None, work, *arguments)
+    except RuntimeError:
+        return work(*arguments)
+    return await pending

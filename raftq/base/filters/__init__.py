@@ -1,7 +1,7 @@
 """Subscription filters: their canonical text, and which headers they match.
 
-`revisions` orders the filters that a subscription has had, `periods` tells which of them a stored message met, and
-`near_misses` explains messages that fail to match only for the type of a header.
+`revisions` orders the filters that a subscription has had, and tells which of them a stored message met.
+`near_misses` explains messages that fail to match only for the type of a header, and `text` parses what people type.
 
 Rules:
 1. A message matches if each header that the filter names matches one of its values. A missing header never does.

@@ -7,13 +7,12 @@
   loads. The metadata group stores the choice. A changed ring moves nothing; it only proposes
   differently for about 1 / n of the partitions.
 - `spread` places a new group's replicas across as many racks as possible, least loaded nodes first.
-- `hosts` tells which nodes share a host, and `quorum` whether a group's voters have a majority.
-- `plan` computes later moves of replicas and leaders, and `partitions` those of partitions.
-- `federation` has the records of queues that span several clusters, and maps a key to a cluster.
-- `shards` maps a queue's name to the cluster that holds its record.
+- `quorum` tells whether a group's voters have a majority.
+- `replica_planner` computes later moves of replicas and leaders, and `partition_planner` those of partitions.
+- `federation_layout` has the records of queues that span several clusters. It maps a key to a cluster, and a
+  queue's name to the cluster that holds its record.
 
 Rules
-
 1. Equal inputs give equal results in every process: no iteration over sets, no floats and no
    randomness. Golden vectors in the tests pin the hashes.
 2. No state that could change a result is kept between calls.

@@ -1,7 +1,8 @@
 """Values as people type and read them, for the library, the command line and the dashboard alike.
 
-`parsing` reads durations, sizes, choices and timestamps, `rates` reads rates, and `plurals` writes counts and lists.
-`durations` writes rounded durations, and `units` refuses typed numbers whose unit is in doubt.
-`commands` writes the commands that messages suggest. `going_back` has the warnings of a restore, a promotion and a
-recovery. `display` escapes and cuts the text of users.
+parsing, rates     read durations, sizes, choices, timestamps and rates
+quantities         writes counts, lists and rounded durations
+display            escapes and cuts the text of users
+shell_commands     writes the commands that messages suggest
+restore_warnings   has the warnings of a restore, a promotion and a recovery
 """

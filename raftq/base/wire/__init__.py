@@ -10,8 +10,8 @@ Client port: request -> reply
     16 PUBLISH  -> 17 PUBLISHED              append one batch (`requests.py`)
     18 RECEIVE  -> 19 DELIVERED, 24 READY    take messages, or only wait for some (`requests.py`)
     20 SETTLE   -> 21 SETTLED                ack, nack, extend or start (`requests.py`)
-    22 READ     -> 23 BATCHES                replay without consuming (`reading.py`)
-    26 COMMIT   -> 27 COMMITTED              a transaction in one group (`transactions.py`)
+    22 READ     -> 23 BATCHES                replay without consuming (`read_requests.py`)
+    26 COMMIT   -> 27 COMMITTED              a transaction in one group (`requests.py`)
      3 ERROR     may respond to any request; on stream 0 it precedes a close (`errors.py`)
      8 GOODBYE   the client is closing on purpose; its deliveries are requeued at once
      9 PING, 10 PONG   either direction, on stream 0
@@ -19,21 +19,21 @@ Client port: request -> reply
 
 Peer port
 ---------
-    64 PEER_HELLO, 65 PEER_WELCOME        the handshake (`handshake.py`, `feature_level.py`)
+    64 PEER_HELLO, 65 PEER_WELCOME        the handshake (`handshake.py`)
     66 RAFT                               one Raft message of one group (`raft_messages.py`)
     67 HEARTBEATS, 68 HEARTBEAT_REPLIES   one row for each of many groups (`raft_messages.py`)
-    69 FORWARD, 70 FORWARDED              a client's request and its reply (`forwarding.py`)
+    69 FORWARD, 70 FORWARDED              a client's request and its reply (`forward_frames.py`)
     71 BOOTSTRAP                          node-to-node state such as bootstrap, in CBOR
     72 GROUP                              reserved; never sent
     73 REPAIR                             entries or a snapshot to repair (`repair_messages.py`)
     74 PRESENCE                           nodes' reports of load and consumers (`presence_messages.py`)
     75 QUIET                              one heartbeat for many idle groups (`raft_messages.py`)
-    76 TUNNEL                             a connection through a third node (`tunnels.py`)
+    76 TUNNEL                             a connection through a third node (`tunnel_frames.py`)
      9 PING                               a keepalive that both ends send; it gets no response
 
 `raft_messages.py` and `repair_messages.py` are in `raftq.log.host.transport`, because they need Raft's types.
-`frames.py` splits the byte stream, `connection.py` checks the order of client frames, `cbor.py` is
-the bounded CBOR codec, and `leases.py` signs lease handles.
+`frames.py` splits the byte stream and checks the order of client frames, `cbor.py` is
+the bounded CBOR codec, and `lease_handles.py` signs lease handles.
 
 Rules
 -----

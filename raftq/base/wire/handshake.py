@@ -8,10 +8,10 @@ Peer port     PEER_HELLO    {magic, versions, features, cluster, node, incarnati
               PEER_WELCOME  the same, with `version` instead of `versions`
 
 Between members, both peer frames add the fields of `DirectoryLineage`: {run, history, expects?, seen?,
-linked, probe}. They expose a copied data directory (`raftq.log.host.copies`). A generation is [run, number], a
+linked, probe}. They expose a copied data directory (`raftq.log.host.copy_guard`). A generation is [run, number], a
 process id and a counter; `history` holds them as pairs of little-endian u64.
 
-`padding` is a byte string of zeros in both peer frames (`raftq.log.host.transport.padding`). It is empty in a
+`padding` is a byte string of zeros in both peer frames (`raftq.log.host.transport.path_probes`). It is empty in a
 frame that need not test the path, and absent if the sender never pads.
 
 `floor` is the highest floor of a restore that the sender knows (`raftq.base.jumps`), from feature level 10.
@@ -23,9 +23,16 @@ frame that need not test the path, and absent if the sender never pads.
 
 An incompatible caller gets an ERROR frame (UnsupportedVersion, ClusterMismatch, ...), and the
 connection is closed. Users of this module check that the cluster and node are the expected ones.
+
+The feature "level-N" names the highest level of replicated behavior that a node supports, so that nodes can agree on
+one during an upgrade.
+
+Operators know a client by the `name` that it was given, or else by its program, host and process. A name is the
+client's own claim. It grants nothing, and need not be unique.
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable, Sequence
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -33,10 +40,13 @@ from raftq.base.ids import ClusterId, NodeIncarnation
 from raftq.base.jumps import LAST_FLOOR
 from raftq.base.limits import MAX_FRAME_BYTES, MAX_FRAME_BYTES_BEFORE_AUTH, MAX_NODE_NAME, MAX_STREAMS
 from raftq.base.wire import cbor
-from raftq.base.wire.client_names import printable_host, printable_name, printable_program
 from raftq.base.wire.frames import PROTOCOL_VERSION
-from raftq.errors import ProtocolError, UnsupportedVersion
+from raftq.errors import InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.version import RELEASE_FEATURE
+
+NAME_LENGTH_MAX: Final = 128
+_HOST_LENGTH_MAX: Final = 64
+_PROGRAM_LENGTH_MAX: Final = 48
 
 MAGIC: Final = b"raftq"
 PEER_MAGIC: Final = b"raftq-peer"
@@ -47,11 +57,11 @@ FORWARDED_REPLIES: Final = "detours"
 SKIPPED: Final = "skipped"
 """The feature of nodes with the operation `skipped_offsets`, and of clients that accept NOTHING_SKIPPED."""
 REMOVED: Final = "removed"
-"""The feature of clients that accept the removed offsets in a BATCHES (`reading.py`)."""
+"""The feature of clients that accept the removed offsets in a BATCHES (`read_requests.py`)."""
 SPARSE: Final = "sparse"
 """The feature of nodes that accept `omits_removed` in a READ."""
 ARRIVAL: Final = "arrival"
-"""The feature of nodes that accept `arrive_by` in a CONTROL request (`arrival.py`)."""
+"""The feature of nodes that accept `arrive_by` in a CONTROL request (`arrival_deadline.py`)."""
 GROWTH: Final = "growth"
 """The feature of clients whose consumers notice partitions that are added to a queue."""
 
@@ -71,7 +81,7 @@ CREDIT: Final = "credit"
 """The feature of nodes that serve delivering receives before notify-only ones, and pass unused READYs on."""
 
 PROGRESS: Final = "progress"
-"""The feature of nodes that send progress reports (`progress.py`), and of clients that accept them."""
+"""The feature of nodes that send progress reports (`progress_reports.py`), and of clients that accept them."""
 
 ROOM: Final = "room"
 """The feature of nodes with the operation `wait_for_room`, by which a sender waits out an overload."""
@@ -104,6 +114,42 @@ _NAME_LENGTH_MAX: Final = 128
 _CLUSTER_BYTES: Final = 16
 _DEPTH_MAX: Final = 2
 """Lower than elsewhere, because these maps come from unauthenticated peers."""
+
+
+class ClientIdentity(NamedTuple):
+    """Who a client claims to be. All its connections have the same."""
+
+    name: str
+    process: str
+    """Its program, host and pid, or else its address."""
+    serial: int
+    """Tells the clients of one process apart; 0 if it does not number them."""
+
+
+def check_client_name(name: object) -> str:
+    """Return the name that a program has given its client. Raises: InvalidArgument."""
+    if not (isinstance(name, str) and name.strip() and len(name) <= NAME_LENGTH_MAX and name.isprintable()):
+        raise InvalidArgument(f"name must be a text of 1 to {NAME_LENGTH_MAX} printable characters, not {name!r:.100}")
+    return name
+
+
+def printable_name(name: str) -> str:
+    """A name ends up in terminals and logs, where a control character would act."""
+    return "".join(each if each.isprintable() else "?" for each in name[:NAME_LENGTH_MAX])
+
+
+def printable_host(host: str) -> str:
+    return printable_name(host[:_HOST_LENGTH_MAX])
+
+
+def printable_program(program: str) -> str:
+    return printable_name(program[:_PROGRAM_LENGTH_MAX])
+
+
+def describe_process(*, program: str | None, host: str, pid: int) -> str:
+    """The name of a client that was given none."""
+    place = f"{printable_host(host)} (pid {pid})"
+    return f"{printable_program(program)} on {place}" if program else place
 
 
 class Hello(NamedTuple):
@@ -153,7 +199,7 @@ class ExpectedMember(NamedTuple):
 
 
 class DirectoryLineage(NamedTuple):
-    """The data that distinguishes a member from a copy of its directory (`raftq.log.host.copies`)."""
+    """The data that distinguishes a member from a copy of its directory (`raftq.log.host.copy_guard`)."""
 
     run: int
     """The id of the sender's process."""
@@ -457,3 +503,13 @@ class _HandshakeFields:
         if type(cluster) is not bytes or len(cluster) != _CLUSTER_BYTES:
             raise ProtocolError("a handshake needs cluster, 16 bytes")
         return ClusterId(int.from_bytes(cluster, "big"))
+
+
+def level_feature(level: int) -> str:
+    return f"level-{level}"
+
+
+def level_of(features: Iterable[str]) -> int:
+    """Return the highest level among a peer's features. A peer that names none supports level 1."""
+    matches = (re.fullmatch(r"level-([1-9][0-9]*)", feature) for feature in features)
+    return max((int(match[1]) for match in matches if match), default=1)

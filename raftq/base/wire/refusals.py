@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from raftq.base.text.commands import raftq_command
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
+from raftq.base.text.shell_commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.errors import InvalidArgument, QueueFull, QueueNotEmpty
 

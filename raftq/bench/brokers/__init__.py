@@ -1,20 +1,17 @@
 """A driver for each broker that `raftq bench compare` measures.
 
-    driver                           the driver interface: start, prepare, connect, consume, stop
-    registry                         all drivers, and how their programs are installed
-    processes                        starts, measures and stops a broker's processes
-    links                            base classes for connections
-    load                             publishes and drains through any driver
-    ours, ours_wire                  raftq through its public client, and a minimal protocol driver
-    rabbitmq, nats, nats_new, kafka  those brokers' clusters and queues
-    *_client                         publishers and consumers on their client libraries
-    job_queue, *_jobs                a queue as an application uses it, for raftq and RabbitMQ
-    generators                       the vendors' load generators
-    ordered                          the base of minimal drivers for brokers that respond in order
-    redis                            Redis streams
-    syncobj, syncobj_node            a queue built on pysyncobj, and the program that serves it
-    elasticmq, sqs_client            a server and a minimal client for the SQS workload
-    maven                            fetches the jars of Kafka and ElasticMQ
+    driver                    the driver interface: start, prepare, connect, consume, stop
+    job_queue                 the interface of a queue as an application uses it, for raftq and RabbitMQ
+    driver_registry           all drivers, and how their programs are installed
+    broker_processes          starts, measures and stops a broker's processes
+    load_generation           publishes and drains through any driver, or with a vendor's load generator
+    raftq_client, raftq_wire  raftq through its public client, and a minimal protocol driver
+    rabbitmq, nats, kafka     those brokers, with their client libraries
+    ordered                   the base of minimal drivers for brokers that respond in order
+    redis                     Redis streams
+    syncobj, syncobj_node     a queue built on pysyncobj, and the program that serves it
+    elasticmq                 a server and a minimal client for the SQS workload
+    maven                     fetches the jars of Kafka and ElasticMQ
 
 Rules
 

@@ -3,26 +3,37 @@
 A driver starts nodes, creates queues and opens connections. The workloads that use them are the same
 for all brokers. Where a broker lacks a feature, the method raises `NotMeasured` with the reason,
 which is reported in place of a figure.
+
+A *link* is a driver's connection to its broker. `cluster` starts a broker's nodes for a `with` block, and stops them
+however the block ends.
 """
 
 import asyncio
 import os
 import shutil
+import tempfile
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import ClassVar, Final, NamedTuple, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, Self, TypeVar, cast
 
+from raftq.base.env.loop import loop_factory
+from raftq.bench.brokers.broker_processes import BrokerProcesses, ResourceUsage, costs_of
 from raftq.bench.brokers.job_queue import JobQueue, QueueFeatures, RaftCounters
-from raftq.bench.brokers.processes import BrokerProcesses, ResourceUsage, costs_of
-from raftq.bench.results import Measurement
-from raftq.errors import InvalidArgument
+from raftq.bench.result_rows import Measurement
+from raftq.errors import ConnectionFailed, InvalidArgument
 
 SHAPES: Final = ((1, 250), (1, 1_000), (1, 4_000), (4, 250), (4, 1_000))
 _NO_LOGS: Final = "this workload has drivers only for raftq and NATS"
 _NO_REPLAY: Final = "it has no log that clients can read"
 _NO_JOB_QUEUES: Final = "this workload has drivers only for raftq and RabbitMQ"
+
+HOST: Final = "127.0.0.1"
+TIMEOUT_SECONDS: Final = 30.0
+"""The longest wait for a broker's response."""
+
+Response = TypeVar("Response")
 
 
 class WorkloadParameters(NamedTuple):
@@ -31,7 +42,7 @@ class WorkloadParameters(NamedTuple):
     message_bytes: int
     connections: int
     in_flight: int | None = None
-    """Messages per connection. With None, `load.tune` finds the broker's best value."""
+    """Messages per connection. With None, `load_generation.tune` finds the broker's best value."""
     queues: int = 1
     """Connection n publishes to queue n, modulo this number."""
     one_by_one: bool = False
@@ -159,7 +170,7 @@ class Driver(ABC):
         """Replace all earlier queues with `queues` empty ones, each with three replicas."""
 
     def shapes(self, _message_bytes: int) -> Sequence[tuple[int, int]]:
-        """The pairs of connections and messages in flight on each that `load.tune` tries."""
+        """The pairs of connections and messages in flight on each that `load_generation.tune` tries."""
         return SHAPES
 
     @abstractmethod
@@ -321,3 +332,134 @@ def program(name: str) -> str:
     if found is None:
         raise InvalidArgument(f"{name} is not installed")
     return found
+
+
+class ClientLink:
+    """Manages a link's callbacks and background tasks. `async with` closes it."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._arrived: list[bytes] = []
+        """Bodies that a client library has delivered one by one, for the next `_pass_arrived`."""
+        self.acknowledged: Callable[[int], None] = lambda _count: None
+        self.received: Callable[[list[bytes]], None] = lambda _bodies: None
+        self.ended: asyncio.Future[None] = self._loop.create_future()
+
+    def fail(self, reason: object) -> None:
+        """End the link. Only the first reason is kept."""
+        if not self.ended.done():
+            self.ended.set_exception(self._error(reason))
+            self.ended.exception()  # It is fine if nobody waits for it.
+
+    def _error(self, reason: object) -> BaseException:
+        return ConnectionFailed(str(reason) or repr(reason))
+
+    async def response(self, waited: asyncio.Future[Response]) -> Response:
+        """Wait for a response. Raises: ConnectionFailed if the link ends, or after the timeout."""
+        either: list[asyncio.Future[Any]] = [waited, self.ended]
+        await asyncio.wait(either, timeout=TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        if not waited.done():
+            self.fail(f"the broker did not respond within {TIMEOUT_SECONDS:g} s")
+            self.ended.result()
+        return waited.result()
+
+    def _pass_arrived(self) -> None:
+        bodies, self._arrived = self._arrived, []
+        self.received(bodies)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a task whose failure ends the link."""
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._finished)
+        return task
+
+    def _finished(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()):
+            self.fail(error)
+
+    async def close(self) -> None:
+        self.ended.cancel()
+        for task in self._tasks:
+            task.cancel()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+class NodeLink(ClientLink, ABC):
+    """A link to one node."""
+
+    @abstractmethod
+    async def _open(self, port: int) -> None: ...
+
+    async def connect(self, port: int) -> Self:
+        """Open the connection, and return the link. Raises: ConnectionFailed, OSError."""
+        try:
+            await self._open(port)
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+
+class SocketLink(NodeLink, asyncio.Protocol):
+    """A minimal driver that speaks the broker's protocol itself.
+
+    It reports the acknowledgements of one socket read together, and they cause one write. A client
+    that falls behind therefore makes larger writes, not more of them.
+    """
+
+    transport: asyncio.Transport
+
+    async def _open(self, port: int) -> None:
+        await self._loop.create_connection(lambda: self, HOST, port)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass.
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.fail(f"the broker closed the connection{f': {exc}' if exc else ''}")
+
+    def fail(self, reason: object) -> None:
+        super().fail(reason)
+        self.transport.close()
+
+    async def close(self) -> None:
+        await super().close()
+        if hasattr(self, "transport"):  # It has none if connecting failed.
+            self.transport.close()
+
+
+AnyDriver = TypeVar("AnyDriver", bound=Driver)
+
+
+@asynccontextmanager
+async def cluster(
+    broker: AnyDriver, directory: Path | None = None, *, secured: bool = False
+) -> AsyncIterator[AnyDriver]:
+    """Run the broker, with its data in `directory` or a temporary one. `secured` enables what quotas need."""
+    async with AsyncExitStack() as stack:
+        if directory is None:
+            temporary = tempfile.TemporaryDirectory(prefix=f"raftq-{broker.name}-")
+            directory = Path(stack.enter_context(temporary))
+        broker.singles = 0
+        stack.push_async_callback(broker.stop)
+        await (broker.start_secured if secured else broker.start)(directory)
+        yield broker
+
+
+@contextmanager
+def blocking_cluster(broker: AnyDriver, directory: Path | None = None) -> Iterator[AnyDriver]:
+    """As `cluster`, for a caller without a running event loop, such as a Spark driver."""
+    stack = AsyncExitStack()
+    with asyncio.Runner(loop_factory=loop_factory()) as runner:
+        try:
+            yield runner.run(stack.enter_async_context(cluster(broker, directory)))
+        finally:
+            runner.run(stack.aclose())

@@ -1,4 +1,4 @@
-"""The interface of a job queue in the benchmarks, which `ours_jobs.py` and `rabbitmq_jobs.py` implement.
+"""The interface of a job queue in the benchmarks, which the drivers for raftq and RabbitMQ implement.
 
 It uses a queue as an application would: through the broker's public client, with default settings.
 """

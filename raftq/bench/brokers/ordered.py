@@ -11,8 +11,7 @@ from collections.abc import Callable, Sequence
 from itertools import repeat
 from typing import Final, Generic, TypeVar
 
-from raftq.bench.brokers.driver import ProcessDriver
-from raftq.bench.brokers.links import SocketLink
+from raftq.bench.brokers.driver import ProcessDriver, SocketLink
 
 _UNSETTLED_MESSAGES: Final = 10_000
 """A consumer's prefetch."""

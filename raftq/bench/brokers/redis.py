@@ -10,10 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import ClassVar, Final
 
-from raftq.bench.brokers.driver import NotMeasured, program, queue_name
-from raftq.bench.brokers.links import HOST
+from raftq.bench.brokers.broker_processes import BrokerProcesses, free_ports
+from raftq.bench.brokers.driver import HOST, NotMeasured, program, queue_name
 from raftq.bench.brokers.ordered import OrderedDriver, OrderedLink, PullingConsumer
-from raftq.bench.brokers.processes import BrokerProcesses, free_ports
 
 _GROUP: Final = "drain"
 _READ_MESSAGES: Final = 1_000

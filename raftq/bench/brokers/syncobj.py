@@ -14,9 +14,9 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from raftq.bench.brokers.links import HOST
+from raftq.bench.brokers.broker_processes import BrokerProcesses, free_ports
+from raftq.bench.brokers.driver import HOST
 from raftq.bench.brokers.ordered import OrderedDriver, OrderedLink, PullingConsumer
-from raftq.bench.brokers.processes import BrokerProcesses, free_ports
 from raftq.errors import ConnectionFailed
 
 _NODE: Final = Path(__file__).with_name("syncobj_node.py")

@@ -3,17 +3,14 @@
 A coordinator creates the queues, and divides the producers and consumers among generator processes.
 It polls them for their figures, and compares their ledgers at the end.
 
-    workload                what to run, and which loads are impossible
-    workload_file           the workload files of the OpenMessaging Benchmark
-    run, queues             the coordinator, and the queues that it creates and deletes
-    protocol, processes     what it exchanges with generators, and how local ones start
-    generator               one process's share of the work
-    sending, receiving      a producer and a consumer
-    bodies                  a message's body, which names its producer and its scheduled time
-    keys                    how a message's key is chosen
-    meter                   what a generator measures
-    ledger                  which messages were lost, duplicated or reordered
-    report, charts          the merged figures
-    find_rate, rate_search  the search for the highest rate, and the rates that it tries
-    bottleneck              what limited that rate
+    workload            what to run, and which loads are impossible
+    workload_file       the workload files of the OpenMessaging Benchmark
+    coordinator         creates the queues, and runs the generators
+    generator_protocol  what it exchanges with them
+    processes           starts local generators
+    spark_generators    starts generators on Spark executors
+    generator           one process's producers and consumers
+    meter               what a generator measures, and which messages were lost, duplicated or reordered
+    load_report         the merged figures, and their charts
+    rate_search         the search for the highest rate, and what limited it
 """

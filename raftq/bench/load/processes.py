@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 from raftq.base.env import loop
 from raftq.bench.load.generator import generate
-from raftq.bench.load.protocol import Channel, Share, StreamChannel
+from raftq.bench.load.generator_protocol import Channel, Share, StreamChannel
 from raftq.errors import ConnectionFailed
 
 

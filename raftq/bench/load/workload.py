@@ -1,7 +1,16 @@
-"""Describes a load, and refuses one that no cluster could carry."""
+"""Describes a load, with the keys and bodies of its messages, and refuses one that no cluster could carry.
 
+A body begins with a stamp, which identifies the message and holds the time for which it was scheduled.
+"""
+
+import math
+import os
+import random
+import struct
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from itertools import cycle, repeat
+from operator import add
 from typing import Any, Final
 
 from raftq.base.limits import (
@@ -14,10 +23,24 @@ from raftq.base.limits import (
     MAX_SESSIONS,
     MIB,
 )
-from raftq.bench.load.bodies import STAMP_BYTES
-from raftq.bench.load.keys import KEY_CHOICES, hottest_share
 from raftq.client.options import read_queue_options
 from raftq.errors import InvalidArgument
+
+KEY_CHOICES: Final = ("round-robin", "random", "zipf")
+
+_EXACT_TERMS: Final = 1_000
+"""Of a harmonic number. An integral gives the others."""
+
+_STAMP: Final = struct.Struct("<Qd")
+_SEQUENCE_BITS: Final = 44
+_SEQUENCE_MASK: Final = (1 << _SEQUENCE_BITS) - 1
+_POOL_BYTES: Final = 4 * MIB
+"""More than a batch holds, so that compression finds no repeated body."""
+_POOL_BODIES_MAX: Final = 65_536
+
+STAMP_BYTES: Final = _STAMP.size
+UNSCHEDULED: Final = float("-inf")
+"""The scheduled time of a backlog's messages, which have no latency."""
 
 UNLIMITED_RATE: Final = 10_000_000
 """The rate with which the OpenMessaging Benchmark's workloads ask for as many messages as possible."""
@@ -53,6 +76,62 @@ _REFUSED_OPTIONS: Final = {
     "colocate_with": "the load touches no queue but its own",
     "protected": "the load must delete its queues",
 }
+
+
+def choose_key(choice: str, keys: int, turn: int) -> int:
+    """Return a number below `keys`. `turn` rises by one with each message of a producer."""
+    if choice == "random":
+        return random.randrange(keys)
+    if choice == "zipf":
+        return _zipf_rank(keys) - 1
+    return turn % keys
+
+
+def hottest_share(choice: str, keys: int) -> float:
+    """Return the part of the messages that have the most frequent key."""
+    if choice != "zipf":
+        return 1 / keys
+    exact = min(keys, _EXACT_TERMS)
+    head = sum(1 / rank for rank in range(1, exact + 1))
+    tail = math.log((keys + 0.5) / (exact + 0.5))
+    return 1 / (head + tail)
+
+
+def _zipf_rank(keys: int) -> int:
+    """Draw a rank from 1 to `keys`, with a weight of 1 / rank. Rejection sampling needs no table of the keys."""
+    while True:
+        rank = int(math.pow(keys + 1, random.random()))  # It has a weight of log(1 + 1 / rank).
+        acceptance = math.log(2) / (rank * math.log1p(1 / rank))
+        if rank <= keys and random.random() < acceptance:
+            return rank
+
+
+class Bodies:
+    """Makes bodies of `size` bytes."""
+
+    def __init__(self, size: int, *, payload: bytes | None, random_share: float, body_pool: int | None = None) -> None:
+        length = size - STAMP_BYTES
+        if payload is None:
+            count = min(max(_POOL_BYTES // size, 1), body_pool or _POOL_BODIES_MAX)
+            random_bytes = round(length * random_share)
+            pool = [os.urandom(random_bytes).ljust(length, b"\0") for _ in range(count)]
+        else:
+            pool = [(payload * (length // len(payload) + 1))[:length]]
+        self._contents = cycle(pool)
+
+    def make(self, producer: int, sequence: int, scheduled: float) -> bytes:
+        return _STAMP.pack(producer << _SEQUENCE_BITS | sequence, scheduled) + next(self._contents)
+
+    def make_many(self, producer: int, sequences: range, scheduled: float) -> list[bytes]:
+        first = producer << _SEQUENCE_BITS | sequences.start
+        stamps = map(_STAMP.pack, range(first, first + len(sequences)), repeat(scheduled))
+        return list(map(add, stamps, self._contents))
+
+
+def read_stamp(body: bytes) -> tuple[int, int, float]:
+    """Return the arguments from which `Bodies.make` made this body."""
+    identity, scheduled = _STAMP.unpack_from(body)
+    return identity >> _SEQUENCE_BITS, identity & _SEQUENCE_MASK, scheduled
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

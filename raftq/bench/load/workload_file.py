@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.limits import KIB, MAX_MESSAGE_BYTES, MIB
 from raftq.base.text.parsing import decode_text
-from raftq.bench.extra import library
 from raftq.bench.load.rate_search import TRIAL_SECONDS_MIN, USUAL_TRIALS
 from raftq.bench.load.workload import RANGES, UNLIMITED_RATE, Workload
+from raftq.bench.optional_packages import library
 from raftq.errors import InvalidArgument
 
 _FILE_BYTES_MAX: Final = 64 * KIB

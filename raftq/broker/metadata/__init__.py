@@ -5,28 +5,20 @@ Commands only change tables. Every node reconciles itself with its applied copy 
 `work_for_group`) and reports completion with another command. The work is derived from the tables
 alone and is idempotent, so any leader can resume it after a crash.
 
-    machine, draft                 the state machine and its queries; dry runs of commands
-    commands, replies, plain       the log's commands, their replies, and their CBOR subset
-    tables, records                the state, its rows and its snapshot format
-    watched, queue_index           following changes without copying; indexes for local reads
-    nodes, membership              registering, replacing, joining, draining and removing nodes
-    groups, moves, recoveries      creating groups; replacing, moving and recovering replicas
-    queues, forwarding, history    queue life cycle; dead-letter sources; rows of past queues
-    expiry                         recording the use of queues, and deleting the unused ones
-    partition_moves                starting and deciding the moves of partitions
-    departures, standbys, backups  queues that leave the cluster; standby queues; a backup's lock
-    epochs                         the marks by which a standby learns that history has not gone back
-    schedules                      the last ticks of recurring messages
-    floors                         where new partitions begin after history has gone back
-    lost_moves                     what the loss of a group does to the moves of partitions
-    rebalance, transactions        a requested rebalance; the queues that it must keep together
-    users, shares                  accounts, credentials, policies and quotas; per-user resource limits
-    federation, feature_level      the federation registry; the cluster's feature level
-    name_index                     sorted names, for listing by prefix
-    registry_index                 the registry's queues by revision, and its recent changes
-    shard_map, handovers           which clusters store a sharded registry; moving its records
-    shard_work                     what the leader has to do for both
-    work                           what each node and each group's leader has to do
+    machine                          the state machine and its queries
+    commands, replies, plain_cbor    the log's commands, their replies, and their CBOR subset
+    tables, table_rows               the state, its rows and its snapshot format
+    watched_dict, name_indexes       following changes without copying; indexes for local reads
+    nodes                            registering, replacing, joining, draining and removing nodes; rebalances
+    groups                           creating groups; replacing and moving replicas
+    recoveries                       groups that lost their quorum, and history that has gone back
+    queue_lifecycle, queue_history   creating, changing and deleting queues; rows of past queues
+    partition_moves                  moves of partitions, to other groups or clusters; a backup's lock on them
+    standbys                         copies of another cluster's queues
+    schedule_records                 the last ticks of recurring messages
+    accounts                         users, credentials, policies and quotas
+    federation_registry              a federation's clusters and queues, and the shards that store them
+    work                             what each node and each group's leader has to do
 
 Nodes. The constructor takes the initial members that bootstrap agreed on; sorted by name, they
 hold replicas 1..n of group 0. Replicas belong to a node's incarnation, the random identity of its
@@ -63,7 +55,7 @@ Invariants
 5.  Rows are immutable, so query results and captured snapshots never change.
 6.  A queue's configuration is a map that the server has validated. This package bounds, stores and
     compares it, and reads only the options that affect placement, growth and dead-letter forwarding
-    (`queues.py`). A `dead_letter_queue` is checked when it is set, and may change or be deleted later.
+    (`queue_lifecycle.py`). A `dead_letter_queue` is checked when it is set, and may change or be deleted later.
 """
 
 from raftq.broker.metadata.commands import ActivateLevel as ActivateLevel
@@ -90,11 +82,11 @@ from raftq.broker.metadata.commands import ReplicasPromoted as ReplicasPromoted
 from raftq.broker.metadata.commands import UpdateQueue as UpdateQueue
 from raftq.broker.metadata.commands import encode as encode
 from raftq.broker.metadata.machine import MetadataMachine as MetadataMachine
-from raftq.broker.metadata.records import Group as Group
-from raftq.broker.metadata.records import Node as Node
-from raftq.broker.metadata.records import Queue as Queue
 from raftq.broker.metadata.replies import Changed as Changed
 from raftq.broker.metadata.replies import QueueReply as QueueReply
+from raftq.broker.metadata.table_rows import Group as Group
+from raftq.broker.metadata.table_rows import Node as Node
+from raftq.broker.metadata.table_rows import Queue as Queue
 from raftq.broker.metadata.work import Configure as Configure
 from raftq.broker.metadata.work import Drop as Drop
 from raftq.broker.metadata.work import ReplicaWork as ReplicaWork

@@ -20,14 +20,22 @@ from raftq.base import levels
 from raftq.base.ids import MAX_GENERATION, GroupId, Index, NodeIncarnation, PartitionNumber, QueueId, ReplicaId
 from raftq.base.jumps import LAST_FLOOR
 from raftq.base.limits import MAX_CBOR_BYTES, MAX_NODE_NAME, MAX_PARTITIONS, MAX_REASON_BYTES
-from raftq.base.placement.federation import ClusterName, ClusterRecord, Destination, Layout, PublicUrl, QueueRecord
-from raftq.base.placement.shards import ClusterHex, ShardMap
+from raftq.base.placement.federation_layout import (
+    ClusterHex,
+    ClusterName,
+    ClusterRecord,
+    Destination,
+    Layout,
+    PublicUrl,
+    QueueRecord,
+    ShardMap,
+)
 from raftq.base.queue_options import needed_level
-from raftq.base.schedules import ScheduleRecord
+from raftq.base.schedule_records import ScheduleRecord
+from raftq.base.security.account_rows import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.base.security.permissions import names_subscription
-from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
-from raftq.broker.metadata import plain
-from raftq.broker.metadata.records import WHOLE_CLUSTER, Departure, QueueHistory
+from raftq.broker.metadata import plain_cbor
+from raftq.broker.metadata.table_rows import WHOLE_CLUSTER, Departure, QueueHistory
 from raftq.errors import InvalidArgument
 from raftq.log.machine import Buffer
 
@@ -274,7 +282,7 @@ class ReportRebalance(_PlacementCommand, frozen=True, tag="report_rebalance"):
 
 
 class RecordTransaction(_PlacementCommand, frozen=True, tag="record_transaction"):
-    """Record that a transaction used these queues. `transactions.py` defines the values of `reach`."""
+    """Record that a transaction used these queues. `queue_lifecycle.py` defines the values of `reach`."""
 
     queues: Annotated[tuple[AnyQueue, ...], Meta(max_length=MAX_TRANSACTION_QUEUES)]
     reach: Annotated[int, Meta(ge=1, le=3)]
@@ -324,7 +332,7 @@ class PlacementTies(Struct, frozen=True, forbid_unknown_fields=True):
     used_with: Amount
     """The id of a queue that it shares transactions with, or 0."""
     reach: Annotated[int, Meta(ge=0, le=3)]
-    """As in `transactions.py`; 0 if only `colocate_with` links the queue to others."""
+    """As in `queue_lifecycle.py`; 0 if only `colocate_with` links the queue to others."""
 
 
 class CreateQueue(Command, frozen=True, tag="create_queue", omit_defaults=True):
@@ -703,7 +711,7 @@ class CheckShardSettled(_ShardCommand, frozen=True, tag="check_shard_settled"):
 
 
 class _HandoverStep(_ShardCommand, frozen=True):
-    """Base of the steps that transfer registry records between this cluster and `peer` (`handovers.py`)."""
+    """Base of the steps that transfer registry records between this cluster and `peer` (`federation_registry.py`)."""
 
     ring_epoch: Amount  # How often the set of shards has changed.
     peer: ClusterHex
@@ -809,7 +817,7 @@ class _BackupCommand(Command, frozen=True):
 
 
 class LeaseBackup(_BackupCommand, frozen=True, tag="lease_backup"):
-    """Take or renew a running backup's expiring lock (`backups.py`), or end it with an `until` of 0."""
+    """Take or renew a running backup's expiring lock (`partition_moves.py`), or end it with an `until` of 0."""
 
     run: Version
     now: Amount
@@ -880,7 +888,7 @@ class CommitStandbys(_StandbyCommand, frozen=True, tag="commit_standbys"):
 
 
 class MarkHistory(Command, frozen=True, tag="mark_history"):
-    """Set a mark in the cluster's history (`epochs.py`). `epoch` is the random id of the leader's process."""
+    """Set a mark in the cluster's history (`recoveries.py`). `epoch` is the random id of the leader's process."""
 
     needs = levels.HISTORY_MARKS
 
@@ -932,7 +940,7 @@ def encode(command: Command) -> bytes:
         values = msgspec.to_builtins(command, builtin_types=(bytes,))
     except (TypeError, ValueError) as error:
         raise InvalidArgument(f"a value of a command is not plain: {error}") from error
-    header = KIND + plain.encode(values)
+    header = KIND + plain_cbor.encode(values)
     decode(header, b"")
     return header
 
@@ -944,7 +952,7 @@ def decode(header: Buffer, body: Buffer) -> Command:
     """
     if not 1 < len(header) <= MAX_CBOR_BYTES or bytes(header[:1]) != KIND or len(body):
         raise InvalidArgument("a command of the metadata group is a kind and a map, without a body")
-    values = plain.decode(bytes(header[1:]), MAX_DEPTH)
+    values = plain_cbor.decode(bytes(header[1:]), MAX_DEPTH)
     tag = values.get("do") if type(values) is dict else None
     kind = _BY_TAG.get(tag, ANY_COMMAND) if type(tag) is str else ANY_COMMAND
     try:

@@ -1,4 +1,4 @@
-"""Applies the metadata commands that create Raft groups and replace their lost replicas.
+"""Applies the metadata commands that create Raft groups, replace their lost replicas and move their replicas.
 
 A group is created in three steps, so that an empty directory never votes: replica ids are allocated,
 each node reports its synced directory, and the last report activates the group. A report counts only
@@ -17,6 +17,15 @@ directory when it joins, or reports its replica and passes the directory on to t
 
 Dedicated groups are created with their queue, one per partition, and are never removed. After the
 queue is deleted, the next dedicated queue reuses them.
+
+A move to other nodes adds replicas first, and removes others afterwards:
+
+    MoveGroup          the group gets a `target`; new nodes get a replica and are `joining`
+    ReplicasPromoted   every replica of the target votes, so the others are `leaving`
+    ReplicasLeft       they are out of the Raft configuration, and their nodes delete them
+
+A replica only ever goes forward through these states, so a leader with stale metadata can repeat a
+step but never undo one. Until the promotion, another `MoveGroup` redirects or cancels the move.
 """
 
 from collections.abc import Sequence
@@ -30,12 +39,14 @@ from raftq.broker.metadata.commands import (
     AvoidList,
     CreateGroup,
     EnsureGroups,
+    MoveGroup,
     ReplicaCreated,
     ReplicaLost,
     ReplicasLeft,
+    ReplicasPromoted,
 )
-from raftq.broker.metadata.records import Group, Replica
 from raftq.broker.metadata.replies import GroupReply, GroupsReply
+from raftq.broker.metadata.table_rows import Group, Replica
 from raftq.broker.metadata.tables import Tables
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument
 
@@ -233,3 +244,36 @@ def queue_group(tables: Tables, number: GroupId) -> Group:
 
 def reply(tables: Tables, group: Group) -> GroupReply:
     return GroupReply(group.group, group.state, tables.version)
+
+
+def move(tables: Tables, command: MoveGroup) -> GroupReply:
+    """Start, redirect or cancel the move of a group's replicas. Raises: InvalidArgument, Busy."""
+    group = queue_group(tables, command.group)
+    target = tuple(sorted(set(command.nodes)))
+    if target == group.planned_nodes:
+        return reply(tables, group)
+    added = tuple(name for name in target if group.replica_on(name) is None)
+    for name in added:
+        if name not in tables.nodes or not tables.nodes[name].is_staying:
+            raise InvalidArgument(f"node {name!r} is not a member, or is being drained")
+        if name in group.nodes.values():
+            raise Busy(f"an earlier replica of group {group.group} is still leaving node {name!r}")
+    if group.state == "creating":
+        # No replica has voted yet, so the group can start over with other members.
+        group = replace(group, replicas=new_replicas(tables, target))
+    else:
+        replicas = group.replicas + new_replicas(tables, added)
+        group = replace(group, replicas=replicas, target=target, joining=group.joining + added)
+    tables.put_group(group)
+    return reply(tables, group)
+
+
+def promoted(tables: Tables, command: ReplicasPromoted) -> GroupReply:
+    """Mark the old replicas as `leaving`, once all of the target's are voters. Raises: InvalidArgument."""
+    group = queue_group(tables, command.group)
+    staying = tuple(each for each in group.replicas if each.node in group.target)
+    if staying and all(each.replica in command.voters for each in staying):
+        leaving = group.leaving + tuple(each for each in group.replicas if each not in staying)
+        group = replace(group, replicas=staying, leaving=leaving, target=(), joining=())
+        tables.put_group(group)
+    return reply(tables, group)

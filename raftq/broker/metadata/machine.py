@@ -1,56 +1,52 @@
 """The state machine of the metadata group. It dispatches each command to its handler, and serves the
 node's local reads of the tables.
 
-Reads see the local replica and may be stale, so safety must not depend on their being current.
+Reads see the local replica and may be stale, so safety must not depend on their being current. `QueueIndex` serves
+only them. No command reads it, so a dry run needs no copy.
+
+A command that needs a higher feature level than the cluster's is refused, so that old and new nodes decide alike
+during a rolling upgrade.
 """
 
-from collections.abc import Callable, Generator, Iterator, Sequence
-from typing import Any, Final, cast
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from typing import Any, Final, Literal, cast
 
 from xxhash import xxh3_128
 
 from raftq.base import levels
 from raftq.base.ids import ClusterId, GroupId, Index, Micros, NodeIncarnation, PartitionNumber, QueueId, ReplicaId
-from raftq.base.placement.federation import ClusterRecord, QueueRecord
-from raftq.base.schedules import ScheduleRecord
-from raftq.base.security.records import SecurityTables
+from raftq.base.placement.federation_layout import ClusterRecord, QueueRecord
+from raftq.base.schedule_records import ScheduleRecord
+from raftq.base.security.account_rows import SecurityTables
 from raftq.broker.metadata import (
-    backups,
+    accounts,
     commands,
-    departures,
-    epochs,
-    expiry,
-    feature_level,
-    federation,
-    floors,
+    federation_registry,
     groups,
-    handovers,
-    history,
-    lost_moves,
-    membership,
-    moves,
     nodes,
     partition_moves,
-    queues,
-    rebalance,
+    queue_lifecycle,
     recoveries,
-    schedules,
-    shard_map,
-    shard_work,
+    schedule_records,
     standbys,
-    transactions,
-    users,
     work,
 )
-from raftq.broker.metadata.draft import DraftTables
-from raftq.broker.metadata.federation import RecordRoute
-from raftq.broker.metadata.name_index import NameIndex
-from raftq.broker.metadata.queue_index import QueueIndex
-from raftq.broker.metadata.records import (
+from raftq.broker.metadata import groups as moves
+from raftq.broker.metadata import nodes as membership
+from raftq.broker.metadata import partition_moves as backups
+from raftq.broker.metadata import queue_history as history
+from raftq.broker.metadata.commands import ActivateLevel, Command
+from raftq.broker.metadata.federation_registry import RecordRoute
+from raftq.broker.metadata.name_indexes import NameIndex, RegistryIndex
+from raftq.broker.metadata.queue_lifecycle import dead_letter_target_of
+from raftq.broker.metadata.replies import Changed, LevelReply
+from raftq.broker.metadata.table_rows import (
     Backup,
     Epoch,
     Group,
     Handover,
+    HistoryBackfill,
     Node,
     PartitionMove,
     Queue,
@@ -63,11 +59,9 @@ from raftq.broker.metadata.records import (
     Standby,
     TransactionUse,
 )
-from raftq.broker.metadata.registry_index import RegistryIndex
-from raftq.broker.metadata.replies import Changed
-from raftq.broker.metadata.tables import Tables, in_steps
-from raftq.broker.metadata.watched import PreviousRows, WatchedDict
-from raftq.errors import RaftqError
+from raftq.broker.metadata.tables import DraftTables, QueueChange, Tables, in_steps
+from raftq.broker.metadata.watched_dict import PreviousRows, WatchedDict
+from raftq.errors import RaftqError, UnsupportedVersion
 from raftq.log.machine import (
     Admitted,
     Applied,
@@ -77,9 +71,91 @@ from raftq.log.machine import (
     LoadedSnapshot,
     Meta,
     Verdict,
+    check_known_level,
     finish,
     one_by_one,
 )
+
+_Key = tuple[Literal["target"], str] | tuple[Literal["work"], GroupId] | tuple[Literal["growing"]]
+
+
+def _keys(queue: Queue) -> list[_Key]:
+    keys: list[_Key] = []
+    if target := dead_letter_target_of(queue):
+        keys.append(("target", target))
+    if queue.state != "active":
+        reports = zip(queue.groups, queue.reported, strict=True)
+        behind = dict.fromkeys(group for group, version in reports if version != queue.version)
+        keys += [("work", group) for group in behind]
+        if queue.adding:
+            keys.append(("growing",))
+    return keys
+
+
+class QueueIndex:
+    """The ids of the queues in order, by their dead-letter queue, and by what they wait for."""
+
+    def __init__(self) -> None:
+        self._ids: list[QueueId] = []
+        self._by_key: dict[_Key, dict[QueueId, None]] = {}
+        self.partitions = 0
+        self.names: NameIndex | None = None
+        """Built on first use."""
+
+    def note(self, change: QueueChange) -> None:
+        """Update the indexes for a queue that was created, changed or deleted."""
+        before, after = change
+        size = len(after.groups) if after else None
+        self.partitions += (size or 0) - (len(before.groups) if before else 0)
+        if self.names and (queue := after or before):
+            self.names.put(queue.name, size)
+        if before is not None:
+            if after is None:
+                del self._ids[bisect_left(self._ids, before.queue)]
+            for key in _keys(before):
+                del self._by_key[key][before.queue]
+                if not self._by_key[key]:
+                    del self._by_key[key]
+        if after is not None:
+            if before is None:
+                self._ids.append(after.queue)  # Ids ascend.
+            for key in _keys(after):
+                self._by_key.setdefault(key, {})[after.queue] = None
+
+    def next_after(self, queue: int) -> QueueId | None:
+        position = bisect_right(self._ids, queue)
+        return self._ids[position] if position < len(self._ids) else None
+
+    def forwarding_to(self, name: str) -> Iterable[QueueId]:
+        return self._by_key.get(("target", name), ())
+
+    def waiting_for(self, group: GroupId) -> list[QueueId]:
+        """Return the queues with a partition that the group has yet to report on, by id."""
+        return sorted(self._by_key.get(("work", group), ()))
+
+    def growing(self) -> list[QueueId]:
+        return sorted(self._by_key.get(("growing",), ()))
+
+
+def activate_level(tables: Tables, command: ActivateLevel) -> LevelReply:
+    """Raise the feature level. It is never lowered."""
+    if levels.QUEUE_HISTORY.begins(tables.level, command.level) and tables.next_queue > 1:
+        tables.history_backfill[0] = HistoryBackfill()
+    if command.level > tables.level:
+        tables.put_level(command.level)
+    return LevelReply(tables.level, tables.version)
+
+
+def check_level_active(tables: Tables, command: Command) -> None:
+    """Raise UnsupportedVersion if the command needs a feature level that is not active or not known."""
+    if isinstance(command, ActivateLevel):
+        check_known_level(command.level)
+    if command.required_level() > tables.level:
+        raise UnsupportedVersion(
+            f"this request needs feature level {command.required_level()} and level {tables.level} "
+            "is active; upgrade every node"
+        )
+
 
 _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.RegisterNode: nodes.register,
@@ -91,66 +167,66 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.ReplicasLeft: groups.left,
     commands.GroupRecovered: recoveries.recovered,
     commands.AbandonGroup: recoveries.abandon,
-    commands.RaiseFloor: floors.raise_floor,
+    commands.RaiseFloor: recoveries.raise_floor,
     commands.JoinNode: membership.join,
     commands.RelocateCluster: membership.relocate,
-    commands.StartRebalance: rebalance.start,
-    commands.ReportRebalance: rebalance.report,
-    commands.RecordTransaction: transactions.record,
-    commands.RepairPartition: lost_moves.repair,
-    commands.EndRepair: lost_moves.end_repair,
+    commands.StartRebalance: membership.start_rebalance,
+    commands.ReportRebalance: membership.report_rebalance,
+    commands.RecordTransaction: queue_lifecycle.record_transaction,
+    commands.RepairPartition: recoveries.repair_placement,
+    commands.EndRepair: recoveries.end_placement_repair,
     commands.DrainNode: membership.drain,
     commands.RemoveNode: membership.remove,
-    commands.ConfigureCluster: membership.configure,
+    commands.ConfigureCluster: membership.configure_placement,
     commands.MoveGroup: moves.move,
     commands.ReplicasPromoted: moves.promoted,
-    commands.CreateQueue: queues.create,
-    commands.UpdateQueue: queues.update,
-    commands.GrowQueue: queues.update,
-    commands.PartitionsAdded: queues.added,
-    commands.DeleteQueue: queues.delete,
-    commands.RenewQueues: expiry.renew,
-    commands.ExpireQueue: expiry.expire,
-    commands.PartitionReady: queues.ready,
-    commands.PartitionRefused: queues.refused,
-    commands.CreateSystemQueue: queues.create,
-    commands.CreateUser: users.create,
-    commands.DeleteUser: users.delete,
-    commands.SetPassword: users.set_password,
-    commands.GrantPermissions: users.grant,
-    commands.RevokePermissions: users.revoke,
-    commands.ChangePolicy: users.change_policy,
-    commands.CreateToken: users.create_token,
-    commands.CreateAccessKey: users.create_access_key,
-    commands.DeleteCredential: users.delete_credential,
-    commands.SetQuota: users.set_quota,
+    commands.CreateQueue: queue_lifecycle.create,
+    commands.UpdateQueue: queue_lifecycle.update,
+    commands.GrowQueue: queue_lifecycle.update,
+    commands.PartitionsAdded: queue_lifecycle.added,
+    commands.DeleteQueue: queue_lifecycle.delete,
+    commands.RenewQueues: queue_lifecycle.renew,
+    commands.ExpireQueue: queue_lifecycle.expire,
+    commands.PartitionReady: queue_lifecycle.ready,
+    commands.PartitionRefused: queue_lifecycle.refused,
+    commands.CreateSystemQueue: queue_lifecycle.create,
+    commands.CreateUser: accounts.create,
+    commands.DeleteUser: accounts.delete,
+    commands.SetPassword: accounts.set_password,
+    commands.GrantPermissions: accounts.grant,
+    commands.RevokePermissions: accounts.revoke,
+    commands.ChangePolicy: accounts.change_policy,
+    commands.CreateToken: accounts.create_token,
+    commands.CreateAccessKey: accounts.create_access_key,
+    commands.DeleteCredential: accounts.delete_credential,
+    commands.SetQuota: accounts.set_quota,
     commands.LeaseBackup: backups.set_backup_lease,
-    commands.RestoreUser: users.restore,
-    commands.MarkHistory: epochs.mark,
-    commands.PutSchedule: schedules.put,
+    commands.RestoreUser: accounts.restore,
+    commands.MarkHistory: recoveries.mark_history,
+    commands.PutSchedule: schedule_records.put,
     commands.CreateStandby: standbys.create,
     commands.ClaimStandby: standbys.claim,
     commands.ChangeStandby: standbys.change,
     commands.CommitStandbys: standbys.commit,
     commands.PromoteStandbys: standbys.promote,
-    commands.PutFederationCluster: federation.put_cluster,
-    commands.RemoveFederationCluster: federation.remove_cluster,
-    commands.PutFederationQueue: federation.put_queue,
-    commands.CreateShardMap: shard_map.create,
-    commands.MarkClusterLost: shard_map.mark_lost,
-    commands.AddShard: shard_map.add_shard,
-    commands.RemoveShard: shard_map.remove_shard,
-    commands.ConfirmShardMap: shard_map.confirm,
-    commands.CancelClusterRemoval: shard_map.cancel_removal,
-    commands.InstallShardMap: shard_map.install,
-    commands.CheckShardSettled: shard_map.check_settled,
-    commands.FreezeRecords: handovers.freeze,
-    commands.ReceiveRecords: handovers.receive,
-    commands.ReleaseRecords: handovers.give_up,
-    commands.ActivateRecords: handovers.activate,
-    commands.PruneRecords: handovers.prune,
-    commands.CloseQueue: departures.close,
-    commands.ActivateLevel: feature_level.activate,
+    commands.PutFederationCluster: federation_registry.put_cluster,
+    commands.RemoveFederationCluster: federation_registry.remove_cluster,
+    commands.PutFederationQueue: federation_registry.put_queue,
+    commands.CreateShardMap: federation_registry.create_shard_map,
+    commands.MarkClusterLost: federation_registry.mark_lost,
+    commands.AddShard: federation_registry.add_shard,
+    commands.RemoveShard: federation_registry.remove_shard,
+    commands.ConfirmShardMap: federation_registry.confirm_shard_map,
+    commands.CancelClusterRemoval: federation_registry.cancel_removal,
+    commands.InstallShardMap: federation_registry.install_shard_map,
+    commands.CheckShardSettled: federation_registry.check_settled,
+    commands.FreezeRecords: federation_registry.freeze_handover,
+    commands.ReceiveRecords: federation_registry.receive_handover,
+    commands.ReleaseRecords: federation_registry.give_up_handover,
+    commands.ActivateRecords: federation_registry.activate_handover,
+    commands.PruneRecords: federation_registry.prune_handover,
+    commands.CloseQueue: backups.close_departure,
+    commands.ActivateLevel: activate_level,
     commands.PartitionDropped: history.dropped,
     commands.RecordQueues: history.record,
     commands.ForgetQueues: history.forget,
@@ -169,7 +245,7 @@ _SPACING_QUEUES: Final = 30_000
 def _execute(tables: Tables, header: bytes, body: Buffer = b"") -> object:
     """Decode a command and run its handler. Raises: RaftqError if the command is refused."""
     command = commands.decode(header, body)
-    feature_level.check_active(tables, command)
+    check_level_active(tables, command)
     return _HANDLERS[type(command)](tables, command)
 
 
@@ -212,7 +288,7 @@ class MetadataAdmission:
             return Later(self._activation)
         try:
             command = commands.decode(header, body)
-            feature_level.check_active(self._tables, command)
+            check_level_active(self._tables, command)
         except RaftqError as error:
             return error
         if isinstance(command, commands.ActivateLevel):
@@ -402,11 +478,11 @@ class MetadataMachine:
 
     def route(self, name: str) -> RecordRoute:
         """Who serves the record of a federated queue."""
-        return federation.route(self._tables, name)
+        return federation_registry.route(self._tables, name)
 
-    def shard_jobs(self) -> list[shard_work.ShardJob]:
+    def shard_jobs(self) -> list[federation_registry.ShardJob]:
         """What the leader has to do for a sharded registry; usually nothing."""
-        return shard_work.jobs(self._tables)
+        return federation_registry.shard_jobs(self._tables)
 
     @property
     def is_secured(self) -> bool:

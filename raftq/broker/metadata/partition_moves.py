@@ -4,8 +4,14 @@
     copying --cancel--> cancelled
 
 After either decision, each group involved reports that it has applied it (`MoveFollowed`). The decision is
-final, unless a group is lost (`lost_moves.py`). This module trusts the proposer of a switch to have checked
+final, unless a group is lost (`recoveries.py`). This module trusts the proposer of a switch to have checked
 that the target has a complete copy.
+
+A queue that moves to another cluster gets a `QueueDeparture` row. It outlives the queue, so that a client that still
+uses the queue gets an error that names the new cluster.
+
+No move starts under the backup lease. That is an expiring lock, which a running backup renews, and which also keeps
+other backups from starting.
 """
 
 from typing import Final
@@ -13,17 +19,97 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftq.base.ids import GroupId, Index, PartitionNumber, QueueId
-from raftq.broker.metadata import backups, departures
+from raftq.base.placement.federation_layout import Destination
+from raftq.broker.metadata import commands
 from raftq.broker.metadata.commands import DeleteQueue, EndMove, ExportQueue, ImportQueue, MoveFollowed, MovePartition
-from raftq.broker.metadata.records import OUTSIDE, MovedPart, PartitionMove, Queue, QueueHistory
 from raftq.broker.metadata.replies import MoveReply
+from raftq.broker.metadata.table_rows import OUTSIDE, MovedPart, PartitionMove, Queue, QueueDeparture, QueueHistory
 from raftq.broker.metadata.tables import Tables
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
+
+KEPT_MAX: Final = 1_000
+"""The most rows that are kept for deleted queues. Those of the oldest queues are dropped first."""
 
 MAX_UNFINISHED: Final = 1_000
 FINISHED_KEPT: Final = 100
 """Finished moves stay listed, so that whoever waits for one learns its outcome."""
 _RETRY_SECONDS: Final = 1
+
+
+def moved_error(departure: QueueDeparture) -> QueueNotFound:
+    return QueueNotFound(
+        f"queue {departure.name!r} has moved to {departure.destination}; connect to that cluster, "
+        "or use a federated client",
+        reason="moved",
+    )
+
+
+def record_departure(tables: Tables, queue: Queue, destination: Destination, move: int) -> None:
+    """Record a queue's destination.
+
+    `move` is the id of its export; with 0, the queue counts as moved at once.
+    """
+    rows = tables.departures
+    rows[queue.queue] = QueueDeparture(queue.queue, queue.name, destination, not move, move)
+    deleted = sorted((row.has_left, key) for key, row in rows.items() if key not in tables.queues)
+    for _, number in deleted[:-KEPT_MAX]:
+        del rows[number]
+    tables.version += 1
+
+
+def export_ended(tables: Tables, move: PartitionMove) -> None:
+    """Update the queue's row after its export was switched or cancelled."""
+    row = tables.departures.get(move.parts[0].queue)
+    if row is not None and row.move == move.move:
+        has_left = move.phase == "switched"
+        tables.departures[row.queue] = replace(row, has_left=has_left, move=row.move * has_left)
+
+
+def check_not_exported(tables: Tables, queue: QueueId) -> None:
+    """Raise QueueNotFound, naming the destination, if the queue has been exported to another cluster."""
+    row = tables.departures.get(queue)
+    if row is not None and row.has_left and row.move:
+        raise moved_error(row)
+
+
+def name_reused(tables: Tables, name: str) -> None:
+    """Mark the rows with this name, because a new queue of that name is being created."""
+    for row in tables.departures.values():
+        if row.name == name:
+            tables.departures[row.queue] = replace(row, is_name_reused=True)
+
+
+def close_departure(tables: Tables, command: commands.CloseQueue) -> None:
+    """Apply `CloseQueue`: refuse publishes to a queue that is being copied elsewhere, or accept them again."""
+    queue, known = tables.queues.get(command.queue), tables.departures.get(command.queue)
+    if queue is None or queue.name != command.name:
+        raise QueueNotFound(f"queue {command.name!r} with id {command.queue} does not exist")
+    if command.destination is not None and command.destination.queue:
+        raise InvalidArgument("only an export has a queue id in its destination")
+    check_not_exported(tables, queue.queue)
+    if known is not None and known.move:
+        raise Busy(f"queue {queue.name!r} is being exported")
+    if command.destination is not None:
+        record_departure(tables, queue, command.destination, 0)
+    elif known is not None and known.has_left:
+        del tables.departures[queue.queue]
+        tables.version += 1
+
+
+def set_backup_lease(tables: Tables, command: commands.LeaseBackup) -> None:
+    """Take, renew or end the lease for the backup `run`. `cut_at` is the time that a completed one captured."""
+    row = tables.backup
+    if row.run != command.run and command.until:
+        check_no_backup_running(tables, command.now)
+    if row.run == command.run or command.until:
+        row = replace(row, run=command.run, until=command.until)
+    tables.put_backup(replace(row, cut_at=command.cut_at or row.cut_at))
+
+
+def check_no_backup_running(tables: Tables, now: int) -> None:
+    """Raise Busy if a backup has the lease at the time `now`."""
+    if tables.backup.is_running(now):
+        raise Busy("a backup is running; retry when it has finished", retry_after=1)
 
 
 def move(tables: Tables, command: MovePartition) -> MoveReply:
@@ -83,7 +169,7 @@ def _base(queue: Queue) -> str:
 def export(tables: Tables, command: ExportQueue | ImportQueue) -> MoveReply:
     """Start a whole queue's move to or from another cluster. Raises: QueueNotFound, Busy."""
     is_export = isinstance(command, ExportQueue)
-    departures.check_not_exported(tables, command.queue)
+    check_not_exported(tables, command.queue)
     destination = getattr(command, "destination", None) or None
     if (known := tables.departures.get(command.queue)) and known.destination == destination:
         if not known.move:  # Its import may hold the state of the cancelled export.
@@ -106,7 +192,7 @@ def export(tables: Tables, command: ExportQueue | ImportQueue) -> MoveReply:
     ]
     started = _start(tables, command.at_least, parts, command.note).move
     if started is not None and destination is not None:
-        departures.record(tables, queue, destination, started.move)
+        record_departure(tables, queue, destination, started.move)
     return MoveReply(started, tables.version)
 
 
@@ -167,7 +253,7 @@ def before_delete(tables: Tables, queue: Queue, command: DeleteQueue) -> None:
 
 def _start(tables: Tables, at_least: int, parts: list[MovedPart], note: str) -> MoveReply:
     if parts[0].source != OUTSIDE:
-        backups.check_none_running(tables, at_least)
+        check_no_backup_running(tables, at_least)
     rows = tables.partition_moves
     if sum(not row.is_finished for row in rows.values()) >= MAX_UNFINISHED:
         raise Busy(f"at most {MAX_UNFINISHED} moves run at once", retry_after=_RETRY_SECONDS)
@@ -208,7 +294,7 @@ def end(tables: Tables, command: EndMove) -> MoveReply:
     else:
         reason = "the queue was deleted" if command.switch else command.reason
         row = replace(row, phase="cancelled", pending=pending, note=reason)
-    departures.export_ended(tables, row)
+    export_ended(tables, row)
     tables.put_partition_move(row)
     parts = tuple(part for part in row.parts if part.queue in tables.queues)
     tables.decided_moves.append(replace(row, parts=parts))

@@ -7,7 +7,7 @@ once its own replica has reached it.
 from typing import Literal, NamedTuple
 
 from raftq.base.ids import GroupId, QueueId
-from raftq.broker.metadata.records import GroupState, PartitionMove, QueueState
+from raftq.broker.metadata.table_rows import GroupState, PartitionMove, QueueState
 
 
 class NodeReply(NamedTuple):

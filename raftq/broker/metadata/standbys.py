@@ -9,18 +9,18 @@ proposer of a commit to have checked that every partition has saved that checkpo
 from msgspec.structs import replace
 
 from raftq.base.ids import PartitionNumber, QueueId
-from raftq.broker.metadata import commands, partition_moves, queues
-from raftq.broker.metadata.records import OUTSIDE, MovedPart, PartitionMove, Standby
+from raftq.broker.metadata import commands, partition_moves, queue_lifecycle
 from raftq.broker.metadata.replies import QueueReply
+from raftq.broker.metadata.table_rows import OUTSIDE, MovedPart, PartitionMove, Standby
 from raftq.broker.metadata.tables import Tables
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, ProducerFenced, QueueExists, QueueNotFound
 
 
 def create(tables: Tables, command: commands.CreateStandby) -> QueueReply:
-    """Create a standby queue. Raises: QueueExists, and what `queues.create` raises."""
+    """Create a standby queue. Raises: QueueExists, and what `queue_lifecycle.create` raises."""
     if tables.queue_named(command.queue.name) is not None:
         raise QueueExists(f"queue {command.queue.name!r} exists")
-    reply = queues.create(tables, command.queue)
+    reply = queue_lifecycle.create(tables, command.queue)
     tables.put_standby(Standby(reply.queue, command.source, command.source_queue, command.run))
     return reply
 
@@ -46,8 +46,8 @@ def change(tables: Tables, command: commands.ChangeStandby) -> QueueReply:
     _followed(tables, command.queue, command.run)
     queue = tables.queues[command.queue]
     if command.change is None:
-        return queues.discard(tables, queue)
-    return queues.change(tables, queue, command.change)
+        return queue_lifecycle.discard(tables, queue)
+    return queue_lifecycle.change(tables, queue, command.change)
 
 
 def commit(tables: Tables, command: commands.CommitStandbys) -> None:

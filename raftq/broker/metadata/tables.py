@@ -8,26 +8,39 @@ A snapshot is a sequence of sections, each `u32 length · CBOR list`:
 
 Every change to a row must raise `version`, as the `put_*` methods do. Derived indexes are not in the
 snapshot, and must never affect a decision in a way that the rows do not determine.
+
+`DraftTables` is a copy-on-write copy, on which commands are dry-run. The server uses it to find commands that would
+change nothing, and so need no log entry.
 """
 
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from copy import copy
 from itertools import chain, islice
 from struct import Struct as Layout
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import cbor2
 import msgspec
+from msgspec.structs import replace
 
 from raftq.base import levels
 from raftq.base.ids import METADATA_GROUP, ClusterId, GroupId, NodeIncarnation, QueueId, ReplicaId
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.placement import Ring
-from raftq.base.placement.federation import ClusterRecord, QueueRecord
-from raftq.base.schedules import ScheduleRecord, key_of
-from raftq.base.security.records import AccessKeyRow, Account, CreatorRow, PolicyRow, QuotaRow, SecurityState, TokenRow
-from raftq.broker.metadata import plain
-from raftq.broker.metadata.records import (
+from raftq.base.placement.federation_layout import ClusterRecord, QueueRecord
+from raftq.base.schedule_records import ScheduleRecord, key_of
+from raftq.base.security.account_rows import (
+    AccessKeyRow,
+    Account,
+    CreatorRow,
+    PolicyRow,
+    QuotaRow,
+    SecurityState,
+    TokenRow,
+)
+from raftq.broker.metadata import plain_cbor
+from raftq.broker.metadata.name_indexes import RegistryChange
+from raftq.broker.metadata.table_rows import (
     WHOLE_CLUSTER,
     Backup,
     Epoch,
@@ -50,9 +63,8 @@ from raftq.broker.metadata.records import (
     Standby,
     TransactionUse,
 )
-from raftq.broker.metadata.registry_index import RegistryChange
-from raftq.broker.metadata.watched import WatchedDict
-from raftq.errors import ClusterMismatch, Corrupted, QueueInStandby, UnsupportedVersion
+from raftq.broker.metadata.watched_dict import CopyOnWriteDict, WatchedDict
+from raftq.errors import ClusterMismatch, Corrupted, QueueInStandby, RaftqError, UnsupportedVersion
 
 _LENGTH: Final = Layout("<I")
 _SECTION_ROWS: Final = 32
@@ -193,7 +205,7 @@ class Tables:
                 _add(self.load_by_creator, (creator, group), step * groups.count(group))
 
     def _count_config(self, queue: Queue, step: int) -> None:
-        size = step * len(plain.encode(queue.config))
+        size = step * len(plain_cbor.encode(queue.config))
         self.config_bytes += size
         if queue.creator:
             _add(self.config_bytes_by_creator, queue.creator, size)
@@ -532,7 +544,7 @@ def _values(row: msgspec.Struct) -> list[Any]:
 
 
 def _section(values: list[Any]) -> bytes:
-    encoded = plain.encode(values)
+    encoded = plain_cbor.encode(values)
     return _LENGTH.pack(len(encoded)) + encoded
 
 
@@ -567,3 +579,68 @@ def _table(items: Iterator[Any], count: object, kind: type[_Row]) -> Generator[N
     if len(table) != count:
         raise Corrupted("a metadata snapshot lacks rows")
     return table
+
+
+class DraftResult(NamedTuple):
+    """What applying a command would do. The reply of a refused command is its error."""
+
+    reply: object
+    is_change: bool
+
+
+class DraftTables:
+    """The tables as they would be after the attempted commands. The original is never changed."""
+
+    def __init__(self, tables: Tables, execute: Callable[[Tables, bytes], object]) -> None:
+        self._tables = _copied(tables)
+        self._execute = execute
+        self._overlays = [each for each in vars(self._tables).values() if type(each) is CopyOnWriteDict]
+
+    @property
+    def level(self) -> int:
+        return self._tables.level
+
+    def groups(self) -> list[Group]:
+        return list(self._tables.groups.values())
+
+    def attempt(self, header: bytes) -> DraftResult:
+        """Apply a command to the draft."""
+        before, after = _contents(self._tables), _copied(self._tables)
+        try:
+            reply = self._execute(after, header)
+        except RaftqError as error:
+            reply = error.with_traceback(None)
+        written = [each for each in self._overlays if each.former]
+        security: object = after.security_state
+        # Some commands raise the version even when they store what is already there.
+        is_change = after.version != self._tables.version and (
+            _contents(after) != before or any(each.has_changed() for each in written if each is not security)
+        )
+        for overlay in written:
+            if is_change:
+                overlay.former.clear()
+            else:
+                overlay.undo()
+        if is_change:
+            after.queue_changes.clear()
+            after.decided_moves.clear()
+            after.registry_changes.clear()
+            self._tables = after
+        return DraftResult(reply, is_change)
+
+
+def _copied(tables: Tables) -> Tables:
+    """Rows are immutable, so it is enough to copy their containers. Copy-on-write ones are shared."""
+    copied = copy(tables)
+    for name, value in vars(tables).items():
+        if type(value) is WatchedDict:
+            setattr(copied, name, CopyOnWriteDict(value))
+        elif isinstance(value, (dict, list, set)):
+            setattr(copied, name, value.copy())
+    return copied
+
+
+def _contents(tables: Tables) -> dict[str, object]:
+    """Everything except caches and the counters of changes. A `CopyOnWriteDict` is compared by identity first."""
+    stored = {name: value for name, value in vars(tables).items() if name[0] != "_"}
+    return stored | {"version": 0, "security_state": replace(tables.security, revision=0)}

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from raftq.base.ids import METADATA_GROUP, GroupId, NodeIncarnation, PartitionNumber, QueueId, ReplicaId
-from raftq.broker.metadata.records import Queue, Replica
+from raftq.broker.metadata.table_rows import Queue, Replica
 from raftq.broker.metadata.tables import Tables
 
 

@@ -22,12 +22,12 @@ Rules
    small frames a second, however many queues it has.
 5. There are no files, threads, sockets or pickles. The clock and randomness are injected.
 
-`facts` defines the valid facts, `table` is the replicated state, `library` sandboxes pysyncobj, and
+`status_table` is the replicated state with its valid facts, `syncobj_engine` sandboxes pysyncobj, and
 `replica` is one node's replica. The frames are in `base/wire/presence_messages.py`.
 """
 
-from raftq.broker.presence.library import prepare
 from raftq.broker.presence.replica import TICK_US, StatusReplica
-from raftq.broker.presence.table import StatusTableRow
+from raftq.broker.presence.status_table import StatusTableRow
+from raftq.broker.presence.syncobj_engine import prepare
 
 __all__ = ["TICK_US", "StatusReplica", "StatusTableRow", "prepare"]

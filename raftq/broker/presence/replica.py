@@ -14,9 +14,8 @@ from typing import Any, Final
 from raftq.base.limits import SECOND
 from raftq.base.wire import presence_messages
 from raftq.base.wire.presence_messages import COMMAND_BYTES_MAX, REPORT
-from raftq.broker.presence.facts import LOAD, Facts
-from raftq.broker.presence.library import SyncObjEngine
-from raftq.broker.presence.table import StatusTable, StatusTableRow
+from raftq.broker.presence.status_table import LOAD, Facts, StatusTable, StatusTableRow
+from raftq.broker.presence.syncobj_engine import SyncObjEngine
 from raftq.errors import ProtocolError
 
 TICK_US: Final = 250_000

@@ -87,7 +87,7 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     93 REDELIVER           [10] give one subscription chosen messages again
     94 JUMP                [10] skip the offsets and delivery ids of a lost time, in all partitions
     95 OPEN_AT_FLOOR       [10] a command that opens a partition, which then begins with a jump
-    96 ANNOUNCE_DEATH      [10] count the next death of a message as reported (`administration.reports`)
+    96 ANNOUNCE_DEATH      [10] count the next death of a message as reported (`administration.death_reports`)
     97 REPORT_DEATHS       [10] record which dead letters their consumers have dealt with
 
 Rules
@@ -117,7 +117,7 @@ Rules
     be compacted, so a later subscription counts that message as discarded ("settled_before").
     `retain` can change at any time; a log's history starts at the change.
 10. Each RELEASE_HISTORY names the previous one, and apply verifies its outcome totals
-    (`administration.retention`). Subscriptions keep only totals of truncated messages.
+    (`administration.truncation`). Subscriptions keep only totals of truncated messages.
 11. The floor never falls. Below an EXPIRE's offset, ready, delayed and requeued messages are discarded
     ("retention"), and dead letters stay (`administration.trimming`).
     EXPIRE and RELEASE_HISTORY have no session, because a duplicate changes nothing.
@@ -134,16 +134,16 @@ Rules
 16. Snapshots contain the text of stored error replies, so replicas of different versions must produce the same
     text. Never reword an error returned by a handler in `machine._NUMBERED`.
 17. [3] With semantics="sqs", settings apply to the backlog (`administration.reconfigure`), the delivery limit
-    acts at the next receive (`consuming.receive_limit`), receipt handles outlive their leases
+    acts at the next receive (`consuming.checked_sources`), receipt handles outlive their leases
     (`consuming.leases`), and keys are served one at a time (`ordering.message_groups`).
 18. [3] No delivery exceeds the partition's share of `max_in_flight` or `delivery_rate`, or a key's limits
-    (`delivery_limits`, `consuming.limited`). A fair queue serves keys in turn (`ordering.fair`).
-19. [10] A dead letter that returns to one subscription is discarded in the others ("foreign"; `producing.foreign`).
+    (`delivery_limits`, `consuming.deliver`). A fair queue serves keys in turn (`ordering.fair`).
+19. [10] A dead letter that returns to one subscription is discarded in the others ("foreign"; `producing.filtering`).
 20. [10] A jump's offsets have no messages, and are in no count (`administration.jumping`).
 
 Files
 -----
-    machine          dispatches commands; `repeats` spots operator commands that would change nothing
+    machine          dispatches commands; `prediction` tells the replies to some before they are applied
     moving/          moves between groups, backups and standbys
     administration/  partitions, subscriptions, dead letters, timers, retention, read-only queries
     producing/       admission and apply of publishes
@@ -153,6 +153,6 @@ Files
     state/           the replicated state
     ordering/        the ready queues
     structures/      compact containers
-    commands/        commands and their encoding; `replies`, `effects` and `journal` are the outputs
+    commands/        commands and their encoding; `replies` and `effects` are the outputs
     config           queue options; `delivery_limits` has a partition's share of some
 """

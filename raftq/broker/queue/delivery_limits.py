@@ -1,6 +1,6 @@
 """Computes one partition's share of a queue's delivery limits, and does the arithmetic of delivery rates.
 
-`state.throttle` and `ordering.fair` enforce the result. A rate is a token bucket that is stored as one number,
+`state.subscription` and `ordering.fair` enforce the result. A rate is a token bucket that is stored as one number,
 `full_at`: the time at which it will be full again. Its times are log times in nanoseconds, so that high rates
 stay exact.
 """

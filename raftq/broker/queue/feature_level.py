@@ -7,10 +7,10 @@ command is listed in `layout.NEEDS`.
 
 from raftq.base import levels
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.activate import ActivateLevel
+from raftq.broker.queue.commands.core import ActivateLevel
 from raftq.broker.queue.effects import Effect, Result
 from raftq.broker.queue.replies import LevelActivated
-from raftq.broker.queue.state import portable, stranded
+from raftq.broker.queue.state import key_scans, portable
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.errors import UnsupportedVersion
 from raftq.log.machine import Applied, Meta
@@ -47,7 +47,7 @@ def activate(state: QueueGroupState, _: Meta, command: ActivateLevel) -> Result[
         state.watch_scans(partition)
         if partition.traits.scan_budget is not None and partition.backlog.messages:
             state.touch(partition)
-            stranded.recover(partition)  # Enqueues ready messages that the lower levels overlooked.
+            key_scans.recover_stranded(partition)  # Enqueues ready messages that the lower levels overlooked.
             effects += partition.available
     return Applied(LevelActivated(state.level), tuple(effects))
 

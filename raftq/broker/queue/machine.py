@@ -14,60 +14,58 @@ from raftq.base.batch import IMPORTED, PUBLISH, Buffer, Header
 from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId, SessionId
 from raftq.broker.queue import commands, feature_level, prediction
 from raftq.broker.queue.administration import (
-    cancelling,
+    chosen_messages,
     cleanup,
-    filter_changes,
+    death_reports,
     jumping,
     legacy,
     matching,
     operations,
-    policy_changes,
     queries,
     reconfigure,
-    redelivery,
     removal,
-    reports,
-    retention,
     seeking,
-    skipping,
+    subscription_changes,
     sweeps,
     tick,
     trimming,
-    waking,
+    truncation,
 )
-from raftq.broker.queue.administration.idle_state import IdleScan
-from raftq.broker.queue.administration.owners import OwnerLookup, claim, open_as
+from raftq.broker.queue.administration.cleanup import IdleScan
+from raftq.broker.queue.administration.operations import OwnerLookup, claim, open_as
 from raftq.broker.queue.administration.queries import OutgoingDeadLetters, PartitionStats, Standing
-from raftq.broker.queue.administration.retained import RetainedMessages
-from raftq.broker.queue.administration.unsettled import undelivered, unsettled
-from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.core import Tick
-from raftq.broker.queue.commands.lead import encode_set_lead
-from raftq.broker.queue.commands.leases import SettleLeases, TakeLeases
-from raftq.broker.queue.commands.move import Move
-from raftq.broker.queue.commands.reader import decode
-from raftq.broker.queue.commands.removal import encode_set_erasure
-from raftq.broker.queue.commands.retention import encode_age_out, encode_expire, encode_release_history
+from raftq.broker.queue.administration.trimming import RetainedMessages
+from raftq.broker.queue.administration.undelivered import undelivered, unsettled
+from raftq.broker.queue.commands import NO_SESSION, Subscribe, Unsubscribe, layout
+from raftq.broker.queue.commands.core import Tick, encode_set_lead
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.lease_commands import SettleLeases, TakeLeases
+from raftq.broker.queue.commands.move_commands import Move
+from raftq.broker.queue.commands.retention_commands import (
+    encode_age_out,
+    encode_expire,
+    encode_release_history,
+    encode_set_erasure,
+)
 from raftq.broker.queue.config import REJECT
-from raftq.broker.queue.consuming import lease_changes, leases, receive_limit, session_commands, settle, transactions
+from raftq.broker.queue.consuming import checked_sources, leases, session_commands, settle, transactions
+from raftq.broker.queue.consuming.command_numbers import begin_command
 from raftq.broker.queue.consuming.deliver import deliver, deliveries_in_flight
-from raftq.broker.queue.consuming.numbering import begin_command
-from raftq.broker.queue.effects import Effect, Result
-from raftq.broker.queue.journal import MessageChange
-from raftq.broker.queue.moving import backups, dispatch, guests, loading, losses, standby, target
-from raftq.broker.queue.producing import apply_budget
+from raftq.broker.queue.effects import Effect, MessageChange, Result
+from raftq.broker.queue.moving import backups, dispatch, guests, loading, lost_messages, standby_steps, target_steps
+from raftq.broker.queue.producing import admission_budgets
 from raftq.broker.queue.producing.admit import QueueAdmission
-from raftq.broker.queue.producing.foreign import QueueNames
+from raftq.broker.queue.producing.filtering import QueueNames
 from raftq.broker.queue.producing.publish import publish, publish_plain
 from raftq.broker.queue.replies import Delivery, Received, StoredReply, Ticked
 from raftq.broker.queue.snapshots import encoding
+from raftq.broker.queue.snapshots.incremental import IncrementalDigest, IncrementalSnapshot
+from raftq.broker.queue.state.activity import PartitionRevisions
 from raftq.broker.queue.state.dead_letters import DeadLetter
 from raftq.broker.queue.state.group import QueueGroupState, StateItem
-from raftq.broker.queue.state.incremental_digest import IncrementalDigest
-from raftq.broker.queue.state.incremental_snapshot import IncrementalSnapshot
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.revisions import PartitionRevisions
 from raftq.broker.queue.state.sessions import GuestIdentity, Session
+from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.transit import TransitRecord
 from raftq.broker.queue.structures.chunks import Steps, run
 from raftq.errors import RaftqError
@@ -110,37 +108,37 @@ _PLAIN: Final[dict[int, Callable[[QueueGroupState, Meta, Any], Result[object]]]]
     layout.OPEN_AS: open_as,
     layout.OPEN_GUEST: guests.open_guest,
     layout.DELIVER: deliver,
-    layout.LEASE: leases.take,
-    layout.SETTLE_LEASES: lease_changes.settle,
+    layout.LEASE: leases.take_leases,
+    layout.SETTLE_LEASES: leases.settle_leases,
     layout.EXPIRE: trimming.expire,
     layout.AGE_OUT: trimming.age_out,
     layout.DISCARD_UNASKED: trimming.discard_unasked,
     layout.COMMIT: transactions.commit,
     layout.FORWARD: operations.forward,
-    layout.SET_MISSING_TARGET: receive_limit.set_missing_target,
+    layout.SET_MISSING_TARGET: checked_sources.set_missing_target,
     layout.RENEW_SUBSCRIPTION: operations.renew_subscription,
     layout.EXPIRE_SUBSCRIPTION: operations.unsubscribe,
     layout.CLAIM: claim,
     layout.SWEEP: sweeps.sweep,
-    layout.SET_HOLD: retention.set_hold,
+    layout.SET_HOLD: truncation.set_hold,
     layout.ACTIVATE_LEVEL: feature_level.activate,
-    layout.RELEASE_HISTORY: retention.truncate_history,
+    layout.RELEASE_HISTORY: truncation.truncate_history,
     layout.CLEAN_UP: cleanup.clean_up,
-    layout.DISCARD_LOST: losses.discard_lost,
-    layout.RELEASE_PAST: retention.truncate_history,
+    layout.DISCARD_LOST: lost_messages.discard_lost,
+    layout.RELEASE_PAST: truncation.truncate_history,
     layout.REMOVE_MESSAGES: removal.remove_messages,
     layout.FORGET_KEYS: removal.forget_keys,
     layout.SET_ERASURE: removal.set_erasure,
-    layout.SET_FILTER: filter_changes.set_filter,
-    layout.SET_POLICY: policy_changes.set_policy,
+    layout.SET_FILTER: subscription_changes.set_filter,
+    layout.SET_POLICY: subscription_changes.set_policy,
     layout.SUBSCRIBE_WITH_POLICY: operations.subscribe,
     layout.SUBSCRIBE_STORED: operations.subscribe,
     layout.MATCH_STORED: matching.match_stored,
-    layout.WAKE: waking.wake,
-    layout.ANNOUNCE_DEATH: reports.announce_death,
-    layout.REPORT_DEATHS: reports.report_deaths,
-    layout.SKIP: skipping.skip,
-    layout.REDELIVER: redelivery.redeliver,
+    layout.WAKE: chosen_messages.wake,
+    layout.ANNOUNCE_DEATH: death_reports.announce_death,
+    layout.REPORT_DEATHS: death_reports.report_deaths,
+    layout.SKIP: chosen_messages.skip,
+    layout.REDELIVER: chosen_messages.redeliver,
     layout.SEEK: seeking.seek,
     layout.ORDER_SEEK: seeking.order_seek,
 }
@@ -157,9 +155,9 @@ _NUMBERED: Final[dict[int, Callable[[QueueGroupState, Meta, Any], Result[StoredR
     layout.PURGE: operations.purge,
     layout.REDRIVE: operations.redrive,
     layout.PURGE_DEAD: operations.purge_dead,
-    layout.CANCEL: cancelling.cancel,
-    layout.CANCEL_READY: cancelling.cancel,
-    layout.CANCEL_FILTERED: cancelling.cancel,
+    layout.CANCEL: chosen_messages.cancel,
+    layout.CANCEL_READY: chosen_messages.cancel,
+    layout.CANCEL_FILTERED: chosen_messages.cancel,
     layout.SET_CURSOR: operations.set_cursor,
 }
 """Session commands. Their replies are stored for retries, so their error texts are snapshot data."""
@@ -198,7 +196,7 @@ class QueueMachine:
             if kind == PUBLISH:
                 # A batch that a partition's move has copied here.
                 if int.from_bytes(header[_STAMP_FLAGS], "little") & IMPORTED:
-                    return target.add_batch(self._state, header)
+                    return target_steps.add_batch(self._state, header)
                 return publish(self._state, meta, header, body)
             command = decode(header)
             feature_level.check_active(self._state, kind)
@@ -234,7 +232,7 @@ class QueueMachine:
                     effects += available
                     continue
                 if int.from_bytes(header[_STAMP_FLAGS], "little") & IMPORTED:
-                    replies += [None] * target.add_batches(self._state, commands, position)
+                    replies += [None] * target_steps.add_batches(self._state, commands, position)
                     continue
             applied = self.apply(Meta(meta.index, meta.term, meta.log_time, position), header, body)
             replies.append(applied.reply)
@@ -331,7 +329,7 @@ class QueueMachine:
             if transit.loaded_at:
                 yield from loading.steps(transit)
             for each in transit.standby.saved if transit.standby else ():
-                yield from standby.steps(each, transit.queue)
+                yield from standby_steps.steps(each, transit.queue)
 
         def install() -> Steps:
             old, self._state = self._state, state
@@ -378,17 +376,17 @@ class QueueMachine:
         return self._state.shared.passing
 
     def kept_of(self, queue: QueueId, partition: PartitionNumber) -> PartitionRetention | None:
-        return retention.kept_of(self._state, queue, partition)
+        return truncation.kept_of(self._state, queue, partition)
 
     def first_needed(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> Offset | None:
-        return retention.first_needed(self._state, (queue, partition), start, stop)
+        return truncation.first_needed(self._state, (queue, partition), start, stop)
 
     def kept(self) -> Iterator[PartitionRetention]:
         """Describe what storage must keep of the partitions."""
-        return retention.kept(self._state)
+        return truncation.kept(self._state)
 
     def expiring(self) -> Iterator[PartitionRetention]:
-        return retention.expiring(self._state)
+        return truncation.expiring(self._state)
 
     def retained(self, queue: QueueId, partition: PartitionNumber) -> RetainedMessages | None:
         found = self.partition_state(queue, partition)
@@ -397,25 +395,25 @@ class QueueMachine:
         return RetainedMessages(found, lambda: self.partition_state(queue, partition))
 
     def moved(self) -> tuple[PartitionArrival, ...]:
-        return retention.moved(self._state)
+        return truncation.moved(self._state)
 
     def settled(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> list[tuple[int, int]]:
         """Return the parts of [start, stop) whose bodies storage may delete."""
-        return retention.settled(self._state, queue, partition, start, stop)
+        return truncation.settled(self._state, queue, partition, start, stop)
 
     def is_settled(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> bool:
         """Whether `settled` covers the whole range, ignoring mirrors' retention holds."""
-        return retention.is_settled(self._state, queue, partition, start, stop)
+        return truncation.is_settled(self._state, queue, partition, start, stop)
 
     def release_command(self, through: Index, chain: bytes, bounds: tuple[RetentionBound, ...]) -> bytes:
         """Build the command that truncates the log up to `through`.
 
         It stays valid until one of these partitions is truncated again or loses a subscription.
         """
-        return encode_release_history(retention.summary(self._state, through, chain, bounds))
+        return encode_release_history(truncation.summary(self._state, through, chain, bounds))
 
     def release_past_command(self, through: Index, chain: bytes, bounds: tuple[TruncationBound, ...]) -> bytes:
-        return encode_release_history(retention.past_summary(self._state, through, chain, bounds))
+        return encode_release_history(truncation.past_summary(self._state, through, chain, bounds))
 
     def expire_command(self, bounds: tuple[RetentionBound, ...], *, is_by_age: bool = False) -> bytes:
         if is_by_age and self._state.has(levels.SPARED_BACKLOGS):
@@ -609,7 +607,7 @@ class QueueMachine:
 
     def delivery_us(self, queue: QueueId, subscription: str, messages: int) -> int:
         """The estimated time to apply a receive of up to `messages`."""
-        return apply_budget.delivery_us(self._state, queue, subscription, messages)
+        return admission_budgets.delivery_us(self._state, queue, subscription, messages)
 
     def next_offset(self, queue: QueueId, partition: PartitionNumber) -> int | None:
         """The offset of the next message; None if this group does not host the partition."""
@@ -711,3 +709,31 @@ class QueueMachine:
         """Return the ids of a session's deliveries in flight, ascending."""
         found = self._state.sessions.get(session)
         return () if found is None else tuple(self._state.held_from(found, 0))
+
+
+def _is_done(command: Subscribe | Unsubscribe, found: Subscription | None) -> bool:
+    if isinstance(command, Unsubscribe):
+        return found is None
+    return found is not None and not found.is_joining and command.filter in {"", found.filter}
+
+
+def is_repeat(machine: QueueMachine, header: bytes) -> bool:
+    """Whether the command has no session, and creates a subscription that exists or deletes one that does not."""
+    if not header or header[0] not in {
+        layout.SUBSCRIBE,
+        layout.SUBSCRIBE_FILTERED,
+        layout.SUBSCRIBE_STORED,
+        layout.SUBSCRIBE_WITH_POLICY,
+        layout.UNSUBSCRIBE,
+    }:
+        return False
+    try:
+        command = decode(header)
+    except RaftqError:
+        return False
+    assert isinstance(command, (Subscribe, Unsubscribe))
+    return command.by.session == NO_SESSION and any(
+        _is_done(command, partition.subscriptions.get(command.subscription))
+        for partition in machine.partitions_of(command.queue)
+        if partition.number == command.partition
+    )

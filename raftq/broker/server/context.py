@@ -1,9 +1,12 @@
-"""A node's configuration, and the state that all its components share."""
+"""A node's configuration, and the state that all its components share.
+
+That state includes the node's events, such as a won election. Components subscribe to them in their constructors.
+"""
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Generic, Literal, TypeVarTuple
 
 from raftq.base import last_release
 from raftq.base.addresses import Address
@@ -13,9 +16,7 @@ from raftq.base.ids import Micros
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.wire.operations import TlsFacts
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.server.buffers import BUFFER_BYTES_DEFAULT, BufferBudget
-from raftq.broker.server.events import NodeEvents
-from raftq.broker.server.given_settings import GivenSettings
+from raftq.broker.server.buffer_budget import BUFFER_BYTES_DEFAULT, BufferBudget
 from raftq.broker.server.log_leases import LogLeases
 from raftq.broker.server.metadata_view import MetadataView
 from raftq.broker.server.skip_notices import SkipNotices
@@ -23,6 +24,62 @@ from raftq.broker.server.standby_reports import StandbyNotices, StandbyReports
 from raftq.log.host import Group, Host, Member
 from raftq.log.host.group import GroupHooks
 from raftq.log.host.tuning import DEFAULT_TUNING, Tuning
+
+_Arguments = TypeVarTuple("_Arguments")
+
+
+class NodeEvent(Generic[*_Arguments]):
+    """Calls its listeners, the newest first.
+
+    A node is built from the lowest layer up, so higher layers hear first. Access control thus knows of a
+    change before a handler acts on it, and the router resumes parked requests only when every other component
+    is ready for them.
+    """
+
+    def __init__(self) -> None:
+        self._listeners: list[Callable[[*_Arguments], object]] = []
+
+    def listen(self, listener: Callable[[*_Arguments], object]) -> None:
+        self._listeners.insert(0, listener)
+
+    def emit(self, *arguments: *_Arguments) -> None:
+        for listener in self._listeners:
+            listener(*arguments)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeEvents:
+    """One node's events. `host.GroupObserver` describes those of a group, which come from its Ready loop."""
+
+    tick: NodeEvent[Micros] = field(default_factory=NodeEvent)
+    """A few times a second once the node belongs to a cluster, with the monotonic time."""
+    led: NodeEvent[Group] = field(default_factory=NodeEvent)
+    """This node has become the group's leader."""
+    follows: NodeEvent[Group] = field(default_factory=NodeEvent)
+    """This node's replica has learned that another node leads."""
+    deposed: NodeEvent[Group] = field(default_factory=NodeEvent)
+    disk_full: NodeEvent[Group] = field(default_factory=NodeEvent)
+    applied: NodeEvent[Group] = field(default_factory=NodeEvent)
+    metadata_changed: NodeEvent[()] = field(default_factory=NodeEvent[()])
+    """The `MetadataView` has been refreshed. It precedes the `applied` of the metadata group."""
+    link_lost: NodeEvent[str] = field(default_factory=NodeEvent)
+    closing: NodeEvent[()] = field(default_factory=NodeEvent[()])
+    """The node is stopping, and its replicas are still open: end background work."""
+    closed: NodeEvent[()] = field(default_factory=NodeEvent[()])
+    """The replicas have closed and failed their proposals: drop what still waits."""
+
+
+@dataclass(frozen=True, slots=True)
+class GivenSettings:
+    """None stands for a setting that was left out. A default is nobody's wish, so it never causes a warning."""
+
+    replication_factor: int | None = None
+    groups: int | None = None
+    peer_address: Address | None = None
+    """The address at which the other nodes should dial this one."""
+    peer_port: int | None = None
+    """The port of --peer-listen."""
+    admin_password: str | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,16 +8,15 @@ from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from raftq.base.env.offload import offload
+from raftq.base.env.threads import offload
 from raftq.base.ids import Micros
 from raftq.base.observability.logs import logger
 from raftq.base.security import scram
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.broker.metadata import MetadataMachine
-from raftq.broker.server.context import NodeContext
-from raftq.broker.server.given_settings import GivenSettings
-from raftq.broker.server.routing.calls import NodeCalls
-from raftq.broker.server.routing.confirmation import MetadataConfirmation
+from raftq.broker.server.context import GivenSettings, NodeContext
+from raftq.broker.server.routing.metadata_confirmation import MetadataConfirmation
+from raftq.broker.server.routing.node_calls import NodeCalls
 
 _log = logger("raftq.server")
 

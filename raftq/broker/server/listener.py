@@ -7,7 +7,7 @@ frame must arrive at a minimum rate, and its requests and responses count agains
 (`buffers`). At the connection limit, new connections evict those that have not logged in.
 
 A client's ping queues behind its upload, so the node sends unsolicited PONGs while that arrives. For
-clients that accept it, they say how much has arrived and what is slow (`raftq.base.wire.progress`).
+clients that accept it, they say how much has arrived and what is slow (`raftq.base.wire.progress_reports`).
 The response to a ping can carry a checksum of the nodes and leaders, so an idle client need not poll for them.
 """
 
@@ -20,34 +20,47 @@ from typing import Final, cast
 from raftq.base import last_release
 from raftq.base.env import Buffer, Listener, Transport
 from raftq.base.limits import MAX_CONNECTIONS
-from raftq.base.observability.logs import logger
-from raftq.base.observability.repeats import LogRateLimiter
+from raftq.base.observability.logs import LogRateLimiter, logger
 from raftq.base.security.pending_connections import PendingConnections, Stage
-from raftq.base.wire import arrival, cbor, errors, handshake
+from raftq.base.wire import arrival_deadline, cbor, errors, handshake
 from raftq.base.wire import operations as ops
-from raftq.base.wire.client_names import ClientIdentity
-from raftq.base.wire.connection import CANCELLABLE, OPEN, PING, PONG, ServerConnection
-from raftq.base.wire.frames import FORWARDED_REPLY, NOTHING_SKIPPED, Frame, FrameKind, encode_frame
-from raftq.base.wire.progress import ProgressReport, progress_frame
-from raftq.base.wire.reading import without_jumps, without_removed
+from raftq.base.wire.frames import (
+    CANCELLABLE,
+    FORWARDED_REPLY,
+    NOTHING_SKIPPED,
+    OPEN,
+    PING,
+    PONG,
+    Frame,
+    FrameKind,
+    ServerConnection,
+    encode_frame,
+)
+from raftq.base.wire.handshake import ClientIdentity
+from raftq.base.wire.progress_reports import ProgressReport, progress_frame
+from raftq.base.wire.read_requests import without_jumps, without_removed
 from raftq.base.wire.requests import Receive
 from raftq.broker.server.access.guard import AccessServices, ConnectionGuard, NeedsConfirmation
-from raftq.broker.server.access.login_throttle import LoginDelayed
-from raftq.broker.server.buffers.requests import RequestUpload, is_exempt
-from raftq.broker.server.connection.deadline import InputDeadline
-from raftq.broker.server.connection.profile import ClientProfile
-from raftq.broker.server.connection.sessions import AttachedSessions
-from raftq.broker.server.connection.waiting import ControlPacer, ParkedFrames
-from raftq.broker.server.connection.writer import Flusher, ResponseWriter, peer_address
-from raftq.broker.server.connection_limit import MAX_PENDING, connection_limit
+from raftq.broker.server.access.login import LoginDelayed
+from raftq.broker.server.access.quotas import MAX_PENDING, connection_limit
+from raftq.broker.server.buffer_budget import RequestUpload, is_exempt
+from raftq.broker.server.connection_parts import (
+    AttachedSessions,
+    ClientProfile,
+    ControlPacer,
+    Flusher,
+    InputDeadline,
+    ParkedFrames,
+    ResponseWriter,
+    peer_address,
+)
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.handlers.coalesce import PublishCoalescer
 from raftq.broker.server.handlers.disconnect import DisconnectHandler
+from raftq.broker.server.handlers.publish import PublishCoalescer
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.router import Router
-from raftq.broker.server.stats.consumers import ConsumerActivity, subscription_exists
-from raftq.broker.server.stats.refusals import RefusedRequests
-from raftq.broker.server.stats.requests import OPERATION_OF_KIND, RequestStats
+from raftq.broker.server.stats.consumer_activity import ConsumerActivity, subscription_exists
+from raftq.broker.server.stats.request_stats import OPERATION_OF_KIND, RefusedRequests, RequestStats
 from raftq.errors import Busy, ProtocolError, RaftqError
 
 _log = logger("raftq.server")
@@ -382,7 +395,7 @@ class ClientConnection(BufferedProtocol):
             self._cancel(stream)
         elif kind == FrameKind.CONTROL:
             self._arrivals[stream] = read_at
-            if arrival.has_time(frame.body):
+            if arrival_deadline.has_time(frame.body):
                 self._add_if_timely(frame, age=read_at - self._welcomed_at)
             else:
                 self._controls.add(frame)
@@ -390,14 +403,14 @@ class ClientConnection(BufferedProtocol):
     def _add_if_timely(self, frame: Frame, *, age: int) -> None:
         """Serve a change, unless its client may have given it up."""
         try:
-            arrive_by, body = arrival.without_time(frame.body)
+            arrive_by, body = arrival_deadline.without_time(frame.body)
         except RaftqError as error:
             self.fail(frame.stream, frame.kind, error)
             return
         if age < arrive_by:
             self._controls.add(frame._replace(body=memoryview(body)))
         else:
-            self._new_request(frame._replace(body=memoryview(b""))).answer_map({arrival.ARRIVED_AT: age})
+            self._new_request(frame._replace(body=memoryview(b""))).answer_map({arrival_deadline.ARRIVED_AT: age})
 
     def _cancel(self, stream: int) -> None:
         if (waiting := self._requests.get(stream)) is not None:

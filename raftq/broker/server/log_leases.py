@@ -29,13 +29,13 @@ from raftq.base.ids import GroupId, Index
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import User
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.errors import Corrupted
 from raftq.log.host import Group, Host
 from raftq.log.storage import small_file
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 
 _log = logger("raftq.server")
 

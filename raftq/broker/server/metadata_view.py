@@ -12,13 +12,13 @@ from typing import Any, Final
 from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES
 from raftq.base.reserved_names import MOVE_LABEL, RESTORE_LABEL
-from raftq.base.text.commands import queue_command, raftq_command
+from raftq.base.text.shell_commands import queue_command, raftq_command
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.broker.metadata import MetadataMachine, Queue
-from raftq.broker.metadata.departures import moved_error
-from raftq.broker.metadata.records import OUTSIDE, QueueDeparture
-from raftq.broker.metadata.watched import ABSENT, PreviousRows
+from raftq.broker.metadata.partition_moves import moved_error
+from raftq.broker.metadata.table_rows import OUTSIDE, QueueDeparture
+from raftq.broker.metadata.watched_dict import ABSENT, PreviousRows
 from raftq.errors import Busy, QueueNotFound, RaftqError, Reason
 
 DELETED_NAMES_MAX: Final = 1_000

@@ -23,145 +23,122 @@ from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.broker.metadata.replies import Changed
 from raftq.broker.queue.effects import Available, DeadLettered, Effect, Ended, Expired, Fenced, Opened
-from raftq.broker.server.access.control import AccessControl
-from raftq.broker.server.access.forwarding import ForwardingAccess
+from raftq.broker.server import standby_queues
+from raftq.broker.server.access.access_control import AccessControl
+from raftq.broker.server.access.dead_letter_rights import ForwardingAccess
 from raftq.broker.server.admin import (
-    chosen_messages,
-    cluster,
-    damage_check,
-    departures,
-    federation,
+    fair_keys,
+    federation_operations,
     group_operations,
-    growth,
-    keys,
-    log_lease_operations,
-    message_states,
+    join,
+    log_export,
+    message_changes,
     message_status,
-    messages,
-    offsets,
-    originals,
-    schedules,
-    sessions,
-    waking,
+    move_operations,
+    offset_operations,
+    partition_export,
+    queue_contents,
+    queue_growth,
+    schedule_operations,
+    session_operations,
 )
 from raftq.broker.server.admin.abandon import AbandonOperation
-from raftq.broker.server.admin.cluster_facts import FactsOperation
+from raftq.broker.server.admin.cluster_check import FactsOperation, TrialOperations
+from raftq.broker.server.admin.cluster_status import StatusOperations
 from raftq.broker.server.admin.consumer_list import ConsumerOperations
-from raftq.broker.server.admin.create_pacing import CreatePacer
-from raftq.broker.server.admin.deaths import DeathReports
-from raftq.broker.server.admin.describe import DescribeOperation
-from raftq.broker.server.admin.feature_level import LevelRequests
+from raftq.broker.server.admin.death_reports import DeathReports
+from raftq.broker.server.admin.describe_queue import DescribeOperation
 from raftq.broker.server.admin.group_description import GroupDescription
 from raftq.broker.server.admin.join import JoinOperation
 from raftq.broker.server.admin.log_export import LogExport
-from raftq.broker.server.admin.message_details import MessageDetailsOperation
+from raftq.broker.server.admin.message_status import MessageDetailsOperation
+from raftq.broker.server.admin.move_operations import PartitionMoveOperations
 from raftq.broker.server.admin.partition_export import PartitionExport
 from raftq.broker.server.admin.partition_import import PartitionImport
-from raftq.broker.server.admin.partition_moves import PartitionMoveOperations
+from raftq.broker.server.admin.queue_operations import CreatePacer, QueueOperations
 from raftq.broker.server.admin.queue_stats import QueueStatsOperation
-from raftq.broker.server.admin.queues import QueueOperations
-from raftq.broker.server.admin.scaling import ScalingOperations
-from raftq.broker.server.admin.status import StatusOperations
-from raftq.broker.server.admin.stop_notices import StopNotices
-from raftq.broker.server.admin.trial import TrialOperations
+from raftq.broker.server.admin.scaling_operations import ScalingOperations, StopNotices
 from raftq.broker.server.admin.why import WhyOperation
-from raftq.broker.server.backup.catalog import BackupCatalog
-from raftq.broker.server.backup.cuts import BackupCuts
-from raftq.broker.server.context import NodeConfig, NodeContext
-from raftq.broker.server.controller.cleanup import GroupCleanup
-from raftq.broker.server.controller.cluster import ClusterController
-from raftq.broker.server.controller.disk_pressure import DiskPressure
-from raftq.broker.server.controller.feature_level import LastReleaseWatch, activation
-from raftq.broker.server.controller.leader_balance import LeaderBalancer
+from raftq.broker.server.backup_operations import BackupCatalog, BackupCuts
+from raftq.broker.server.context import NodeConfig, NodeContext, NodeEvents
+from raftq.broker.server.controller.cluster_controller import ClusterController
+from raftq.broker.server.controller.forced_recovery import RecoveryOffers
+from raftq.broker.server.controller.group_cleanup import GroupCleanup
+from raftq.broker.server.controller.leader_transfers import DiskPressure, LeaderBalancer, StarvedLeaderRelief
+from raftq.broker.server.controller.level_activation import LastReleaseWatch, LevelRequests, activation
+from raftq.broker.server.controller.lost_groups import GroupRestarts
 from raftq.broker.server.controller.members import MembershipController
 from raftq.broker.server.controller.move_control import MoveControl
-from raftq.broker.server.controller.offers import RecoveryOffers
 from raftq.broker.server.controller.partition_moves import PartitionMover
 from raftq.broker.server.controller.queue_expiry import QueueExpiry
 from raftq.broker.server.controller.queue_history import QueueHistoryController
 from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.broker.server.controller.replica_search import ReplicaSearch
-from raftq.broker.server.controller.restart import GroupRestarts
-from raftq.broker.server.controller.starvation import StarvedLeaderRelief
-from raftq.broker.server.dead_letters.forwarder import DeadLetterForwarder
+from raftq.broker.server.dead_letter_forwarder import DeadLetterForwarder
 from raftq.broker.server.erasure import ErasureDriver
-from raftq.broker.server.events import NodeEvents
-from raftq.broker.server.handlers.awaited import AwaitedMessages
-from raftq.broker.server.handlers.coalesce import PublishCoalescer
+from raftq.broker.server.handlers import disconnect
+from raftq.broker.server.handlers.awaited_messages import AwaitedMessages
+from raftq.broker.server.handlers.delivery_leases import LeaseOperations
 from raftq.broker.server.handlers.disconnect import DisconnectHandler
-from raftq.broker.server.handlers.leases import LeaseOperations
-from raftq.broker.server.handlers.overload.admission import WriteAdmission
-from raftq.broker.server.handlers.publish import PublishHandler
+from raftq.broker.server.handlers.move_relay import GuestOperations, RequestRelay
+from raftq.broker.server.handlers.publish import PublishCoalescer, PublishHandler
 from raftq.broker.server.handlers.read import ReadHandler
 from raftq.broker.server.handlers.receive import ReceiveHandler
-from raftq.broker.server.handlers.relay import imported
-from raftq.broker.server.handlers.relay.guests import GuestOperations
-from raftq.broker.server.handlers.relay.sending import RequestRelay
 from raftq.broker.server.handlers.settle import SettleHandler
 from raftq.broker.server.handlers.transaction import TransactionHandler
+from raftq.broker.server.handlers.write_admission import WriteAdmission
 from raftq.broker.server.ignored_settings import IgnoredSettings
-from raftq.broker.server.keys.delete import DeleteKeyOperation
 from raftq.broker.server.keys.indexer import KeyIndexer
-from raftq.broker.server.keys.proposing import KeyRemovalFactory
-from raftq.broker.server.keys.read import ReadKeyOperation
-from raftq.broker.server.keys.upkeep import KeyUpkeep
+from raftq.broker.server.keys.key_removal import DeleteKeyOperation, KeyRemovalFactory
+from raftq.broker.server.keys.key_upkeep import KeyUpkeep
+from raftq.broker.server.keys.read_key import ReadKeyOperation
 from raftq.broker.server.listener import ClientListener
 from raftq.broker.server.metadata_view import MetadataView
-from raftq.broker.server.registry.driver import ShardDriver
-from raftq.broker.server.registry.fence import ShardFence
-from raftq.broker.server.registry.links import Dial, ShardLinks
-from raftq.broker.server.registry.records import RegistryOperations
-from raftq.broker.server.registry.shards import ShardOperations
+from raftq.broker.server.registry_operations import RegistryOperations, ShardOperations
+from raftq.broker.server.registry_shards import Dial, ShardDriver, ShardFence, ShardLinks
 from raftq.broker.server.replicas import floors, recover
+from raftq.broker.server.replicas.replica_store import ReplicaStore
 from raftq.broker.server.replicas.small_files import correct_small_files
-from raftq.broker.server.replicas.store import ReplicaStore
 from raftq.broker.server.routing.announcements import LeaderAnnouncements
-from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import OperationDispatcher
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.shutdown import GracefulShutdown
-from raftq.broker.server.standby import queues as standby_queues
-from raftq.broker.server.standby.partitions import StandbyPartitions
-from raftq.broker.server.standby.skipped import SkippedOffsets
+from raftq.broker.server.standby_partitions import SkippedOffsets, StandbyPartitions
 from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.broker.server.stats.node_stats import NodeStats
-from raftq.broker.server.subscriptions import filter_changes, policy_changes, seek_survey, seeks
+from raftq.broker.server.subscriptions import revisions, seek_operations
 from raftq.broker.server.subscriptions.coordinator import SubscriptionCoordinator
-from raftq.broker.server.subscriptions.copies import SubscriptionCopies
-from raftq.broker.server.subscriptions.revision_upkeep import RevisionUpkeep
+from raftq.broker.server.subscriptions.default_retention import UnaskedDefaults
+from raftq.broker.server.subscriptions.revisions import RevisionUpkeep
 from raftq.broker.server.subscriptions.stored_matches import StoredMatches
-from raftq.broker.server.subscriptions.unasked import UnaskedDefaults
-from raftq.log.host import Group, Host, Identity
+from raftq.broker.server.subscriptions.subscription_copies import SubscriptionCopies
+from raftq.log.host import Group, Host, Identity, copy_guard
 from raftq.log.host import identity as identities
-from raftq.log.host.copies import rival
-from raftq.log.host.roster import removal
+from raftq.log.host.identity import removal
 from raftq.log.host.steady_clock import SteadyClock
 from raftq.log.host.transport.link import Link
 
 _log = logger("raftq.server")
 
 _HANDLER_MODULES = (
-    chosen_messages,
-    cluster,
-    damage_check,
-    departures,
-    federation,
+    message_changes,
+    join,
+    partition_export,
+    move_operations,
+    federation_operations,
     group_operations,
-    imported,
-    keys,
-    log_lease_operations,
-    message_states,
+    disconnect,
+    fair_keys,
+    log_export,
     message_status,
-    messages,
-    offsets,
-    originals,
-    schedules,
-    sessions,
+    queue_contents,
+    offset_operations,
+    schedule_operations,
+    session_operations,
     standby_queues,
-    filter_changes,
-    policy_changes,
-    seeks,
-    waking,
+    revisions,
+    seek_operations,
 )
 """The modules whose CONTROL handlers are plain functions, which need no component."""
 
@@ -192,7 +169,7 @@ class Node:
         try:
             correct_small_files(environment.disk)
             # If, once wiped, it formed a second cluster.
-            is_wiped = rival.set_aside(environment.disk)
+            is_wiped = copy_guard.set_rival_aside(environment.disk)
             decision = recover.finish(environment)
             if decision is not None:
                 _log.warning(
@@ -228,7 +205,7 @@ class Node:
         )
         self.host.bootstrap_state.is_joining = config.is_joining or is_wiped
         if is_wiped:
-            self.host.bootstrap_state.refused(rival.waiting_text(config.name))
+            self.host.bootstrap_state.refused(copy_guard.rival_waiting_text(config.name))
         self.host.on_removed = self._removed
         self._retiring: asyncio.Task[None] | None = None
         self._stored_metadata_index = 0
@@ -278,7 +255,7 @@ class Node:
         upkeep = self.receive_handler.upkeep
         matches = StoredMatches(context, calls)
         add(SubscriptionCopies(upkeep.is_idle, matches))
-        add(seek_survey.SeekSurveys(matches))
+        add(seek_operations.SeekSurveys(matches))
         add(group_operations.GroupProposals())
         add(SubscriptionCoordinator(upkeep.renew))
         RevisionUpkeep(context, calls)
@@ -327,7 +304,7 @@ class Node:
         add(QueueHistoryController(context, router, calls))
         add(QueueExpiry(context, router, calls))
         GroupCleanup(context)
-        growth.QueueGrowth(context, router, calls)
+        queue_growth.QueueGrowth(context, router, calls)
         self.partition_mover = PartitionMover(context, router, calls)
 
         for module in _HANDLER_MODULES:

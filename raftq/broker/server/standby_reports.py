@@ -19,7 +19,7 @@ from raftq.base.observability.logs import logger
 from raftq.base.wire import cbor
 from raftq.base.wire.operations import StandbyNotice, StandbyReport
 from raftq.broker.metadata import MetadataMachine
-from raftq.broker.metadata.records import Standby
+from raftq.broker.metadata.table_rows import Standby
 from raftq.errors import Corrupted, StorageFull
 from raftq.log.storage import small_file
 

@@ -1,6 +1,9 @@
 """`raftq archive`: copy a running cluster's Raft logs to a directory or bucket (a log archive).
 
 This module parses the options, shows progress and handles signals. `raftq.archive` does the copying.
+
+An archive stores and deletes each Raft log in intervals: ranges of consecutive entries. `--keep-for` deletes those
+that are older than a duration. `--dry-run` previews that, and the user is asked before most of an archive is deleted.
 """
 
 import asyncio
@@ -12,10 +15,12 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.archive.archiver import Archiver, ArchiverProcess
-from raftq.archive.metrics import ArchiveCollector
+from raftq.archive.archiver import Archiver, ArchiverProcess, check_keep_for
+from raftq.archive.chain import read_chain
+from raftq.archive.progress_metrics import ArchiveCollector, ArchiveStats
+from raftq.archive.pruning import PrunePreview, preview
+from raftq.archive.repository import ArchiveRepository
 from raftq.archive.rounds import ArchiverOptions
-from raftq.archive.stats import ArchiveStats
 from raftq.base.env import loop
 from raftq.base.env.clock import RealClock
 from raftq.base.env.process import pid_namespace
@@ -23,23 +28,74 @@ from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import stop_on_signal, survive_hangup
 from raftq.base.limits import MIB, SECOND
 from raftq.base.task_groups import race
-from raftq.base.text.plurals import counted
-from raftq.cli.backup.commands import Destination
-from raftq.cli.backup.destinations import open_destination
-from raftq.cli.backup.keep_for import confirm_large_prune, parse_keep_for, show_preview
+from raftq.base.text.parsing import parse_duration_with_unit
+from raftq.base.text.quantities import counted
+from raftq.cli.backup.backup import Destination, open_destination
 from raftq.cli.backup.passphrases import PassphraseOption, new_passphrase
 from raftq.cli.framework.connect import advised
 from raftq.cli.framework.metrics_port import MetricsOption, serving_metrics
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
-from raftq.cli.framework.output import iso, print_result, print_warning
-from raftq.cli.framework.progress import ProgressBar
-from raftq.cli.queues.deletion import can_ask
+from raftq.cli.framework.output import iso, print_note, print_result, print_warning
+from raftq.cli.framework.progress_bars import ProgressBar
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions
+from raftq.cli.queues.queue import can_ask
 from raftq.copies.backup.store import Store
 from raftq.errors import InvalidArgument
 from raftq.past.cluster import Cluster
 
 _LAST_ROUND_SECONDS: Final = 5
 _SHUTDOWN_SECONDS: Final = 10
+
+
+def parse_keep_for(text: str) -> float:
+    """Return the duration in seconds. Raises: InvalidArgument."""
+    seconds = parse_duration_with_unit(text, "--keep-for")
+    check_keep_for(seconds)
+    return seconds
+
+
+def _preview(store: Store, keep_seconds: float) -> PrunePreview:
+    contents = read_chain(ArchiveRepository(store)).contents()
+    return preview(contents, RealClock().wall() - int(keep_seconds * SECOND))
+
+
+def _describe(store: Store, found: PrunePreview) -> str:
+    text = (
+        f"--keep-for would delete {found.intervals:,} of {counted(found.all_intervals, 'interval', grouped=True)} "
+        f"({found.bytes / MIB:.1f} of {found.all_bytes / MIB:.1f} MiB) from {store}"
+    )
+    return text + (f", with entries up to {iso(found.until / SECOND)}" if found.until else "")
+
+
+def show_preview(store: Store, keep_seconds: float, *, as_json: bool) -> None:
+    """Print what `--keep-for` would delete.
+
+    Raises: InvalidArgument if the store is not a log archive.
+    """
+    if not ArchiveRepository(store).exists():
+        raise InvalidArgument(f"{store} is not a log archive; check the DEST")
+    found = _preview(store, keep_seconds)
+    print_result(
+        as_json,
+        _describe(store, found),
+        archive=str(store),
+        dry_run=True,
+        pruned=found.intervals,
+        pruned_bytes=found.bytes,
+        pruned_until=iso(found.until / SECOND) if found.until else None,
+        intervals=found.all_intervals,
+    )
+
+
+def confirm_large_prune(store: Store, keep_seconds: float) -> None:
+    """Ask the user for confirmation if `--keep-for` would delete most of the archive.
+
+    Raises: InvalidArgument if the user declines.
+    """
+    found = _preview(store, keep_seconds)
+    if found.is_most:
+        print_note(_describe(store, found))
+        if not typer.confirm("Delete them?", err=True):
+            raise InvalidArgument("not confirmed; nothing was archived or deleted")
 
 
 def archive(

@@ -4,19 +4,19 @@ from typing import Any, Final
 
 from typer.core import TyperGroup
 
-from raftq.cli.bench import applications, commands, compare, load, neighbours, scenarios
-from raftq.cli.framework.declared import App
+from raftq.cli.bench import cases, custom_load, scenarios
+from raftq.cli.framework.declaration import App
 
 _FOR_DEVELOPERS: Final = (
-    commands.features,
+    cases.features,
     scenarios.move,
     scenarios.backup,
     scenarios.standby,
     scenarios.fair,
     scenarios.ageing,
-    neighbours.neighbours,
-    applications.applications,
-    compare.queues,
+    cases.neighbours,
+    cases.applications,
+    cases.queues,
 )
 """The help only names these."""
 
@@ -42,8 +42,8 @@ app = App(
     `raftq bench` and `raftq bench CASE...` mean `raftq bench run`.
     """,
 )
-app.command()(load.load)
-app.command()(commands.run)
-app.command()(compare.compare)
+app.command()(custom_load.load)
+app.command()(cases.run)
+app.command()(cases.compare)
 for scenario in _FOR_DEVELOPERS:
     app.command(hidden=True)(scenario)

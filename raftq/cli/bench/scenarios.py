@@ -17,12 +17,12 @@ import typer
 from raftq.base.env import loop
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, DISK_PRESSED_BYTES, MAX_MESSAGE_BYTES, MIB
 from raftq.bench import ageing as aged
-from raftq.bench import backups, fairness, moves
+from raftq.bench import copy_workloads, fairness
 from raftq.bench.brokers.job_queue import JOB_BYTES
-from raftq.bench.extra import library
-from raftq.bench.results import NODES, Row
+from raftq.bench.optional_packages import library
+from raftq.bench.result_rows import NODES, Row
 from raftq.cli.bench.reporter import reporting
-from raftq.cli.framework.options import DURATION, SIZE, JsonOption
+from raftq.cli.framework.shared_options import DURATION, SIZE, JsonOption
 
 _MESSAGE_BYTES_MIN: Final = 10
 _AUDITED_BYTES_MAX: Final = 2_048 * MIB
@@ -53,7 +53,7 @@ def move(
         raftq bench move --size 200MB --message-size 100 --json
     """
     _check_sizes(size, message_size, copies=2 * NODES)
-    _report("move", lambda: moves.measure(size, message_size), as_json=as_json)
+    _report("move", lambda: copy_workloads.measure_move(size, message_size), as_json=as_json)
 
 
 def backup(
@@ -73,7 +73,7 @@ def backup(
         raftq bench backup --size 10GB --partitions 1 --json
     """
     _check_sizes(size, message_size, copies=2 * NODES + 1)
-    _report("backup", lambda: backups.measure(size, message_size, partitions), as_json=as_json)
+    _report("backup", lambda: copy_workloads.measure_backup(size, message_size, partitions), as_json=as_json)
 
 
 def standby(
@@ -90,11 +90,11 @@ def standby(
         raftq bench standby
         raftq bench standby --delayed 100000 --json
     """
-    from raftq.bench.standby import measure  # noqa: PLC0415
+    from raftq.bench.copy_workloads import measure_standby  # noqa: PLC0415
 
     if message_size > DEFAULT_MESSAGE_BYTES:
         raise typer.BadParameter(f"--message-size is at most {DEFAULT_MESSAGE_BYTES} bytes")
-    _report("standby", lambda: measure(seconds, rate, message_size, delayed), as_json=as_json)
+    _report("standby", lambda: measure_standby(seconds, rate, message_size, delayed), as_json=as_json)
 
 
 class FairPart(StrEnum):

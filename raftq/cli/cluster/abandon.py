@@ -7,8 +7,8 @@ import typer
 
 from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, YesOption
 from raftq.cli.framework.output import print_json, print_text
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions, YesOption
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 

@@ -7,12 +7,11 @@ from typing import Annotated, Final
 import typer
 
 from raftq.checks.assess import RULES, assess
+from raftq.checks.fitness_report import FitnessReport, Remedies
 from raftq.checks.gather import gather
-from raftq.checks.remedies import Remedies
-from raftq.checks.report import FitnessReport
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import print_json, print_text
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
 from raftq.cli.framework.suggestions import connection_options
 from raftq.client.client import AsyncClient
 

@@ -8,11 +8,11 @@ from typing import Annotated
 import typer
 
 from raftq.base.limits import MIB, SECOND
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_text, print_warning
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.tables import print_table
 
 

@@ -18,15 +18,15 @@ import msgspec
 import typer
 
 from raftq.base.ids import GroupId
-from raftq.base.text.commands import raftq_command
 from raftq.base.text.parsing import decode_text, parse_path
-from raftq.cli.framework.next_steps import print_next_steps, step_maps
-from raftq.cli.framework.options import DEFAULT_SERVERS, DIRECTORY, JsonOption, YesOption
+from raftq.base.text.shell_commands import raftq_command
 from raftq.cli.framework.output import print_json, print_note, print_text, print_warning
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, DIRECTORY, JsonOption, YesOption
+from raftq.cli.framework.suggestions import print_next_steps, step_maps
 from raftq.cli.framework.tables import print_table
 from raftq.copies.backup.next_steps import NextStep, after_recovery
-from raftq.embedded.launcher.process_data import directories_of_node
-from raftq.embedded.recovery import (
+from raftq.embedded.launcher.local_data import directories_of_node
+from raftq.embedded.offline_recovery import (
     METADATA_GROUP,
     QuorumRecovery,
     RecoveryDecision,

@@ -1,4 +1,9 @@
-"""Opens the client that a command uses, and rewrites the library's errors with advice for the command line."""
+"""Opens the client that a command uses, and rewrites the library's errors with advice for the command line.
+
+An error about a queue that does not exist gets "did you mean" suggestions. For a command that was given no URL,
+`first_cluster` chooses the cluster: the default URL lists three local ports, and the nodes on them may belong to
+different clusters.
+"""
 
 import asyncio
 import os
@@ -6,18 +11,26 @@ import re
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from difflib import get_close_matches
 from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
+from raftq.base.addresses import Address
 from raftq.base.connection_variables import KEYS_VARIABLE, read_keys
 from raftq.base.env import loop
-from raftq.cli.framework.options import DEFAULT_URL, ServerOptions
+from raftq.base.wire import operations as ops
 from raftq.cli.framework.output import is_terminal, print_note
-from raftq.cli.framework.similar_queues import suggestion
+from raftq.cli.framework.shared_options import DEFAULT_URL, ServerOptions
 from raftq.client.client import AsyncClient
-from raftq.client.transport.outage_notice import DEV_QUESTION, are_local
-from raftq.client.transport.url import parse_url
-from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, TlsError
+from raftq.client.environment import real_outside
+from raftq.client.transport.retry import DEV_QUESTION, are_local
+from raftq.client.transport.routing import Router
+from raftq.client.transport.url import Servers, parse_url
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError, TlsError
+
+_QUOTED_NAME: Final = re.compile(r"'([^']+)'")
+_SUGGESTED_MAX: Final = 3
+_SIMILARITY_MIN: Final = 0.8
 
 LOGINS_VARIABLE: Final = "RAFTQ_CLUSTER_LOGINS"
 
@@ -28,6 +41,28 @@ SILENT_SECONDS: Final = 1.5
 """After this long without a connection, a terminal shows which nodes are being tried."""
 
 Result = TypeVar("Result")
+
+PROBE_SECONDS: Final = 1.0
+
+
+async def suggestion(client: AsyncClient, error: QueueNotFound) -> str | None:
+    """A better text for the error, if the first page of the user's queues has similar names."""
+    missing = _QUOTED_NAME.search(str(error))
+    if error.reason != "missing" or missing is None:
+        return None
+    request = ops.QUEUE_NAMES(prefix="", after="", limit=ops.NAMES_MAX)
+    try:
+        reply = await client._call(request)  # noqa: SLF001 - the public list has no bound.
+    except RaftqError:
+        return None
+    wanted = missing[1]
+    names = [name for name in reply["names"] if name != wanted]
+    prefixed = [name for name in names if name.endswith(wanted)]
+    similar = prefixed or get_close_matches(wanted, names, cutoff=_SIMILARITY_MIN)
+    if not similar:
+        return None
+    choices = " or ".join(map(repr, similar[:_SUGGESTED_MAX]))
+    return f"queue {wanted!r} does not exist; did you mean {choices}? See `raftq queue list`"
 
 
 def client_options(servers: ServerOptions) -> dict[str, Any]:
@@ -127,3 +162,31 @@ def advised() -> Iterator[None]:
     except AccessDenied as error:
         advice = f"{KEYS_VARIABLE}='QUEUE=64 hex digits'"
         raise AccessDenied(_KEYS_ARGUMENT.sub(advice, str(error))) from error
+
+
+def first_cluster(url: str) -> str:
+    """Probe the nodes in `url`, and return it without those of another cluster than the first to respond.
+
+    A node that refuses the handshake counts as responding. The command must then fail with that refusal,
+    instead of going to another cluster.
+    """
+    addresses = parse_url(url).addresses
+
+    async def probe() -> list[int | RaftqError]:
+        return await asyncio.gather(*map(_cluster_at, addresses))
+
+    found = dict(zip(addresses, loop.run(probe()), strict=True))
+    first = next(filter(None, found.values()), 0)
+    return Servers(tuple(each for each in addresses if found[each] in {0, first})).public_url
+
+
+async def _cluster_at(address: Address) -> int | RaftqError:
+    """The node's cluster id or its refusal; 0 if it is down, silent or in no cluster yet."""
+    router = Router(real_outside(), Servers((address,)), "raftq-cli")
+    try:
+        return (await router.to_address(address, PROBE_SECONDS)).cluster
+    except RaftqError as error:
+        is_down = isinstance(error, ConnectionFailed) and not isinstance(error, TlsError)
+        return 0 if is_down else error
+    finally:
+        await router.close()

@@ -7,11 +7,10 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.client.administration.positions import NamedMessage
+from raftq.client.administration.chosen_messages import NamedMessage
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument
-from raftq.jobs.calls.names import Name, NamedPosition, parse_name
-from raftq.jobs.calls.resolving import find_message
+from raftq.jobs.calls.message_names import Name, NamedPosition, find_message, parse_name
 
 NAMES_HELP: Final = "PARTITION/OFFSET, PARTITION:OFFSET, a message's id or a job's id."
 

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftq.base.env.descriptors import open_file_limit
 from raftq.base.env.network import RealNetwork
+from raftq.base.env.process import open_file_limit
 from raftq.base.env.service_output import dropped_lines
 from raftq.base.observability.admin_port import METRICS_TYPE, AdminPort, HttpResponse
 from raftq.base.security.pending_connections import small_port_limit
@@ -25,7 +25,7 @@ async def serving_metrics(listen: str, collector: "Collector") -> AsyncIterator[
     """Serve the metrics of `collector` over HTTP at `listen` (HOST:PORT) while the block runs."""
     from prometheus_client import CollectorRegistry, generate_latest  # noqa: PLC0415
 
-    from raftq.base.observability.dropped_lines import DroppedLinesCollector  # noqa: PLC0415
+    from raftq.base.observability.collectors import DroppedLinesCollector  # noqa: PLC0415
 
     registry, address = CollectorRegistry(), parse_address(listen)
     registry.register(collector)

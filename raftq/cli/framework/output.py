@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 
 import typer
 
-from raftq.base.journal import with_priority
 from raftq.base.redaction import redact
+from raftq.base.systemd_journal import with_priority
 from raftq.base.text.display import escape
 from raftq.errors import RaftqError
 

@@ -11,9 +11,8 @@ from tempfile import NamedTemporaryFile
 
 import typer
 
-from raftq.base.env.owner import make_directories, owner_of
+from raftq.base.env.local_files import make_directories, owner_of, sync_path
 from raftq.base.env.secret_files import decode_secret, read_file
-from raftq.base.env.syncing import sync_path
 from raftq.client.transport.url import default_admin_password
 
 

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.progress_bars import ProgressBar
 from raftq.errors import NotInstalled, RaftqError
 
 if TYPE_CHECKING:
-    from raftq.spark.pipeline.recordings.sources import Source
+    from raftq.spark.pipeline.recordings.recording_sources import Source
 
 DEFAULT_MASTER: Final = "local[*,3]"
 SOURCE_HELP: Final = (
@@ -85,9 +85,9 @@ def read_source(
     given: list[str] | None, timeout: float, *, default_url: str = "", backup: str | None = None
 ) -> "Source":
     """Turn the SOURCE arguments into a backup, a connection to a cluster, or a list of paths."""
-    from raftq.spark.connection import Connection  # noqa: PLC0415
-    from raftq.spark.pipeline.recordings.sources import backup_at  # noqa: PLC0415
-    from raftq.spark.places import is_url  # noqa: PLC0415
+    from raftq.spark.cluster_connection import Connection  # noqa: PLC0415
+    from raftq.spark.pipeline.recordings.recording_sources import backup_at  # noqa: PLC0415
+    from raftq.spark.source_paths import is_url  # noqa: PLC0415
 
     if backup is not None and (found := backup_at(given or (), backup)):
         return found

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from raftq.cli.framework import spark_jobs
-from raftq.cli.framework.options import (
+from raftq.cli.framework.output import print_error, print_json, print_text, print_warning
+from raftq.cli.framework.progress_bars import ProgressBar
+from raftq.cli.framework.shared_options import (
     DEFAULT_TIMEOUT,
     DEFAULT_URL,
     DIRECTORY,
@@ -20,15 +22,13 @@ from raftq.cli.framework.options import (
     TimeoutOption,
     given_source,
 )
-from raftq.cli.framework.output import print_error, print_json, print_text, print_warning
-from raftq.cli.framework.progress import ProgressBar
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 from raftq.past.accounting.balance import text_lines
 
 if TYPE_CHECKING:
+    from raftq.spark.analysis.analysis_report import AnalysisReport
     from raftq.spark.analysis.problems import Problem
-    from raftq.spark.analysis.report import AnalysisReport
 
 _ROWS_MAX: Final = 20
 _TASKS_MAX: Final = 5
@@ -147,8 +147,8 @@ def _check_writable(path: Path) -> None:
 
 def show(report: "AnalysisReport") -> None:
     """Print the report: the tables first, and the findings last, where a terminal leaves them in view."""
-    from raftq.spark.analysis import figures  # noqa: PLC0415 - slow to import.
-    from raftq.spark.analysis.report import GAP_NOTE  # noqa: PLC0415
+    from raftq.spark.analysis import number_formats  # noqa: PLC0415 - slow to import.
+    from raftq.spark.analysis.analysis_report import GAP_NOTE  # noqa: PLC0415
 
     print_text(report.scope())
     if balances := report.consumed_balances():
@@ -163,7 +163,7 @@ def show(report: "AnalysisReport") -> None:
     for number, finding in enumerate(report.findings[:_FINDINGS_MAX]):
         heading = f"{finding.label}: {finding.title}"
         if finding.start is not None and finding.stop is not None:
-            heading += f", {figures.span(finding.start, finding.stop)}"
+            heading += f", {number_formats.span(finding.start, finding.stop)}"
         print_text(f"- {heading}")
         if number < _EXPLAINED_MAX:
             _show_explanation(finding)
@@ -172,14 +172,14 @@ def show(report: "AnalysisReport") -> None:
     _print_rest(len(report.findings) - _FINDINGS_MAX)
     if report.gaps:
         print_text("")
-        print_text(f"INCOMPLETE: the source has {figures.counted(len(report.gaps), 'gap')}. {GAP_NOTE}")
+        print_text(f"INCOMPLETE: the source has {number_formats.counted(len(report.gaps), 'gap')}. {GAP_NOTE}")
         for gap in report.gaps[:_GAPS_MAX]:
             print_text(f"- {gap}")
         _print_rest(len(report.gaps) - _GAPS_MAX)
 
 
 def _show_explanation(finding: "Problem") -> None:
-    from raftq.spark.analysis.breakdown import BREAKDOWN_COLUMNS  # noqa: PLC0415 - slow to import.
+    from raftq.spark.analysis.facts import BREAKDOWN_COLUMNS  # noqa: PLC0415 - slow to import.
 
     for sentence in (*finding.facts.sentences(), finding.explanation):
         print_text(f"  {sentence}")
@@ -194,14 +194,14 @@ def _show_explanation(finding: "Problem") -> None:
 
 
 def _show_tables(report: "AnalysisReport") -> None:
-    from raftq.spark.analysis import figures  # noqa: PLC0415 - slow to import.
-    from raftq.spark.analysis import report as layout  # noqa: PLC0415 - slow to import.
+    from raftq.spark.analysis import analysis_report as layout  # noqa: PLC0415 - slow to import.
+    from raftq.spark.analysis import number_formats  # noqa: PLC0415 - slow to import.
 
     print_table(layout.COLUMNS, [queue.cells() for queue in report.queues[:_ROWS_MAX]])
     _print_rest(len(report.queues) + report.omitted_subscriptions - _ROWS_MAX)
     noted = [queue for queue in report.queues if queue.note]
     for queue in noted[:_NOTES_MAX]:
-        print_text(f"{figures.label(queue.totals.name, queue.totals.subscription)}: {queue.note}")
+        print_text(f"{number_formats.label(queue.totals.name, queue.totals.subscription)}: {queue.note}")
     if tasks := layout.task_rows(report.queues):
         print_text("")
         print_table(layout.TASK_COLUMNS, tasks[:_TASKS_MAX])

@@ -1,28 +1,36 @@
-"""`raftq audit`: check a cluster's logs, a log archive or a backup.
+"""`raftq audit`: check a cluster's logs, a log archive, a backup or an export.
 
 `raftq.spark` runs the audits. This module declares the options, prints the report and sets the exit status.
 """
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.cli.backup.passphrases import PassphraseOption, possible_passphrases
-from raftq.cli.framework.options import DURATION, FILE, JsonOption, choice, given_source
 from raftq.cli.framework.output import print_error, print_json, print_text
-from raftq.cli.framework.progress import ProgressBar
-from raftq.cli.framework.spark_jobs import BackupOption, QueuesOption
+from raftq.cli.framework.progress_bars import ProgressBar
+from raftq.cli.framework.shared_options import DEFAULT_TIMEOUT, DURATION, FILE, JsonOption, choice, given_source
+from raftq.cli.framework.spark_jobs import BackupOption, QueuesOption, read_source, spark_errors, steps
 from raftq.cli.framework.tables import print_table
-from raftq.cli.logs import export_audit
 from raftq.errors import InvalidArgument, NotInstalled
 
 if TYPE_CHECKING:
-    from raftq.spark.report import AuditReport
+    from raftq.spark.audit_report import AuditReport
+    from raftq.spark.export_audit.export_report import ExportAuditReport
+
+ExportOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="PATH",
+        help="Instead, compare this export or a stream's Parquet files with the cluster or DIR. It may be in s3://.",
+    ),
+]
 
 FAILED = 1
 _ACTIVITY_ROWS = 20
@@ -112,6 +120,76 @@ ExtendsOption = Annotated[
 ]
 
 
+class _ExportInputs(NamedTuple):
+    """The export, and what it is compared with."""
+
+    export: str
+    directories: Sequence[str]
+    url: str | None
+    backup: str | None
+    ledgers: Sequence[str]
+
+
+class _ExportSettings(NamedTuple):
+    """The options that `audit_export` takes as they are."""
+
+    queues: Sequence[str]
+    since: str | None
+    until: str | None
+    allow_partial: bool
+    engine: str
+    master: str
+
+
+def _refuse_with_export(given: Mapping[str, object]) -> None:
+    """Refuse the options of other audits, which are given by name."""
+    for name, value in given.items():
+        if value:
+            raise typer.BadParameter(f"{name} does not apply to --export")
+
+
+def _audit_export(inputs: _ExportInputs, settings: _ExportSettings, *, as_json: bool) -> None:
+    """Audit an export, print the report, and exit with status 1 unless it has passed."""
+    with spark_errors(), ProgressBar() as progress:
+        from raftq.spark.export_audit.audit_tasks import audit_export  # noqa: PLC0415 - optional dependency.
+
+        paths = [*map(str, inputs.directories)]
+        source = read_source(paths, DEFAULT_TIMEOUT, default_url=inputs.url or "", backup=inputs.backup)
+        report = audit_export(
+            inputs.export, source, ledger=inputs.ledgers, progress=steps(progress), **settings._asdict()
+        )
+    if as_json:
+        print_json(report.to_map())
+    else:
+        _show_export_report(report)
+    if report.verdict == "incomplete":
+        advice = "; pass --allow-partial to accept that" if report.is_proof else ""
+        print_error("AuditIncomplete", f"{report.coverage.missing[0]}{advice}")
+    elif report.verdict == "failed":
+        print_error("AuditFailed", f"{counted(report.violations, 'violation was', 'violations were')} found")
+    if report.verdict != "passed":
+        raise typer.Exit(1)
+
+
+def _show_export_report(report: ExportAuditReport) -> None:
+    always = ("rows", "matched", "missing", "extra", "changed")
+    names = [name for name, total in report.figures.items() if total or name in always]
+    print_table(
+        ("queue", "partition", "offsets", *names),
+        [
+            (
+                each.queue_name,
+                each.partition,
+                f"{each.offsets.start} to {each.offsets.stop - 1}" if each.offsets else "-",
+                *(each.figures[name] for name in names),
+            )
+            for each in report.partitions
+        ],
+    )
+    for line in (*report.finding_lines(), report.summary_line()):
+        print_text(line)
+
+
 def audit(
     directories: DirectoriesArgument = None,
     url: UrlOption = None,
@@ -119,7 +197,7 @@ def audit(
     complete: CompleteOption = False,
     backup: BackupOption = None,
     before_cut: BeforeCutOption = False,
-    export: export_audit.ExportOption = None,
+    export: ExportOption = None,
     queues: QueuesOption = None,
     only: OnlyOption = None,
     allow_partial: AllowPartialOption = False,
@@ -162,10 +240,10 @@ def audit(
     _check_sources(has_directories=bool(directories), has_url=bool(url), lacks_ledger=complete and not ledger)
     if export is not None:
         others = {"--complete": complete, "--before-cut": before_cut, "--only": only, "--html": html, "--full": full}
-        export_audit.refuse_options(others | {"--max-age": max_age is not None, "--extends": extends})
-        inputs = export_audit.Inputs(export, directories or (), url, backup, ledger or ())
-        settings = export_audit.Settings(queues or (), since, until, allow_partial, engine, master)
-        export_audit.run(inputs, settings, as_json=as_json)
+        _refuse_with_export(others | {"--max-age": max_age is not None, "--extends": extends})
+        inputs = _ExportInputs(export, directories or (), url, backup, ledger or ())
+        settings = _ExportSettings(queues or (), since, until, allow_partial, engine, master)
+        _audit_export(inputs, settings, as_json=as_json)
         return
     write_html = _html_writer(html) if html else None
     with _spark_failures(), ProgressBar() as progress:
@@ -246,7 +324,7 @@ def _html_writer(path: Path) -> Callable[["AuditReport"], object]:
     It is made before the audit, so that a bad path fails early.
     """
     try:
-        from raftq.spark.audits.html_report import render_html  # noqa: PLC0415 - optional dependency.
+        from raftq.spark.audits.audit_html import render_html  # noqa: PLC0415 - optional dependency.
     except ImportError as error:
         raise NotInstalled(f'--html needs {error.name}: pip install ".[spark]"') from error
     if path.is_dir() or not os.access(path if path.exists() else path.parent, os.W_OK):
@@ -257,7 +335,7 @@ def _html_writer(path: Path) -> Callable[["AuditReport"], object]:
 def _show(report: "AuditReport") -> None:
     # These are slow to import.
     from raftq.past.accounting.balance import text_lines  # noqa: PLC0415
-    from raftq.spark.report import ACTIVITY_COLUMNS, activity_cells  # noqa: PLC0415
+    from raftq.spark.audit_report import ACTIVITY_COLUMNS, activity_cells  # noqa: PLC0415
 
     if report.balance:
         for line in (*text_lines(report.balance), ""):

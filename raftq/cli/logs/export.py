@@ -4,11 +4,11 @@ from typing import Annotated
 
 import typer
 
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.cli.framework import spark_jobs
-from raftq.cli.framework.options import DEFAULT_TIMEOUT, DEFAULT_URL, JsonOption, TimeoutOption
 from raftq.cli.framework.output import print_json, print_note, print_text, print_warning
-from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.progress_bars import ProgressBar
+from raftq.cli.framework.shared_options import DEFAULT_TIMEOUT, DEFAULT_URL, JsonOption, TimeoutOption
 from raftq.cli.framework.tables import print_table
 
 

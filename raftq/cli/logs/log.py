@@ -16,18 +16,18 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftq.base.ids import METADATA_GROUP
-from raftq.base.text.plurals import counted
-from raftq.cli.framework.declared import App
-from raftq.cli.framework.options import JsonOption, given_directory
+from raftq.base.text.quantities import counted
+from raftq.cli.framework.declaration import App
 from raftq.cli.framework.output import print_error, print_json, print_text
+from raftq.cli.framework.shared_options import JsonOption, given_directory
 from raftq.cli.framework.tables import print_table
 from raftq.cli.logs.audit import INCOMPLETE, AllowPartialOption
 from raftq.log.raft.entry import is_whole, replaced
-from raftq.log.storage.index import PATCH
-from raftq.log.storage.offline import find_replicas
-from raftq.log.storage.reader import FoundEntry, LiveRange, Replica
-from raftq.log.storage.recovered import recovered_in
-from raftq.past.moves import ACTIONS, steps_in
+from raftq.log.storage.entry_index import PATCH
+from raftq.log.storage.file_access import find_replicas
+from raftq.log.storage.offline_reader import FoundEntry, LiveRange, Replica
+from raftq.log.storage.salvage import recovered_in
+from raftq.past.partition_routes import ACTIONS, steps_in
 from raftq.past.verify import Directory, Verification, entries_of, read_directory
 from raftq.past.verify import verify as verify_paths
 

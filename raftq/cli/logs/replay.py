@@ -6,19 +6,19 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.cli.framework import spark_jobs
-from raftq.cli.framework.options import FILE, AllowOpenOption, JsonOption, TimeoutOption, choice
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
-from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.progress_bars import ProgressBar
+from raftq.cli.framework.shared_options import FILE, AllowOpenOption, JsonOption, TimeoutOption, choice
 from raftq.cli.framework.tables import print_table
 from raftq.client.client import DEFAULT_TIMEOUT
 from raftq.client.transport.url import parse_url
 from raftq.errors import InvalidArgument, NotInstalled
 
 if TYPE_CHECKING:
-    from raftq.spark.pipeline.consumers.slot_counts import Amounts
-    from raftq.spark.pipeline.measurements import ConsumerFigures, ReplayReport
+    from raftq.spark.pipeline.consumers.consumer_slots import Amounts
+    from raftq.spark.pipeline.replay_report import ConsumerFigures, ReplayReport
 
 Timing = Annotated[
     str,
@@ -112,13 +112,13 @@ def replay(
     if plot is not None:
         _check_plot(plot)
     with spark_jobs.spark_errors(), ProgressBar() as progress:
-        from raftq.spark import connection  # noqa: PLC0415
+        from raftq.spark import cluster_connection  # noqa: PLC0415
         from raftq.spark.pipeline import replay as pipeline  # noqa: PLC0415
 
         slots, recorded_slots = _checked_slots(to, speed, consumers, recorded_consumers)
         report = pipeline.replay(
             spark_jobs.read_source(source, timeout, backup=backup),
-            connection.Connection.resolve(to, timeout=timeout),
+            cluster_connection.Connection.resolve(to, timeout=timeout),
             speed=speed,
             consumers=slots,
             recorded_consumers=recorded_slots,
@@ -147,7 +147,7 @@ def _conclude(report: "ReplayReport", since: str | None, plot: Path | None, *, a
     else:
         _show(report, since)
     if plot is not None:
-        from raftq.spark.pipeline.replaying.plots import plot_replay  # noqa: PLC0415
+        from raftq.spark.pipeline.replay_plots import plot_replay  # noqa: PLC0415
 
         plot_replay(report, plot)
     if report.mismatches:
@@ -163,7 +163,7 @@ def _checked_slots(
     Raises: typer.BadParameter for a wrong value of any of these options.
     """
     from raftq.spark.pipeline import replay as pipeline  # noqa: PLC0415
-    from raftq.spark.pipeline.consumers.slot_counts import amounts_of_flags  # noqa: PLC0415
+    from raftq.spark.pipeline.consumers.consumer_slots import amounts_of_flags  # noqa: PLC0415
     from raftq.spark.replay_names import refuse_placeholder  # noqa: PLC0415
 
     slots = amounts_of_flags(consumers or ())

@@ -10,10 +10,11 @@ import typer
 
 from raftq.base.endings import REJECTED
 from raftq.base.text.parsing import normalize_choice
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.cli.framework.connect import with_client
 from raftq.cli.framework.message_names import NAMES_HELP, MessageArgument, find_messages, message_or_offset, read_names
-from raftq.cli.framework.options import (
+from raftq.cli.framework.output import bytes_fields, headers_map, iso, print_json, print_note, print_result, print_text
+from raftq.cli.framework.shared_options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
     AnySubscriptionOption,
@@ -22,20 +23,18 @@ from raftq.cli.framework.options import (
     ServerOptions,
     SubscriptionOption,
 )
-from raftq.cli.framework.output import bytes_fields, headers_map, iso, print_json, print_note, print_result, print_text
 from raftq.cli.framework.suggestions import suggested
 from raftq.cli.framework.tables import print_table
-from raftq.cli.messages.flow_advice import flow_fields, print_flows
+from raftq.cli.messages.job_text import flow_fields, print_flows
 from raftq.client.client import AsyncClient
 from raftq.client.results import DeadLetter, Redriven
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
 from raftq.jobs.calls.finding import JobFinder
 from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows, flows_of_dead
-from raftq.jobs.calls.member_errors import MemberErrors
-from raftq.jobs.calls.names import NamedPosition
-from raftq.jobs.calls.reading import ATTEMPTS_SPENT, call_in, listed_task, with_all_arguments
-from raftq.jobs.calls.resolving import find_message
-from raftq.jobs.calls.seen import DeadLetterOrigin, arguments_text, cause_of_letter, job_id_of
+from raftq.jobs.calls.job_messages import ATTEMPTS_SPENT, call_in, listed_task, with_all_arguments
+from raftq.jobs.calls.job_summary import DeadLetterOrigin, arguments_text, cause_of_letter, job_id_of
+from raftq.jobs.calls.message_names import NamedPosition, find_message
+from raftq.jobs.calls.result_records import MemberErrors
 
 _TABLE_FIELDS: Final = ("subscription", "partition", "offset", "task", "reason", "cause", "delivery_count", "error")
 """What `list` keeps of a dead letter until it knows the widths of its table."""

@@ -7,17 +7,17 @@ import typer
 from raftq.base.task_groups import together
 from raftq.base.text.parsing import duration_us
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_result
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.suggestions import suggested
-from raftq.cli.messages.job_options import QueueOption
+from raftq.cli.messages.job_text import QueueOption
 from raftq.client.client import AsyncClient
-from raftq.client.ports import SECOND_US
+from raftq.client.environment import SECOND_US
 from raftq.jobs.calls.aborting import abort_job, check_aborts
 from raftq.jobs.calls.aborts import ABORTABLE, WAIT_SECONDS
 from raftq.jobs.calls.finding import JobDetails
-from raftq.jobs.calls.resolving import find_job
-from raftq.jobs.calls.situation import why_still_running
+from raftq.jobs.calls.job_diagnosis import why_still_running
+from raftq.jobs.calls.message_names import find_job
 
 
 def abort(

@@ -7,20 +7,27 @@ from typing import Annotated, Final
 
 import typer
 
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import print_json, print_text, print_warning
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
 from raftq.cli.framework.suggestions import suggested
-from raftq.cli.messages.flow_advice import flow_fields, print_flows
-from raftq.cli.messages.job_options import DryRunOption, IdsArgument, QueueOption, TaskOption, suggest_task
+from raftq.cli.messages.job_text import (
+    DryRunOption,
+    IdsArgument,
+    QueueOption,
+    TaskOption,
+    flow_fields,
+    print_flows,
+    suggest_task,
+)
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.jobs.calls.flows.advice import FlowAdvice, advise_on_flows
 from raftq.jobs.calls.job_actions import ACTS_ON, Action, RetryOrCancel
-from raftq.jobs.calls.resolving import find_job
+from raftq.jobs.calls.job_summary import WAITING
+from raftq.jobs.calls.message_names import find_job
 from raftq.jobs.calls.scan import JobSelection
-from raftq.jobs.calls.seen import WAITING
 
 _DONE: Final = {"retry": "retried", "cancel": "cancelled"}
 

@@ -1,36 +1,54 @@
-"""`raftq job list`: list the background jobs of one queue or of all, by reading their messages.
+"""`raftq job list` and `raftq job schedules`: list background jobs and their schedules, by reading messages.
 
 Nothing is consumed. Unfinished and dead jobs are still in their queue. Succeeded ones are searched for among
 the finished messages that the log retains.
+
+A tick is one scheduled run. The schedules, with their last and next runs, are found in the cluster's records and from
+the newest ticks in the queues. Both commands print them.
 """
 
 import json
 import math
 import sys
 from dataclasses import dataclass, field
-from typing import Annotated, Final
+from typing import Annotated, Any, Final, NamedTuple
 
 import typer
 
-from raftq.base.limits import MIB
+from raftq.base.limits import KIB, MIB, SECOND
+from raftq.base.text.shell_commands import quoted
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import iso, print_json, print_text, print_warning
-from raftq.cli.messages.job_options import AnyQueueArgument, QueueOption, TaskOption, chosen_queues, suggest_task
-from raftq.cli.messages.job_output import no_worker_text
-from raftq.cli.messages.job_rows import JobRow, RowMaker, read_arguments
-from raftq.cli.messages.job_schedules import find_schedules, print_schedules
-from raftq.client.administration.stats import QueueStats
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions, choice
+from raftq.cli.messages.job_text import (
+    AnyQueueArgument,
+    QueueOption,
+    TaskOption,
+    arguments_map,
+    chosen_queues,
+    job_map,
+    no_worker_text,
+    shortened,
+    suggest_task,
+)
+from raftq.client.administration.queue_listings import QueueStats
 from raftq.client.client import AsyncClient
 from raftq.errors import AccessDenied, RaftqError
+from raftq.jobs.calls.census import SuccessList, SuccessSearch, newest_first
 from raftq.jobs.calls.finding import JobFinder
-from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.flows.overview import listed_arguments
+from raftq.jobs.calls.job_messages import JobId
 from raftq.jobs.calls.job_queues import lacks_worker, may_have_successes, may_hold_messages
 from raftq.jobs.calls.job_state import JOB_STATES_BY_MESSAGE_STATE
+from raftq.jobs.calls.job_summary import LISTED_STATES, STATES, MessageLocation, SeenJob
 from raftq.jobs.calls.scan import FOREIGN_MAX, JobListing, JobScan, JobSelection
-from raftq.jobs.calls.schedules import SeenSchedule
-from raftq.jobs.calls.seen import LISTED_STATES, STATES
-from raftq.jobs.calls.successes import SuccessList, SuccessSearch, newest_first
+from raftq.jobs.calls.schedule_search import NO_WORKER, REMOVED, UNKNOWN, ScheduleSearch, SeenSchedule
+from raftq.jobs.calls.value_limits import TOO_LARGE, whole_decoded_bytes
+
+KEPT_BYTES_MAX: Final = 64 * MIB
+_SMALL_BYTES: Final = 4 * KIB
+"""Arguments of this size are always kept, because a request for each would make long lists slow."""
+_ABSENT_ARGUMENTS: Final[dict[str, Any]] = {"args": [TOO_LARGE], "kwargs": {}, "argument_names": []}
 
 SEARCHED_MAX: Final = 500_000
 """Succeeded jobs are looked for among this many of a queue's finished messages."""
@@ -39,6 +57,154 @@ _PAGE_BYTES: Final = 16 * MIB
 _UNORDERED_MAX: Final = 500
 """A leader lists the states of this many messages in one response."""
 _RANKS: Final = {"dead": 0, "retrying": 1, "running": 2}
+
+
+class JobRow(NamedTuple):
+    """A listed job, with its `line` of text or its JSON `fields`."""
+
+    id: JobId
+    place: MessageLocation
+    state: str
+    enqueued_at: float
+    line: str = ""
+    fields: dict[str, Any] | None = None
+    arguments_at: MessageLocation | None = None
+    """The job's message, if `fields` lacks the arguments."""
+    kept_bytes: int = 0
+
+
+class RowMaker:
+    """Makes the rows of one list.
+
+    A few compressed bytes in a queue can be a call of 16 MiB, so the list keeps no message. It keeps a short line
+    for text. For JSON it keeps arguments up to a total size, and reads the others again when it prints them.
+    """
+
+    def __init__(self, *, as_json: bool) -> None:
+        self._as_json = as_json
+        self._free_bytes = KEPT_BYTES_MAX
+
+    def row_of(self, job: SeenJob) -> JobRow:
+        row = JobRow(job.id, job.place, job.state, job.enqueued_at)
+        if not self._as_json:
+            return row._replace(line=_line_of(job))
+        message = job.held.message
+        size = whole_decoded_bytes(message.body)
+        if size <= max(self._free_bytes, _SMALL_BYTES):
+            self._free_bytes -= size
+            return row._replace(fields=job_map(job))
+        location = MessageLocation(message.queue, message.partition, message.offset)
+        return row._replace(fields=job_map(job, _ABSENT_ARGUMENTS), arguments_at=location)
+
+
+async def read_arguments(finder: JobFinder, row: JobRow) -> dict[str, Any] | None:
+    """Return the fields that a row lacks, or None if its message is gone. Raises: RaftqError."""
+    if row.arguments_at is None:
+        return {}
+    job = await finder.at(row.arguments_at)
+    # A dead letter that has been retried meanwhile has another position in its id.
+    return arguments_map(job) if job and job.id.token == row.id.token else None
+
+
+def _line_of(job: SeenJob) -> str:
+    """Return a job's line. A table would fold the ids on a terminal, so that they could not be copied."""
+    # Its sender chose the last part of the id, and users paste it into commands.
+    parts = [quoted(str(job.id)), f"{job.state:9}", f"{job.call.task}({shortened(listed_arguments(job))})"]
+    if job.due:
+        parts.append(f"due {iso(job.due)}")
+    if job.state == "succeeded":
+        parts.append(f"enqueued {iso(job.enqueued_at)}")
+    if job.state in {"dead", "retrying"}:
+        parts.append(shortened(": ".join(filter(None, (job.cause, job.detail.error)))))
+    return "  ".join(parts)
+
+
+def schedules(
+    name: AnyQueueArgument = None, servers: ServerOptions = DEFAULT_SERVERS, as_json: JsonOption = False
+) -> None:
+    """Show each schedule's last tick with its outcome, its skipped ticks, and its next tick.
+
+    ```
+    raftq job schedules
+    raftq job schedules default --json
+    ```
+    """
+    warnings: list[str] = []
+
+    async def read(client: AsyncClient) -> list[SeenSchedule]:
+        return await find_schedules(client, await chosen_queues(client, name, warnings), warnings)
+
+    found = with_client(servers, read)
+    if as_json:
+        for schedule in found:
+            print_json(_schedule_map(schedule))
+    elif found:
+        print_schedules(found)
+    else:
+        print_text("found no schedules; one appears when a worker that has it starts")
+    for text in warnings:
+        print_warning(text, as_json=as_json)
+
+
+async def find_schedules(client: AsyncClient, queues: list[QueueStats], warnings: list[str]) -> list[SeenSchedule]:
+    """Return the schedules of these queues, and add to `warnings`. Raises: RaftqError."""
+    summaries = await client.list_queues()
+    takes_ticks = {each.name for each in summaries if each.config.get("dedup_window_us")}
+    search = ScheduleSearch(client)
+    await search.read_records({each.name: each for each in queues}, summaries)
+    await search.read_newest_ticks(each.name for each in queues if each.published and each.name in takes_ticks)
+    warnings += search.problems
+    return search.schedules
+
+
+def print_schedules(found: list[SeenSchedule]) -> None:
+    for schedule in found:
+        record = schedule.record
+        task = "" if record.task in {"", record.name} else f" of {record.task}"
+        print_text(f"schedule {record.name}{task} in {record.queue}: {schedule.timing_text or 'unknown times'}")
+        print_text(f"  last tick: {_last_text(schedule)}")
+        if gap := schedule.skipped:
+            print_text(f"  skipped:   the ticks from {iso(gap['first'])} to {iso(gap['last'])}")
+        print_text(f"  next tick: {_next_text(schedule)}")
+
+
+def _last_text(schedule: SeenSchedule) -> str:
+    tick = schedule.last_tick
+    if tick is None:
+        return "none is known yet"
+    if not tick.job_id:
+        return f"{iso(tick.due_at)}  {tick.state}"
+    outcome = f"{tick.state} ({tick.cause})" if tick.cause else tick.state
+    return f"{iso(tick.due_at)}  {outcome}  {quoted(tick.job_id)}  {shortened(tick.error)}".rstrip()
+
+
+def _next_text(schedule: SeenSchedule) -> str:
+    if schedule.state == REMOVED:
+        return "none; it is removed from the newest worker"
+    due_at = schedule.next_tick
+    if due_at is None:
+        return "unknown; its times need a worker and a feature level of 0.10.0"
+    if schedule.state == NO_WORKER:
+        return f"{iso(due_at)}, but no worker that sends it is running"
+    if schedule.state == UNKNOWN:
+        return f"{iso(due_at)}, unconfirmed; only an earlier release has noted it"
+    return iso(due_at)
+
+
+def _schedule_map(schedule: SeenSchedule) -> dict[str, Any]:
+    record = schedule.record
+    return {
+        "name": record.name,
+        "queue": record.queue,
+        "task": record.task or None,
+        "cron": record.cron,
+        "every": record.every_us / SECOND or None,
+        "timezone": record.timezone,
+        "state": schedule.state,
+        "last_tick": schedule.last_tick and schedule.last_tick._asdict(),
+        "skipped": schedule.skipped,
+        "next_tick": schedule.next_tick,
+    }
 
 
 def list_jobs(

@@ -5,16 +5,16 @@ from typing import Final
 
 import typer
 
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import print_json, print_text, print_warning
-from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.progress_bars import ProgressBar
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.suggestions import suggested
-from raftq.cli.messages.job_options import DryRunOption, IdsArgument, QueueOption, TaskOption, suggest_task
+from raftq.cli.messages.job_text import DryRunOption, IdsArgument, QueueOption, TaskOption, suggest_task
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.jobs.calls.resolving import find_job
+from raftq.jobs.calls.message_names import find_job
 from raftq.jobs.calls.run_now import REFUSALS, RunNow
 
 _NAMED_MAX: Final = 20

@@ -11,25 +11,24 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from raftq.base.text.commands import quoted, raftq_command
+from raftq.base.text.shell_commands import quoted, raftq_command
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import iso, print_json, print_text, print_warning
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.suggestions import suggested
 from raftq.cli.framework.tables import print_table
-from raftq.cli.messages.job_options import QueueOption
-from raftq.cli.messages.job_output import job_map, shortened, strict_json
+from raftq.cli.messages.job_text import QueueOption, job_map, shortened, strict_json
 from raftq.client.client import AsyncClient
 from raftq.jobs.calls.finding import JobDetails
+from raftq.jobs.calls.flows.flow_plan import is_flow
 from raftq.jobs.calls.flows.overview import FlowOverview
-from raftq.jobs.calls.flows.plan import is_flow
 from raftq.jobs.calls.format import Call, argument_names
+from raftq.jobs.calls.job_diagnosis import JobSituation, read_situation
+from raftq.jobs.calls.job_messages import with_all_arguments
+from raftq.jobs.calls.job_progress import Progress
 from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
-from raftq.jobs.calls.progress import Progress
-from raftq.jobs.calls.reading import with_all_arguments
-from raftq.jobs.calls.resolving import find_job
-from raftq.jobs.calls.seen import arguments_text, labeled_arguments, value_text
-from raftq.jobs.calls.situation import JobSituation, read_situation
+from raftq.jobs.calls.job_summary import arguments_text, labeled_arguments, value_text
+from raftq.jobs.calls.message_names import find_job
 
 _SAME_TIME_SECONDS: Final = 5
 """The sender's timestamp is shown only if it precedes the enqueue time by more than this, as after a restore."""

@@ -1,18 +1,39 @@
-"""`raftq receive`, which consumes messages, and `raftq tail`, which only reads them."""
+"""`raftq receive`, which consumes messages, and `raftq tail`, which only reads them.
 
+The reader of a pipe gets the messages one at a time, so that only those that it has taken count as printed. A write
+only fills the pipe's buffer, which is discarded when the reader ends.
+"""
+
+import asyncio
+import errno
+import fcntl
+import os
+import select
+import stat
 import sys
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
+import termios
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, Final, Self
 
 import typer
 
+from raftq.base.backoff import Backoff
 from raftq.base.filters import Filter
 from raftq.base.filters.text import parse_filter_flags
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import (
+from raftq.cli.framework.output import (
+    bytes_fields,
+    headers_map,
+    print_body,
+    print_json,
+    print_note,
+    print_warning,
+    printing_client_warnings,
+)
+from raftq.cli.framework.shared_options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
     DURATION,
@@ -23,21 +44,22 @@ from raftq.cli.framework.options import (
     SubscriptionOption,
     read_start,
 )
-from raftq.cli.framework.output import (
-    bytes_fields,
-    headers_map,
-    print_body,
-    print_json,
-    print_note,
-    print_warning,
-    printing_client_warnings,
-)
-from raftq.cli.messages.pipe import OutputPipe, PipedMessages
 from raftq.client.client import AsyncClient
-from raftq.client.consuming.reader import Reader
 from raftq.client.message import BaseMessage, Message
 from raftq.client.options import Start
+from raftq.client.reading.reader import Reader
+from raftq.errors import RaftqError
 from raftq.worker.new_subscription import describe_new, is_missing
+
+_QUICK_CHECKS: Final = 200
+"""A reader that keeps up needs microseconds, and the shortest pause takes a millisecond."""
+
+_PAUSES: Final = Backoff(first=0.001, limit=0.05)
+
+_FIRST_EXTENSION_SECONDS: Final = 0.2
+_EXTENSION_SECONDS: Final = 30.0
+_LAST_ACK_SECONDS: Final = 1.0
+"""How long an interrupted command waits for the cluster."""
 
 COMMIT_MESSAGES = 1_000
 """`tail --cursor` commits its position after this many messages, the most that a crash makes it print again."""
@@ -48,6 +70,100 @@ RECEIVE_MESSAGES = 1_000
 CursorOption = Annotated[
     str | None, typer.Option(help="Resume from this named cursor. A new cursor begins at --start.", metavar="NAME")
 ]
+
+
+class OutputPipe:
+    """Standard output, if it is a pipe."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._poll = select.poll()
+        self._poll.register(descriptor, select.POLLOUT)
+
+    @classmethod
+    def find(cls) -> Self | None:
+        with suppress(OSError):  # A replaced stream has no descriptor.
+            descriptor = sys.stdout.fileno()
+            if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+                return cls(descriptor)
+        return None
+
+    async def wait_until_empty(self, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Wait until the reader has taken all flushed output, and await `meanwhile` before each pause.
+
+        Raises: BrokenPipeError if the reader has ended without it.
+        """
+        for _ in range(_QUICK_CHECKS):
+            if self.is_empty():
+                return
+            os.sched_yield()
+        pauses = 0
+        while not self.is_empty():
+            # The reader may have taken the rest just before it ended.
+            if self._is_broken() and not self.is_empty():
+                raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
+            if meanwhile is not None:
+                await meanwhile()
+            await asyncio.sleep(_PAUSES.pause(pauses))
+            pauses += 1
+
+    def is_empty(self) -> bool:
+        if sys.platform == "darwin":  # There FIONREAD tells only the reader.
+            return not os.fstat(self._descriptor).st_size
+        return not any(fcntl.ioctl(self._descriptor, termios.FIONREAD, bytes(4)))
+
+    def _is_broken(self) -> bool:
+        return any(events & (select.POLLERR | select.POLLHUP) for _, events in self._poll.poll(0))
+
+
+class PipedMessages:
+    """Received messages on their way through a pipe. They stay in flight however slow its reader is."""
+
+    def __init__(
+        self, client: AsyncClient, pipe: OutputPipe, messages: Sequence[Message], visibility_timeout: float | None
+    ) -> None:
+        self._client = client
+        self._pipe = pipe
+        self._messages = messages
+        self._extension_seconds = visibility_timeout or _EXTENSION_SECONDS
+        self._now = asyncio.get_running_loop().time
+        self._extend_at = self._now() + min(_FIRST_EXTENSION_SECONDS, self._extension_seconds / 3)
+        self._acked = 0
+        self._taken = 0
+
+    async def print_all(self, print_one: Callable[[Message], None]) -> None:
+        """Acknowledge what the reader takes. If it ends early, requeue the rest without a failure."""
+        printed = 0
+        try:
+            for message in self._messages:
+                print_one(message)
+                sys.stdout.flush()
+                printed += 1
+                await self._pipe.wait_until_empty(self._keep_in_flight)
+                self._taken = printed
+        except BrokenPipeError:
+            await self._ack_taken()
+            await self._client.nack(self._messages[self._taken :], count=False)
+            raise
+        except asyncio.CancelledError:
+            if self._pipe.is_empty():
+                self._taken = printed
+            with suppress(RaftqError, TimeoutError):  # They are delivered again.
+                async with asyncio.timeout(_LAST_ACK_SECONDS):
+                    await self._ack_taken()
+            raise
+        await self._ack_taken()
+
+    async def _keep_in_flight(self) -> None:
+        if self._now() >= self._extend_at:
+            self._extend_at = self._now() + self._extension_seconds / 3
+            await self._client.extend(self._messages[self._acked :], self._extension_seconds)
+            await self._ack_taken()
+
+    async def _ack_taken(self) -> None:
+        taken = self._messages[self._acked : self._taken]
+        self._acked = self._taken
+        await self._client.ack(taken)
 
 
 def receive(

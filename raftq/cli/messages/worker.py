@@ -13,10 +13,11 @@ from raftq.base.env.service_manager import ServiceManager
 from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import survive_hangup
 from raftq.base.filters.text import parse_filter_flags
-from raftq.base.journal import prioritize_unhandled
+from raftq.base.systemd_journal import prioritize_unhandled
 from raftq.cli.framework.connect import advised, client_options, cluster_logins, note_default_cluster
-from raftq.cli.framework.ignored import is_on_command_line
-from raftq.cli.framework.options import (
+from raftq.cli.framework.declaration import is_on_command_line
+from raftq.cli.framework.output import print_json, print_text
+from raftq.cli.framework.shared_options import (
     DEFAULT_SERVERS,
     DEFAULT_SUBSCRIPTION,
     DURATION,
@@ -26,15 +27,14 @@ from raftq.cli.framework.options import (
     ServerOptions,
     SubscriptionOption,
 )
-from raftq.cli.framework.output import print_json, print_text
 from raftq.errors import InvalidArgument
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
 from raftq.worker.loading import NamedHandler, import_named
-from raftq.worker.logs import choose_json, log, log_to_stderr
 from raftq.worker.reloading import WorkerReloader, follow_reloader
 from raftq.worker.source_files import changed_sources, source_directories
+from raftq.worker.worker_log import choose_json, log, log_to_stderr
 
 HandlerArgument = Annotated[
     str | None,

@@ -18,19 +18,18 @@ from raftq.base.env.entropy import RealEntropy
 from raftq.base.text.parsing import parse_timestamp
 from raftq.cli.framework.connect import advised, connected, with_client
 from raftq.cli.framework.message_names import MessageArgument, message_or_offset, read_name
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions, given_source
 from raftq.cli.framework.output import print_json, print_text
-from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.progress_bars import ProgressBar
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions, given_source
 from raftq.cli.framework.tables import print_table
-from raftq.client.internal.settings import Keyring
-from raftq.jobs.calls.ids import JobId
-from raftq.jobs.calls.names import Name, NamedPosition
-from raftq.jobs.calls.resolving import check_queue, find_past_position
+from raftq.client.internal.setting_checks import Keyring
+from raftq.jobs.calls.job_messages import JobId
+from raftq.jobs.calls.message_names import Name, NamedPosition, check_queue, find_past_position
 from raftq.past.cluster import Cluster
-from raftq.past.difference import Event
 from raftq.past.files import Files
 from raftq.past.lives import history as read_history
-from raftq.past.record import Source, Told, utc
+from raftq.past.message_tracker import Event
+from raftq.past.recorded_log import Source, Told, utc
 from raftq.past.states import AWAY, STATES, PartitionThen, Standing, queue_at
 
 Result = TypeVar("Result")

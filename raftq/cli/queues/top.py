@@ -17,15 +17,15 @@ from rich.text import Text
 
 from raftq.base.filters.text import filter_as_json
 from raftq.base.text.display import escape
-from raftq.base.text.durations import rounded_duration
+from raftq.base.text.quantities import rounded_duration
 from raftq.base.wire import operations as ops
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
 from raftq.cli.framework.output import iso, print_json
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, DURATION, JsonOption, ServerOptions, choice
 from raftq.cli.framework.tables import console
-from raftq.client.administration.stats import QueueStats, SubscriptionStats, most_in_dead_letter_queue
+from raftq.client.administration.queue_listings import QueueStats, SubscriptionStats, most_in_dead_letter_queue
 from raftq.client.client import AsyncClient
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.client.results import POSSIBLY_INCOMPLETE, Lag, is_possibly_incomplete
 from raftq.errors import NoQuorum, RaftqError
 

@@ -7,22 +7,14 @@ import typer
 from raftq.base.env.ambient import wall_seconds
 from raftq.checks.update_losses import Losses, update_losses
 from raftq.cli.framework.connect import with_client
-from raftq.cli.framework.declared import takes
-from raftq.cli.framework.options import (
-    DEFAULT_SERVERS,
-    JsonOption,
-    QueueArgument,
-    ServerOptions,
-    YesOption,
-)
+from raftq.cli.framework.declaration import takes
 from raftq.cli.framework.output import (
     print_note,
 )
-from raftq.cli.queues import (
-    deletion,
-)
-from raftq.cli.queues.commands import show_summary
-from raftq.cli.queues.queue_options import UPDATE_FLAGS, given
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, QueueArgument, ServerOptions, YesOption
+from raftq.cli.queues import queue as deletion
+from raftq.cli.queues.option_flags import UPDATE_FLAGS, given
+from raftq.cli.queues.queue import show_summary
 from raftq.client.client import AsyncClient
 from raftq.client.results import (
     QueueSummary,

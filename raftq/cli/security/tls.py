@@ -7,10 +7,10 @@ import typer
 
 from raftq.base.connection_variables import CA_VARIABLE
 from raftq.base.env.tls import DEFAULT_DAYS
-from raftq.base.text.commands import quoted
-from raftq.cli.framework.declared import App
-from raftq.cli.framework.options import DIRECTORY, JsonOption
+from raftq.base.text.shell_commands import quoted
+from raftq.cli.framework.declaration import App
 from raftq.cli.framework.output import print_json, print_text
+from raftq.cli.framework.shared_options import DIRECTORY, JsonOption
 
 app = App(help="Create and renew TLS certificates.")
 

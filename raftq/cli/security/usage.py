@@ -7,9 +7,9 @@ import typer
 
 from raftq.base.text.parsing import parse_duration, parse_timestamp
 from raftq.cli.framework import spark_jobs
-from raftq.cli.framework.options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.output import iso, print_json, print_text
-from raftq.cli.framework.progress import ProgressBar
+from raftq.cli.framework.progress_bars import ProgressBar
+from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.framework.tables import print_table
 from raftq.errors import InvalidArgument
 

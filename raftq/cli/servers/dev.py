@@ -13,10 +13,10 @@ from raftq.base.env import loop
 from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import stop_on_signal, survive_hangup
 from raftq.base.task_groups import cancel_all
-from raftq.base.text.commands import quoted, raftq_command
-from raftq.cli.framework.options import DEFAULT_TIMEOUT, DIRECTORY, DURATION_WITH_UNIT, JsonOption
+from raftq.base.text.shell_commands import quoted, raftq_command
 from raftq.cli.framework.output import print_error, print_json, print_note, print_text
 from raftq.cli.framework.passwords import local_admin_password, local_key_file
+from raftq.cli.framework.shared_options import DEFAULT_TIMEOUT, DIRECTORY, DURATION_WITH_UNIT, JsonOption
 from raftq.embedded.launcher.processes import Processes
 
 _SHUTDOWN_SECONDS = 25.0

@@ -11,7 +11,8 @@ from raftq.base.env.service_output import buffer_output
 from raftq.base.env.signals import survive_hangup
 from raftq.base.security.allow_open import ALLOW_OPEN_VARIABLE
 from raftq.cli.framework.connect import advised, client_options, cluster_logins
-from raftq.cli.framework.options import (
+from raftq.cli.framework.output import print_json, print_note, print_text
+from raftq.cli.framework.shared_options import (
     DEFAULT_TIMEOUT,
     DEFAULT_URL,
     FILE,
@@ -20,7 +21,6 @@ from raftq.cli.framework.options import (
     TimeoutOption,
     UrlOption,
 )
-from raftq.cli.framework.output import print_json, print_note, print_text
 from raftq.embedded.address import parse_address
 from raftq.errors import NotInstalled
 from raftq.gateway.settings import DEFAULT_ACCOUNT, DEFAULT_PORT, DEFAULT_REGION, Settings, read_key_file

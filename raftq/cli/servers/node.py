@@ -16,27 +16,25 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftq.base.env import loop, tls
-from raftq.base.env.freezes import HEARTBEAT_SECONDS
-from raftq.base.env.service_manager import ServiceManager, repeat_on_loop
+from raftq.base.env.service_manager import HEARTBEAT_SECONDS, ServiceManager, repeat_on_loop
 from raftq.base.env.service_output import buffer_output
-from raftq.base.env.signals import SHUTDOWN_SECONDS, stop_on_signal, survive_hangup
+from raftq.base.env.signals import SHUTDOWN_SECONDS, reload_on_hangup, stop_on_signal, survive_hangup
 from raftq.base.env.threads import run_on_thread
-from raftq.base.env.tls.reloads import reload_on_hangup
 from raftq.base.observability import logs
 from raftq.base.text.parsing import parse_duration
-from raftq.cli.framework.declared import takes
-from raftq.cli.framework.options import DURATION, DURATION_WITH_UNIT, FILE, choice
+from raftq.cli.framework.declaration import takes
 from raftq.cli.framework.output import note_json, print_error, print_failure, print_json, print_text
 from raftq.cli.framework.parent import exit_with_parent
 from raftq.cli.framework.passwords import read_password
+from raftq.cli.framework.shared_options import DURATION, DURATION_WITH_UNIT, FILE, choice
 from raftq.cli.servers.node_settings import LOG_LEVELS, PROCESSES_MAX, NodeSettings, load_settings
 from raftq.client.transport.url import default_admin_password
 from raftq.embedded.address import parse_address
+from raftq.embedded.argument_wording import FlagWording
 from raftq.embedded.launcher import clock_wait
-from raftq.embedded.launcher.process_data import retire_surplus, stored_processes
+from raftq.embedded.launcher.local_data import retire_surplus, stored_processes
 from raftq.embedded.launcher.supervisor import HEARTBEAT_LINE
 from raftq.embedded.node import Node as EmbeddedNode  # The package would load the client too.
-from raftq.embedded.wording import FlagWording
 from raftq.errors import InvalidArgument
 
 _EXIT_STATUS_MAX: Final = 255
@@ -279,11 +277,11 @@ async def _keep_storing_time(node: Node) -> None:
 
 def _run_supervisor(settings: NodeSettings, service: ServiceManager, *, as_json: bool) -> int:
     """Check the settings of all processes, so that a mistake starts none, and then run them."""
-    from raftq.cli.servers import node_processes, process_settings  # noqa: PLC0415 - rarely needed.
+    from raftq.cli.servers import node_processes  # noqa: PLC0415 - rarely needed.
 
     password = _admin_password(settings) or default_admin_password()
     made = make_node(settings, password)
-    processes = process_settings.settings_of_processes(settings)
+    processes = node_processes.settings_of_processes(settings)
     for process in processes:
         make_node(process, password)
     _check_exposure(made, as_json=as_json)

@@ -11,8 +11,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from raftq.base.env.network import is_wildcard, own_host
-from raftq.base.text.parsing import decode_text, normalize_choice, parse_choice, parse_path
-from raftq.base.text.units import parse_duration_with_unit
+from raftq.base.text.parsing import decode_text, normalize_choice, parse_choice, parse_duration_with_unit, parse_path
 from raftq.embedded import stored_identity
 from raftq.embedded.address import format_address, parse_address, parse_advertised
 from raftq.errors import InvalidArgument

@@ -1,4 +1,5 @@
 """The client's methods for managing queues, nodes and users.
 
-`queues`, `users` and `cluster` have the public methods. The other modules carry out single calls of those.
+`queue_admin`, `chosen_messages`, `user_admin` and `cluster_admin` have the public methods. The other modules carry out
+single calls of those.
 """

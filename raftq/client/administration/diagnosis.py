@@ -8,8 +8,7 @@ from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.security.permissions import Grant, User
 from raftq.base.task_groups import at_most
 from raftq.base.wire import operations as ops
-from raftq.client.administration.listings import list_stats
-from raftq.client.administration.stats import without_unused_backlog
+from raftq.client.administration.queue_listings import list_stats, without_unused_backlog
 from raftq.client.results import Reason
 
 _AT_ONCE: Final = 4

@@ -1,13 +1,10 @@
-"""Receiving messages: prefetch, acknowledgements, leases and log readers.
+"""Receiving messages: prefetch, acknowledgements and leases.
 
-- `receive`: receives from the Raft groups of a queue's partitions, and long-polls with `flow` and `watches`.
-  `group_turns` orders the groups of a fair queue. `foreign` drops the dead letters that were returned to other
-  subscriptions. `expected_filter` notices a subscription that was recreated with another filter.
-- `settle`: sends acks, nacks and extensions.
-  `claims` lets the first settlement of a delivery win.
-  `confirmations` records the results in the messages. `first_deadline` checks a response that may be late.
-- `consumer`: `Consumer`, built from `prefetch`, `pace`, `unacked`, `acks`, `thread_acks`, `auto_ack`,
-  `keep_alive`, `suspects` and `reconnect`. `scheduler`, `feed`, `lookahead` and `skipped` decide what it
-  fetches and requeues.
-- `leases`: deliveries without a session. `reader`: reading without consuming.
+- `receive`: receives from the Raft groups of a queue's partitions, and long-polls with `receive_flow`.
+  `foreign_messages` drops the dead letters that were returned to other subscriptions. `subscription_cache` has the
+  subscription's policy and filters.
+- `settle`: sends acks, nacks and extensions, and records their results in the messages.
+- `consumer`: `Consumer`, built from `prefetch`, `consumer_acks`, `keep_alive` and `suspects`. `scheduler`, `feed`,
+  `lookahead` and `skipped_backlog` decide what it fetches and requeues.
+- `delivery_leases`: deliveries without a session.
 """

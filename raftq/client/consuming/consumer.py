@@ -16,7 +16,7 @@ Rules:
 2. A message handled for longer than `max_handling_time` is nacked. If the application asks for no
    message for as long, the buffer is requeued too, and fetching pauses until it does.
 3. With `auto_ack` the application gets a message after its ack is committed, so never twice. It also gets
-   that of an ack that was in flight when it closed the consumer or was cancelled (`auto_ack.py`).
+   that of an ack that was in flight when it closed the consumer or was cancelled (`consumer_acks.py`).
 4. Iteration yields to the event loop regularly, even if the handler never does.
 5. Only `take_ready` and `ack_nowait` may be called from other threads.
 6. The consumer checks the queue's options while it receives or buffers messages.
@@ -33,27 +33,30 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Generic, Self, Unpack
 
-from raftq.base.failures import OVERDUE
+from raftq.base.failure_texts import OVERDUE
 from raftq.base.ids import GroupId
 from raftq.base.limits import MAX_RECEIVE_MESSAGES, VISIBILITY_US_MAX
 from raftq.base.redaction import printable
 from raftq.base.task_groups import cancel_all, finish_all, shielded
 from raftq.base.text.parsing import Duration, Size, duration_us, parse_size, shown
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.base.wire.requests import NACK
 from raftq.client import tracing
-from raftq.client.consuming.acks import AckBuffer
-from raftq.client.consuming.auto_ack import AutoAck, deliver_cancellation, postpone_cancellation
-from raftq.client.consuming.claims import ClaimBlock, claim_ack, is_claimed, nack_kind, withdraw_claims
-from raftq.client.consuming.confirmations import is_known_lost, record_losses, warn_of_losses
+from raftq.client.consuming.consumer_acks import (
+    AckBuffer,
+    AutoAck,
+    ThreadAcks,
+    deliver_cancellation,
+    postpone_cancellation,
+)
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedRole
-from raftq.client.consuming.flow import ConsumerDemand, ReceiveFlow
 from raftq.client.consuming.keep_alive import KeepAlive
 from raftq.client.consuming.lookahead import KeyLookahead
 from raftq.client.consuming.receive import Receiver
-from raftq.client.consuming.reconnect import Reconnector, log
+from raftq.client.consuming.receive_flow import ConsumerDemand, ReceiveFlow
 from raftq.client.consuming.scheduler import MessageScheduler
 from raftq.client.consuming.settle import (
+    ClaimBlock,
     DirectSettler,
     RangesByTarget,
     SettlerProxy,
@@ -61,19 +64,26 @@ from raftq.client.consuming.settle import (
     SourceRange,
     by_batch,
     by_target,
+    claim_ack,
+    is_claimed,
     is_failure,
+    is_known_lost,
+    nack_kind,
     ranges_of,
+    record_losses,
     runs_of,
+    warn_of_losses,
+    withdraw_claims,
 )
 from raftq.client.consuming.suspects import SuspectGate
-from raftq.client.consuming.thread_acks import ThreadAcks
 from raftq.client.encryption import ExceptionText
+from raftq.client.environment import SECOND_US, Outside
 from raftq.client.message import AnyMessage, BaseMessage, NackOptions, Settler
 from raftq.client.open_objects import OpenObjects
 from raftq.client.options import visibility_us
-from raftq.client.ports import SECOND_US, Outside
 from raftq.client.transport.misuse import wrong_loop_error
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.retry import Reconnector, log
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.client.transport.wait_queue import TimedSemaphore
 from raftq.errors import InvalidArgument, RaftqError, StaleReceipt
 

@@ -6,14 +6,14 @@ feed also fetches further ahead:
 
 - up to a fixed prefetch, if the user chose one;
 - otherwise as many messages as were started in the last quarter second;
-- hardly at all, whatever the prefetch allows, on a queue that is fair or has delivery limits (`pace.py`).
+- hardly at all, whatever the prefetch allows, on a queue that is fair or has delivery limits (`prefetch.py`).
 
 A worker that wants nothing fetched ahead treats each queue as if it had limits, and so reserves slots.
 
 A worker does not run two messages of one key at once, so a backlog of one key can fill its buffer. Once its
 messages have all waited for their keys for half a second, and another key waits in the queue (`lookahead.py`),
 it *searches*: it fetches on, and skips the messages that do not fit its buffer, which stay in flight
-(`skipped.py`). At the end of the queue it offers some of those to other workers by requeuing them, and leaves
+(`skipped_backlog.py`). At the end of the queue it offers some of those to other workers by requeuing them, and leaves
 them there for another half second. When other keys stop coming, it requeues them all.
 
 Like the scheduler, a feed does no I/O and sets no timer.
@@ -24,12 +24,19 @@ from enum import Enum, auto
 from typing import Final, Generic
 
 from raftq.base.limits import MAX_RECEIVE_BYTES
-from raftq.client.consuming.pace import UNLIMITED, PrefetchPolicy, pace_of, skip_limit
-from raftq.client.consuming.prefetch import DEFAULT_PREFETCH, HandlingRate, PrefetchBuffer
-from raftq.client.consuming.skipped import SkippedMessages
-from raftq.client.consuming.unacked import UnackedMessages
+from raftq.client.consuming.prefetch import (
+    DEFAULT_PREFETCH,
+    UNLIMITED,
+    HandlingRate,
+    PrefetchBuffer,
+    PrefetchPolicy,
+    UnackedMessages,
+    pace_of,
+    skip_limit,
+)
+from raftq.client.consuming.skipped_backlog import SkippedMessages
 from raftq.client.message import AnyMessage
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 
 TICK_US: Final = 100_000
 """Waiting is counted in ticks, so the time for which a process was frozen does not count."""

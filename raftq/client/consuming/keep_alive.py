@@ -10,28 +10,43 @@ Rules:
    put the next one after the deadline.
 2. A message that the application knows as lost is requeued if its delivery turns out to have lasted.
    Otherwise it would be extended forever, with nobody working on it.
+
+The messages that `receive` returns are not extended. Only their first deadline is checked, for `Message.is_lost`.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import chain
 from typing import Final, Generic
 
-from raftq.client.consuming.confirmations import is_known_lost, receipts_in, warn_of_losses
-from raftq.client.consuming.prefetch import PrefetchBuffer
-from raftq.client.consuming.settle import RangesByTarget, Settling, SourceRange, by_target
-from raftq.client.consuming.skipped import SkippedMessages
-from raftq.client.consuming.unacked import UnackedMessages
-from raftq.client.losses import ENDED, SETTLING, UNCONFIRMED, UNSETTLED
+from raftq.client.consuming.prefetch import PrefetchBuffer, UnackedMessages
+from raftq.client.consuming.settle import (
+    RangesByTarget,
+    Settling,
+    SourceRange,
+    by_target,
+    is_known_lost,
+    ranges_of,
+    receipts_in,
+    warn_of_losses,
+)
+from raftq.client.consuming.skipped_backlog import SkippedMessages
+from raftq.client.delivery_state import ENDED, SETTLING, UNCONFIRMED, UNSETTLED
+from raftq.client.environment import SECOND_US
 from raftq.client.message import AnyMessage, BaseMessage
-from raftq.client.ports import SECOND_US
+from raftq.client.transport.group_session import Sessions
+from raftq.client.transport.routing import Router
 from raftq.errors import RaftqError, StaleReceipt
 
 KEEP_ALIVE_FRACTION: Final = 3
 
 UNREAD_US: Final = 1 * SECOND_US
 """How long after the event loop was blocked a delivery may still be one that was sent meanwhile."""
+
+_TOLERANCE_US: Final = SECOND_US
+_REQUEST_SECONDS: Final = 1.0
+"""The caller's messages wait meanwhile."""
 
 
 class KeepAlive(Generic[AnyMessage]):
@@ -161,3 +176,49 @@ class KeepAlive(Generic[AnyMessage]):
 def _stage_of(message: BaseMessage) -> int:
     state = message.source.state
     return UNSETTLED if state is None else state.stage(message.offset)
+
+
+async def check_first_deadline(
+    router: Router,
+    sessions: Sessions,
+    messages: Sequence[BaseMessage],
+    *,
+    requested_at: int,
+    log_deadline_us: int,
+    timeout_us: int,
+    look_up: Callable[[float], Awaitable[int]] | None,
+) -> None:
+    """Check the messages of one response, which were assumed to last for `timeout_us`.
+
+    `look_up` returns the subscription's timeout within some seconds. It is None if the receive has named one.
+
+    It is assumed to be one visibility timeout after their arrival. That is wrong if the response was held up, as
+    in a frozen process, or if the subscription has another timeout than is known.
+    A consumer's `KeepAlive` makes up for both.
+
+    The response has the true deadline, but in log time. So a difference only leads to a check. Believing it would
+    make a client with a wrong clock lose every message.
+    """
+    clock = router.outside.clock
+    target = messages[0].source.target
+    session = sessions.of(target.group)
+    arrived_at = clock.monotonic()
+    left_us = log_deadline_us - clock.wall() - session.clock_skew_us
+    if abs(left_us - timeout_us) <= _TOLERANCE_US:
+        return
+    seconds = router.allow(_REQUEST_SECONDS)
+    if look_up is not None:
+        with suppress(RaftqError):
+            timeout_us = await look_up(seconds)
+    if arrived_at - requested_at <= _TOLERANCE_US:
+        session.clock_skew_us += left_us - timeout_us  # Nothing else explains a difference.
+        left_us = timeout_us
+    ranges = ranges_of(messages)
+    deadline_us = max(requested_at + timeout_us, arrived_at + min(left_us, timeout_us))
+    for source, _, _ in ranges:
+        assert source.state is not None
+        source.state.deadline_us = deadline_us
+    if abs(left_us - timeout_us) > _TOLERANCE_US:
+        settling = Settling(sessions, router.outside, seconds, router.hurry)
+        with suppress(RaftqError):  # The messages have recorded the result.
+            await settling.extend_ranges(by_target(ranges), ranges, timeout_us)

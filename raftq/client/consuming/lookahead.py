@@ -18,7 +18,7 @@ from raftq.base.batch import Batch
 from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.task_groups import together
 from raftq.client.consuming.feed import ConsumerFeed
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.queue_reads import QueueReads
 from raftq.errors import RaftqError
 
 _PAUSE_SECONDS: Final = 0.2

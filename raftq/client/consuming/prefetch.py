@@ -1,13 +1,31 @@
-"""Defines a consumer's prefetch buffer, and measures the handling rate from which its size follows."""
+"""Holds the messages that a consumer has fetched and not yet settled, and limits how far it fetches ahead.
 
+The size of the prefetch buffer follows from the measured handling rate, and from the queue's options if it is fair or
+has delivery limits.
+
+A fair queue shares its deliveries among keys. The cluster applies fairness and limits when it delivers, and
+they hold at the handler only if messages do not wait in between. So such a consumer fetches for the callers
+that wait, and for a quick handler a few more.
+
+`max_in_flight_per_key` does not reduce this prefetch, because the messages are spread over the keys, and
+the cluster enforces each key's limit. Prefetched messages count against that limit only briefly: they are
+about 20 ms of work, and are requeued if the handler turns slow (`ConsumerFeed.tick`).
+"""
+
+import math
 from bisect import bisect_right
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Final, Generic
+from typing import Final, Generic, NamedTuple
 
-from raftq.base.limits import MIB
-from raftq.client.message import AnyMessage, BaseMessage
+from raftq.base.batch import Batch
+from raftq.base.ids import GroupId, Offset
+from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES, MIB
+from raftq.base.text.rates import parse_rate
+from raftq.client.consuming.settle import SourceRange
+from raftq.client.message import AnyMessage, BaseMessage, BatchSource, Target
+from raftq.client.transport.router_cache import QueueInfo
 
 DEFAULT_PREFETCH: Final = 1_000
 """The most unacknowledged messages of a consumer that sizes its own prefetch."""
@@ -25,6 +43,14 @@ _BRIEF_FETCHES: Final = 2
 
 _DeliveryKey = tuple[int, int, bytes | None]
 
+_AHEAD_MAX: Final = 500
+
+_LIMIT_FRACTION: Final = 16
+"""A consumer fetches ahead at most this fraction of the smallest burst, or of `max_in_flight`."""
+
+_SCARCE_RATE: Final = 250
+"""Below this many messages a second, one handler keeps up without prefetch, at a round trip and a sync each."""
+
 
 class PrefetchBuffer(Generic[AnyMessage]):
     """Fetched messages in delivery order: first `ready`, then `pending`.
@@ -40,7 +66,7 @@ class PrefetchBuffer(Generic[AnyMessage]):
         self.is_verifying = False
         """Whether their deliveries may have ended, so that none may reach the application for now."""
         self.acked: deque[AnyMessage] = deque()
-        """With `auto_ack`, these come in place of `ready`."""
+        """With `consumer_acks`, these come in place of `ready`."""
         self.acking = 0
         self._by_key: dict[_DeliveryKey, list[AnyMessage]] | None = None
         """Built on demand, so that not every nack reads the whole buffer. Some have left the buffer since."""
@@ -57,7 +83,7 @@ class PrefetchBuffer(Generic[AnyMessage]):
         return len(self.ready) + len(self.pending)
 
     def acknowledged(self) -> int:
-        """Return how many messages `auto_ack` has taken out of `pending`, and the application has yet to get."""
+        """Return how many messages `consumer_acks` has taken out of `pending`, and the application has yet to get."""
         return len(self.acked) + self.acking
 
     def copy(self) -> deque[AnyMessage]:
@@ -154,3 +180,198 @@ class HandlingRate:
         while samples[0][0] < now - self.horizon_us:
             samples.popleft()
         return self.taken - samples[0][1]
+
+
+class PrefetchPolicy(NamedTuple):
+    """What a queue's options mean for its consumers."""
+
+    is_limited: bool
+    """Whether the queue is paused, or has a rate or a limit of messages in flight."""
+    ahead_max: int
+    """The most messages to fetch that no caller waits for."""
+    is_scarce: bool
+    """Whether its rate is so low that a worker must not risk spending it on a message that is requeued."""
+    key_slots: float
+    """How many messages of one key a worker may run at once: 1, unless keys name tenants and imply no order."""
+    limits_keys: bool
+    """Whether it limits the messages in flight of each key."""
+    is_one_by_one: bool
+    """Whether to receive singly, because more could spend the limit on messages that wait for each other."""
+
+
+UNLIMITED: Final = PrefetchPolicy(
+    is_limited=False, ahead_max=_AHEAD_MAX, is_scarce=False, key_slots=1, limits_keys=False, is_one_by_one=False
+)
+
+
+def is_fair(info: QueueInfo) -> bool:
+    """Return whether the queue shares its deliveries among keys, as a standard SQS queue does too."""
+    config = info.config
+    return bool(config.get("fair")) or (
+        config.get("semantics") == "sqs" and config.get("ordering", "arrival") == "arrival"
+    )
+
+
+def pace_of(info: QueueInfo) -> PrefetchPolicy | None:
+    """Return the queue's prefetch policy, or None if it is neither fair nor limited."""
+    config = info.config
+    slots_per_key = config.get("max_in_flight_per_key")
+    key_burst = _burst(config.get("delivery_rate_per_key"), config.get("delivery_burst_per_key"))
+    burst = _burst(config.get("delivery_rate"), config.get("delivery_burst"))
+    given = (config.get("max_in_flight"), burst, key_burst)
+    ahead_limits = [0] if config.get("paused") else [limit for limit in given if limit]
+    is_limited = bool(ahead_limits or slots_per_key)
+    if not (is_limited or is_fair(info)):
+        return None
+    rates = filter(None, (config.get("delivery_rate"), config.get("delivery_rate_per_key")))
+    has_tenants = is_fair(info) or slots_per_key or key_burst
+    return PrefetchPolicy(
+        is_limited=is_limited,
+        ahead_max=min([_AHEAD_MAX, *(limit // _LIMIT_FRACTION for limit in ahead_limits)]),
+        is_scarce=any(parse_rate(rate, "delivery_rate") < _SCARCE_RATE for rate in rates),
+        key_slots=1 if info.is_by_key or not has_tenants else slots_per_key or math.inf,
+        limits_keys=bool(slots_per_key),
+        is_one_by_one=is_limited and info.is_by_key and slots_per_key != 1,
+    )
+
+
+def skip_limit(info: QueueInfo) -> int:
+    """Return how many messages a worker may skip because it is running their key. They are delivered again."""
+    config, pace = info.config, pace_of(info)
+    if config.get("ordering", "arrival") != "arrival" or config.get("priorities", 1) > 1:
+        return 0  # Skipped messages come back in the order of their offsets.
+    if config.get("semantics") == "sqs":
+        return 0  # Every delivery counts as a receive.
+    if pace is None:
+        return MAX_IN_FLIGHT_MESSAGES
+    has_tenants = pace.limits_keys or pace.key_slots > 1
+    return 0 if has_tenants or config.get("delivery_rate") else pace.ahead_max
+
+
+def _burst(rate: int | str | None, burst: int | None) -> int:
+    return (burst or max(int(parse_rate(rate, "delivery_rate")), 1)) if rate else 0
+
+
+class _TrackedSource:
+    """One source, and which of its messages are no longer tracked."""
+
+    __slots__ = ("gone", "left", "since", "source")
+
+    def __init__(self, source: BatchSource) -> None:
+        self.source = source
+        self.left = source.stop - source.start
+        self.gone = bytearray(self.left)
+        self.since: dict[int, int] = {}
+        """When the application took each message, in order; only with `max_handling_time`."""
+
+    def ranges(self) -> Iterator[SourceRange]:
+        """Yield the ranges that are still unacknowledged."""
+        source, gone = self.source, self.gone
+        start = gone.find(0)
+        while start >= 0:
+            stop = gone.find(1, start)
+            stop = len(gone) if stop < 0 else stop
+            yield SourceRange(source, source.start + start, source.start + stop)
+            start = gone.find(0, stop)
+
+
+class UnackedMessages:
+    """One consumer's unacknowledged messages; `count` is their number.
+
+    A message is tracked from its arrival until it is settled, requeued or lost. Consecutive messages of one batch
+    share a `BatchSource`. Each source is tracked with one byte per message, so a thousand prefetched messages need
+    only a few objects.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.bytes = 0
+        """The size of the batches that these messages keep in memory."""
+        self._runs_by_batch: dict[Batch, int] = {}
+        self._runs: dict[BatchSource, _TrackedSource] = {}
+
+    def add(self, messages: Sequence[BaseMessage]) -> None:
+        """Track new messages. Others of their sources, which the receiver has dropped, count as gone."""
+        fresh: dict[BatchSource, _TrackedSource] = {}
+        whole = 0
+        for message in messages:
+            source = message.source
+            if source not in self._runs:
+                fresh[source] = self._runs[source] = _TrackedSource(source)
+                whole += source.stop - source.start
+                if not (runs := self._runs_by_batch.get(source.batch, 0)):
+                    self.bytes += len(source.batch.data)
+                self._runs_by_batch[source.batch] = runs + 1
+        self.count += whole
+        if whole > len(messages):
+            arrived = {(message.source, message.offset) for message in messages}
+            for source, run in fresh.items():
+                for offset in range(source.start, source.stop):
+                    if (source, offset) not in arrived:
+                        self._end(run, offset)
+
+    def begin(self, message: BaseMessage, now: int) -> None:
+        """Record that the application took the message."""
+        run = self._runs.get(message.source)
+        if run is not None:
+            run.since[message.offset] = now
+
+    def end(self, messages: Iterable[BaseMessage]) -> None:
+        """Stop tracking settled or requeued messages. Unknown ones are ignored."""
+        runs = self._runs
+        for message in messages:
+            run = runs.get(message.source)
+            if run is not None:
+                self._end(run, message.offset)
+
+    def holds(self, message: BaseMessage) -> bool:
+        run = self._runs.get(message.source)
+        return run is not None and not run.gone[message.offset - run.source.start]
+
+    def by_group(self) -> Counter[GroupId]:
+        found = Counter[GroupId]()
+        for source, run in self._runs.items():
+            found[source.target.group] += run.left
+        return found
+
+    def ranges(self) -> dict[Target, list[SourceRange]]:
+        """Return all tracked ranges."""
+        found: dict[Target, list[SourceRange]] = {}
+        for source, run in self._runs.items():
+            found.setdefault(source.target, []).extend(run.ranges())
+        return found
+
+    def within(self, ranges: Iterable[SourceRange]) -> list[BaseMessage]:
+        """Return the messages of these ranges that are still tracked, without their bodies."""
+        messages = (
+            BaseMessage(b"", Offset(offset), source) for source, start, stop in ranges for offset in range(start, stop)
+        )
+        return list(filter(self.holds, messages))
+
+    def take_overdue(self, before: int) -> list[BaseMessage]:
+        """Remove and return the messages whose handling began before the given time."""
+        overdue = self.within(
+            SourceRange(source, offset, offset + 1)
+            for source, run in self._runs.items()
+            for offset, since in run.since.items()
+            if since < before
+        )
+        self.end(overdue)
+        return overdue
+
+    def _end(self, run: _TrackedSource, offset: int) -> None:
+        position = offset - run.source.start
+        if not 0 <= position < len(run.gone) or run.gone[position]:
+            return
+        run.gone[position] = 1
+        if run.since:
+            run.since.pop(offset, None)
+        run.left -= 1
+        self.count -= 1
+        if not run.left:
+            del self._runs[run.source]
+            batch = run.source.batch
+            self._runs_by_batch[batch] -= 1
+            if not self._runs_by_batch[batch]:
+                del self._runs_by_batch[batch]
+                self.bytes -= len(batch.data)

@@ -2,7 +2,7 @@
 
 `take` polls each group in turn, without waiting, for the messages still wanted; every call starts with
 a different group. It begins a `receive` or a consumer, and recovers from failures. Long polling is left to
-a `ReceiveFlow` (`flow.py`). A watch is a request that waits until a message is ready, and delivers nothing.
+a `ReceiveFlow` (`receive_flow.py`). A watch is a request that waits until a message is ready, and delivers nothing.
 
 Rules:
 
@@ -19,7 +19,7 @@ Rules:
    of a first move, the old group relays its requests.
 6. If the queue is fair (it shares deliveries among keys), each group gets a share of a `take`. Those that
    filled theirs supply the rest.
-7. A foreign message, a dead letter that was returned to another subscription (`foreign.py`), is acknowledged
+7. A foreign message, a dead letter that was returned to another subscription (`foreign_messages.py`), is acknowledged
    outside any transaction, and never passed to the caller. The rest of its delivery is passed on even if that
    ack fails, because requeuing it would raise its delivery count.
 8. A `take` that found only foreign messages polls again, for up to half its timeout. Otherwise a queue
@@ -41,25 +41,28 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire import requests
 from raftq.base.wire.errors import Moved, WireError
 from raftq.base.wire.requests import Receive, SettleItem
-from raftq.client.consuming.expected_filter import ExpectedFilter
-from raftq.client.consuming.first_deadline import check_first_deadline
-from raftq.client.consuming.flow import ConsumerDemand, PreferredGroup, ReceiveFlow
-from raftq.client.consuming.foreign import existing_addressees, take_markers
-from raftq.client.consuming.group_turns import FairGroupOrder
-from raftq.client.consuming.pace import is_fair
-from raftq.client.consuming.policy_cache import PolicyCache
+from raftq.client.consuming.foreign_messages import existing_addressees, take_markers
+from raftq.client.consuming.keep_alive import check_first_deadline
+from raftq.client.consuming.prefetch import is_fair
+from raftq.client.consuming.receive_flow import (
+    ConsumerDemand,
+    FairGroupOrder,
+    PreferredGroup,
+    ReadinessWatches,
+    ReceiveFlow,
+)
 from raftq.client.consuming.settle import requeue, runs_of
-from raftq.client.consuming.watches import ReadinessWatches
+from raftq.client.consuming.subscription_cache import ExpectedFilter, PolicyCache
 from raftq.client.encryption import MARK, Open, open_message
+from raftq.client.environment import SECOND_US
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import AnyMessage, Settler, Target, delivered_messages
-from raftq.client.ports import SECOND_US
-from raftq.client.reading.requests import QueueReads
-from raftq.client.transport.credit import ReceiveCredit
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.reading.queue_reads import QueueReads
+from raftq.client.transport.group_session import CommandHeader, Sessions
+from raftq.client.transport.pending_receives import ReceiveCredit
 from raftq.client.transport.retry import RetryDeadline, pause_before
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
-from raftq.client.transport.session import CommandHeader, Sessions
 from raftq.client.transport.wait_queue import TimedSemaphore
 from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolError, QueueNotFound, RaftqError
 

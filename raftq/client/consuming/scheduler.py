@@ -26,8 +26,8 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedBlocker
+from raftq.client.environment import SECOND_US
 from raftq.client.message import BaseMessage
-from raftq.client.ports import SECOND_US
 
 _MUST_RUN_ALONE: Final = attrgetter("source.must_run_alone")
 

@@ -2,22 +2,41 @@
 
 Clients and consumers both settle through this. A target (`Target`) is the subscription and session that
 received a message. Stale receipts are raised last, after all other messages have been settled.
+
+The results of acks, nacks, commits and extensions are recorded in their messages' `DeliveryState`.
+
+The first settlement of a delivery wins.
+
+A consumer's acks wait in a buffer, and other settlements leave at once. So the order in which a group gets them
+is not that of the calls, and the client decides: a settlement *claims* its messages before anything is sent.
+
+Rules:
+
+1. A settlement of another kind than the claim's is refused. A nack could otherwise overtake an ack, and an
+   acknowledged message would come back.
+2. One of the same kind goes to the group, which reports the later one as stale.
+3. A settlement that fails withdraws its claims, or the message could never be settled in another way.
+4. A transaction claims its acks when it commits. Until then it may be aborted, and has settled nothing.
+5. Any thread may claim. `dict.setdefault` is atomic, so only one is first.
 """
 
+from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, Unpack
+from itertools import repeat
+from types import TracebackType
+from typing import Any, Final, NamedTuple, Self, Unpack
 
-from raftq.base.failures import cut_to
+from raftq.base.call_errors import combined_error
+from raftq.base.failure_texts import cut_to
 from raftq.base.ids import Offset
 from raftq.base.limits import LAZY_ACK_US, MAX_ACK_RANGES, MAX_REASON_BYTES, SESSION_REPLIES, VISIBILITY_US_MAX
-from raftq.base.outcomes import combined
 from raftq.base.task_groups import together
 from raftq.base.text.parsing import Duration, duration_us
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.base.wire.requests import ACK, EXTEND, NACK, SettleItem
-from raftq.client.consuming.claims import ClaimBlock, nack_kind
-from raftq.client.consuming.confirmations import SettleAttempt, record_extension
+from raftq.client.delivery_state import ENDED, Claim, SettlementKind
+from raftq.client.environment import Outside
 from raftq.client.message import (
     BaseMessage,
     BatchSource,
@@ -27,10 +46,13 @@ from raftq.client.message import (
     Target,
     copy_error,
 )
-from raftq.client.ports import Outside
-from raftq.client.transport.retry import Renewal, RetryDeadline
-from raftq.client.transport.session import Sessions
-from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, StaleReceipt
+from raftq.client.transport.group_session import Sessions
+from raftq.client.transport.retry import Renewal, RetryDeadline, log
+from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, StaleReceipt, TransactionAborted
+
+_Ranges = Sequence[tuple[BatchSource, int, int]]
+
+_BUFFERED_ACK: Final = Claim("acknowledged")
 
 RangesByTarget = dict[Target, list[SettleItem]]
 STALE_SHOWN: Final = 3
@@ -38,6 +60,195 @@ LAZY_REQUESTS_MAX: Final = SESSION_REPLIES // 4
 """An ack that the leader defers uses one of its session's command numbers, which receives need too."""
 NACK_RANGES: Final = 500
 """Ranges in one nack request, which a node applies in one step."""
+
+
+class SettleAttempt:
+    """A block that settles the ranges. Its error lists those that failed, but if it `is_atomic`, all did."""
+
+    def __init__(self, ranges: _Ranges, *, is_atomic: bool = False) -> None:
+        self._ranges = ranges
+        self._is_atomic = is_atomic
+
+    def __enter__(self) -> None:
+        for source, start, stop in self._ranges:
+            if source.state is not None:
+                source.state.begin_settling(start, stop)
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is not None:
+            self._record_failure(error)
+            return
+        for source, start, stop in self._ranges:
+            if source.state is not None:
+                source.state.finish_settling(start, stop)
+
+    def _record_failure(self, error: BaseException) -> None:
+        failures = Counter(receipts_in(error))
+        states = [
+            (source.receipt(offset), source.state)
+            for source, start, stop in self._ranges
+            if source.state is not None
+            for offset in range(start, stop)
+        ]
+        # A message that is named twice is settled once, and stale once.
+        mentions = Counter(receipt for receipt, _ in states)
+        for receipt, state in states:
+            if failures and not self._is_atomic and mentions[receipt] > failures[receipt]:
+                state.finish_settling(receipt.offset, receipt.offset + 1)
+                continue
+            state.fail_settling(receipt.offset)
+            if receipt in failures and isinstance(error, (StaleReceipt, TransactionAborted)):
+                state.lose(receipt.offset, ENDED)
+
+
+def record_extension(ranges: _Ranges, deadline_us: int, error: RaftqError | None = None) -> None:
+    """Move the deadlines of the ranges, except for what the error of `Settling.settle` lists."""
+    failed = set() if error is None else set(receipts_in(error))
+    for source, start, stop in ranges:
+        if source.state is None:
+            continue
+        if error is None:
+            source.state.extend(start, stop, deadline_us)
+            continue
+        for offset in range(start, stop):
+            if source.receipt(offset) not in failed:
+                source.state.extend(offset, offset + 1, deadline_us)
+            elif isinstance(error, StaleReceipt):
+                source.state.lose(offset, ENDED)
+
+
+def record_losses(messages: Iterable[BaseMessage], reason: str) -> None:
+    """Record that the library takes these messages from the application."""
+    for message in messages:
+        message.source.lose(message.offset, reason)
+
+
+def is_known_lost(message: BaseMessage) -> bool:
+    """Whether a loss is recorded. Unlike `is_lost`, this does not make a missed deadline final."""
+    state = message.source.state
+    return state is not None and message.offset in state.losses
+
+
+def warn_of_losses(messages: Sequence[BaseMessage], reason: str) -> None:
+    """Log one line for these messages of one queue, except for deliveries that have had theirs."""
+    messages = [each for each in messages if each.source.state and not each.source.state.was_logged]
+    for message in messages:
+        assert message.source.state is not None
+        message.source.state.was_logged = True
+    if messages:
+        first = messages[0]
+        log.warning(
+            "lost %s of queue %r (first %d/%d), which another consumer may get: %s",
+            counted(len(messages), "message"),
+            first.queue,
+            first.partition,
+            first.offset,
+            reason,
+        )
+
+
+def receipts_in(error: BaseException) -> list[DeliveryReceipt]:
+    """Return the receipts of the messages that could not be settled."""
+    failed = error.failed if isinstance(error, RaftqError) else ()
+    return [each for each in failed if isinstance(each, DeliveryReceipt)]
+
+
+def nack_kind(*, count: bool, reject: bool) -> SettlementKind:
+    if reject:
+        return "rejected"
+    return "nacked" if count else "requeued"
+
+
+def claim_ack(message: BaseMessage) -> bool:
+    """Claim a message for a buffered ack. Returns False if it is settled in another way."""
+    state = message.source.state
+    return state is None or state.claims.setdefault(message.offset, _BUFFERED_ACK).kind == "acknowledged"
+
+
+def is_claimed(message: BaseMessage) -> bool:
+    state = message.source.state
+    return state is not None and message.offset in state.claims
+
+
+def withdraw_claims(messages: Iterable[BaseMessage]) -> None:
+    for message in messages:
+        message.source.withdraw_claim(message.offset)
+
+
+class ClaimBlock:
+    """A block that settles ranges, except for the messages that are settled in another way.
+
+    Leaving it raises StaleReceipt for those. If it `is_atomic`, entering raises TransactionAborted instead.
+    """
+
+    def __init__(
+        self, ranges: Sequence[tuple[BatchSource, int, int]], kind: SettlementKind, *, is_atomic: bool = False
+    ) -> None:
+        self._ranges = ranges
+        self._claim = Claim(kind)
+        self._is_atomic = is_atomic
+        self.refused: dict[DeliveryReceipt, SettlementKind] = {}
+        """How each refused message was settled."""
+
+    def __enter__(self) -> Self:
+        own = self._claim
+        for source, start, stop in self._ranges:
+            if source.state is None:
+                continue
+            offsets = range(start, stop)
+            firsts = list(map(source.state.claims.setdefault, offsets, repeat(own)))
+            if firsts.count(own) < len(firsts):
+                pairs = zip(offsets, firsts, strict=True)
+                self.refused |= {source.receipt(at): first.kind for at, first in pairs if first.kind != own.kind}
+        if self.refused and self._is_atomic:
+            self._withdraw(None)
+            problem = f"{self._refusal()}. Nothing of the transaction was applied"
+            raise TransactionAborted(problem, failed=tuple(self.refused), reason="already_settled")
+        return self
+
+    def granted(self, messages: Sequence[BaseMessage]) -> Sequence[BaseMessage]:
+        """Return those of the messages that the block may settle."""
+        return [each for each in messages if each.receipt not in self.refused] if self.refused else messages
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is not None:
+            failed = set(receipts_in(error))
+            self._withdraw(failed if failed and not self._is_atomic else None)
+        elif self._is_atomic:
+            self._claim.kind = "acknowledged"  # An ack after the commit repeats it.
+        if not self.refused:
+            return
+        refusal = self._refusal()
+        if error is None:
+            raise refusal
+        if isinstance(error, RaftqError):
+            whole = combined_error([error, refusal])
+            whole.args = (f"{error}. {refusal}",)
+            raise whole from None
+
+    def _withdraw(self, failed: set[DeliveryReceipt] | None) -> None:
+        """Withdraw this block's own claims of the `failed` messages; None stands for all."""
+        for source, start, stop in self._ranges:
+            if source.state is None:
+                continue
+            claims = source.state.claims
+            for offset in range(start, stop):
+                if claims.get(offset) is self._claim and (failed is None or source.receipt(offset) in failed):
+                    claims.pop(offset, None)
+
+    def _refusal(self) -> StaleReceipt:
+        first, kind = next(iter(self.refused.items()))
+        are_stale = "has a stale receipt" if len(self.refused) == 1 else "have stale receipts"
+        return StaleReceipt(
+            f"{counted(len(self.refused), 'message')} of {first.queue!r} {are_stale}: "
+            f"{first.partition}/{first.offset} is already {kind}, and the first settlement of a delivery stands",
+            failed=tuple(self.refused),
+            reason="already_settled",
+        )
 
 
 class SourceRange(NamedTuple):
@@ -176,14 +387,14 @@ def unapplied_items(error: RaftqError, items: list[SettleItem]) -> list[SettleIt
 
 def error_about(error: RaftqError, failed: Iterable[object]) -> RaftqError:
     """Return a copy of the error that lists `failed`. Other calls may have got the same error object."""
-    own = combined([error])
+    own = combined_error([error])
     own.failed = tuple(failed)
     return own
 
 
 def settle_error(errors: Sequence[RaftqError]) -> RaftqError:
     """Combine the errors of a call's parts. It is StaleReceipt only if no message is left to retry."""
-    whole = combined(sorted(errors, key=lambda error: isinstance(error, StaleReceipt)))
+    whole = combined_error(sorted(errors, key=lambda error: isinstance(error, StaleReceipt)))
     if isinstance(whole, StaleReceipt) and len(errors) > 1:
         whole.args = stale_error(whole.failed).args
     return whole

@@ -1,7 +1,7 @@
 """Makes sure that a consumer's crash counts against the message that caused it, and not against its neighbors.
 
 A *suspect* is a message that was in flight when an earlier consumer crashed or hung, so it may be a poison
-message (see `raftq.broker.queue.state.suspects`).
+message (see `raftq.broker.queue.state.in_flight`).
 
 1. The Raft group commits a START command for a suspect before the application gets it. That records which
    message was running if the consumer crashes again.
@@ -17,7 +17,7 @@ from typing import Final, Generic
 
 from raftq.base.task_groups import cancel_all
 from raftq.base.wire.requests import ISOLATE, START
-from raftq.client.consuming.acks import AckBuffer
+from raftq.client.consuming.consumer_acks import AckBuffer
 from raftq.client.consuming.settle import Settling, runs_of
 from raftq.client.message import AnyMessage, BaseMessage
 from raftq.client.transport.connection import ATTEMPT_SECONDS

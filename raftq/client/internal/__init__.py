@@ -5,22 +5,21 @@ without them. An import contract enforces that. Nothing here is offered to appli
 
 The interface is the names in each module's `__all__`:
 
-- `settings`: check URLs, keys and options before connecting.
-- `state`: share the client's time, keys and timeouts.
-- `sending`: check, size and identify messages as the producer does.
-- `results`: interpret what the public calls return.
-- `requests`: send a request for which there is no public call.
-- `stored`, `logs`, `message_walk`: read messages by position, in pages or by state, without delivering them.
-- `waiting`, `waking`: wait until messages are finished, and end their delays.
-- `deaths`: list the dead letters that no worker has reported, and record the reports.
-- `messages`: copy messages, and choose how they are acked.
-- `deliveries`: schedule, watch and lease deliveries whose handlers run elsewhere.
-- `schedules`: read and write the cluster's records of schedules.
-- `threads`: call the client from other threads.
+- `setting_checks`: check URLs, keys and options before connecting.
+- `client_state`: share the client's time, keys and timeouts.
+- `own_sends`: check, size and identify messages as the producer does, and store a message once.
+- `call_results`: interpret what the public calls return.
+- `control_requests`: send a request for which there is no public call.
+- `stored_messages`, `log_pages`, `message_walk`: read messages by position, in pages or by state, without delivering
+  them.
+- `message_waits`, `waking`: wait until messages are finished, and end their delays.
+- `death_reports`: list the dead letters that no worker has reported, and record the reports.
+- `message_copies`: copy messages, and choose how they are acked.
+- `external_deliveries`: schedule, watch and lease deliveries whose handlers run elsewhere.
+- `client_thread`: call the client from other threads.
 - `serving`: manage the clients and the reads of many users.
 
-`client_thread`, `log_pages`, `message_copies` and `originals` implement parts of those. The spans of
-`raftq.client.tracing` belong to the interface too.
+The spans of `raftq.client.tracing` belong to the interface too.
 
 Rules:
 

@@ -1,5 +1,6 @@
-"""A client that runs the coroutines of the code built on it, for blocking and asynchronous callers alike.
+"""Calls the asynchronous client from other threads, as the blocking client does.
 
+`ClientThread` runs the coroutines of the code built on the client, for blocking and asynchronous callers alike.
 It lives on a thread of its own, so any thread and any event loop can use it, also after a fork.
 """
 
@@ -8,14 +9,15 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftq.base.env.threads import Promise
-from raftq.client.blocking.client import BaseBlockingClient
-from raftq.client.blocking.lone_sends import DirectSendPolicy
-from raftq.client.blocking.message import BlockingMessage
+from raftq.client.blocking import BaseBlockingClient, BlockingMessage, DirectSendPolicy, Settlement, nack_async
 from raftq.client.client import BaseClient
 from raftq.client.lifetime import announce_outages
-from raftq.client.producing.direct import OneMessage
+from raftq.client.producing.direct_sends import OneMessage
 from raftq.client.producing.receipts import Receipt
+from raftq.client.thread_bridge import Bridge
 from raftq.errors import ConnectionFailed
+
+__all__ = ["Bridge", "ClientThread", "Settlement", "nack_async"]
 
 Result = TypeVar("Result")
 

@@ -12,6 +12,8 @@ Rules:
    a bookmark is invalid once a connection has broken. In case the client has no connection to that node, a
    bookmark also lapses after `BOOKMARK_US`, which is shorter than the outage before a recovery.
 3. A log whose messages can be removed by key uses no bookmarks, because one could hold a key deleted since.
+
+`PagedLog` offers that through a blocking client.
 """
 
 import logging
@@ -19,13 +21,25 @@ from collections.abc import Callable
 from typing import Final, Generic, NamedTuple
 
 from raftq.base.ids import PartitionNumber, QueueId
+from raftq.base.jumps import Jumps
 from raftq.base.limits import SECOND
-from raftq.base.wire.reading import LATEST
+from raftq.base.wire.read_requests import LATEST
+from raftq.client.blocking import BlockingMessage, Client
+from raftq.client.internal.control_requests import router_of
 from raftq.client.message import AnyMessage
-from raftq.client.reading.partition import PartitionReader, ReaderStart, UnpackSettings, check_written, lost_history
-from raftq.client.reading.requests import READ_BYTES, QueueReads
+from raftq.client.reading.partition_reader import (
+    PartitionReader,
+    ReaderStart,
+    UnpackSettings,
+    check_written,
+    lost_history,
+)
+from raftq.client.reading.queue_reads import READ_BYTES, QueueReads
+from raftq.client.results import QueueDescription
 from raftq.client.transport.routing import Router
 from raftq.errors import OffsetOutOfRange, QueueNotFound
+
+__all__ = ["LogPageRequest", "PagedLog", "connection_epoch"]
 
 BOOKMARK_US: Final = 3 * SECOND
 BOOKMARKS_MAX: Final = 16
@@ -36,6 +50,8 @@ _GROWTH: Final = 4
 _PARTITION: Final = PartitionNumber(0)
 
 _log: Final = logging.getLogger("raftq.client")
+
+_LOG_PARTITION: Final = PartitionNumber(0)
 
 
 class LogPageRequest(NamedTuple, Generic[AnyMessage]):
@@ -156,3 +172,55 @@ class LogPager(Generic[AnyMessage]):
         if len(self._bookmarks) > BOOKMARKS_MAX:
             oldest = next(iter(self._bookmarks))
             del self._bookmarks[oldest]
+
+
+def connection_epoch(client: Client) -> object:
+    """Return an object that is replaced when a connection breaks, and in a forked child.
+
+    What a caller remembers of a log is valid for one epoch, because a forced recovery drops messages.
+    """
+    return router_of(client._inner).epoch  # noqa: SLF001
+
+
+class PagedLog:
+    """One log. Threads may share it. Its methods raise `RaftqError`."""
+
+    def __init__(self, client: Client, name: str) -> None:
+        self._client = client
+        self._inner = client._inner  # noqa: SLF001
+        settler = self._inner._wrap_settler(self._inner)  # noqa: SLF001
+        times = self._inner._times  # noqa: SLF001
+        self._name = name
+        self._pager = LogPager(name, UnpackSettings(BlockingMessage, settler, times, skips_duplicates=False))
+
+    def read(self, page: LogPageRequest[BlockingMessage]) -> list[BlockingMessage]:
+        bridge = self._client._bridge  # noqa: SLF001
+        return bridge.run(self._pager.read(router_of(self._inner), page, self._client.timeout))
+
+    def jumps(self) -> Jumps:
+        return Jumps.of(self._client.describe_queue(self._name).partitions[0].jumps)
+
+    def end(self) -> int:
+        """Return the offset after the last message that is neither deleted nor left out by a standby's promotion."""
+        log = self._client.describe_queue(self._name)
+        if not log.partitions[0].next_offset:
+            return 0
+        return self._client._bridge.run(self._end_of(log))  # noqa: SLF001
+
+    async def _end_of(self, log: QueueDescription) -> int:
+        router, seconds = router_of(self._inner), self._client.timeout
+        info = await router.queue(log.name, seconds)
+        if info.id != log.id:
+            info = await router.recent_queue(log.name, seconds)
+        reads = QueueReads(router, info, seconds)
+        end = Jumps.of(log.partitions[0].jumps).skip_back(log.partitions[0].next_offset)
+        # `removed` counts deleted messages, and `skipped` has the promotion's offsets.
+        if not log.partitions[0].removed:  # Most logs have none, and this saves a request.
+            return (await reads.skipped(_LOG_PARTITION)).end_before(end)
+        while end:
+            absent = await reads.absent(_LOG_PARTITION, range(end - 1, end))
+            earlier_end = absent.offsets().end_before(end)
+            if earlier_end == end:
+                break
+            end = earlier_end
+        return end

@@ -1,4 +1,6 @@
-"""Lets a message be handled in a process that has neither its batch nor the client that received it.
+"""Builds and copies messages, and gives them another way to be acked, as in a handler process.
+
+Such a process has neither the message's batch nor the client that received it.
 
 The process with the original watches its delivery (`DeliveryWatch`), and passes each change on to the copy
 (`CopiedSource`). So the copy notices a loss by its own clock, even if the other process is frozen.
@@ -10,9 +12,11 @@ from collections.abc import Callable
 from typing import Final
 
 from raftq.base.env.clock import RealClock
-from raftq.client.consuming.confirmations import SettleAttempt
-from raftq.client.losses import DeliveryOwner, DeliveryState
-from raftq.client.message import BaseMessage, BatchlessSource
+from raftq.client.consuming.settle import SettleAttempt, check_nack
+from raftq.client.delivery_state import DeliveryOwner, DeliveryState
+from raftq.client.message import BaseMessage, BatchlessSource, NackOptions, Settler, Target, detach
+
+__all__ = ["BaseMessage", "CopiedSource", "NackOptions", "Settler", "Target", "check_nack", "detach"]
 
 _OWNER: Final = DeliveryOwner(RealClock().monotonic)
 """A copy has no client, so its clock is the machine's and no session can end it."""

@@ -24,19 +24,18 @@ from raftq.base.ids import DEFAULT_SUBSCRIPTION, Micros, Offset, PartitionNumber
 from raftq.base.limits import KIB, MIB, OFFSET_MAX
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
-from raftq.base.wire.reading import StoredBatch
+from raftq.base.wire.read_requests import StoredBatch
 from raftq.client.client import BaseClient
 from raftq.client.encryption import Open, open_message
+from raftq.client.environment import SECOND_US
 from raftq.client.message import BaseMessage, BatchSource, messages_of
-from raftq.client.ports import SECOND_US
 from raftq.client.producing.outgoing import SentBatch, stored_batch
 from raftq.client.producing.receipts import Receipt, receipt_at
-from raftq.client.reading.absent import NO_OFFSETS, AbsentOffsets, OffsetSet, united
-from raftq.client.reading.budget import make_room, size_when_read
-from raftq.client.reading.partition import reader_target
-from raftq.client.reading.requests import READ_BYTES, PartitionExtent, QueueReads
+from raftq.client.reading.absent_offsets import NO_OFFSETS, AbsentOffsets, OffsetSet, united
+from raftq.client.reading.partition_reader import reader_target
+from raftq.client.reading.queue_reads import READ_BYTES, PartitionExtent, QueueReads, make_room, size_when_read
 from raftq.client.results import Attempt
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import AccessDenied, ProtocolError, QueueNotFound
 
 __all__ = [

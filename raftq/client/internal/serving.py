@@ -6,11 +6,11 @@ from typing import Any, Generic, Literal, TypeVar
 
 from raftq.base import last_release, levels
 from raftq.base.wire import operations as ops
-from raftq.client.administration.users import Token
+from raftq.client.administration.user_admin import Token
 from raftq.client.client import BaseClient
-from raftq.client.internal.requests import ControlRequests, router_of
-from raftq.client.reading.budget import ReadAllowance, make_room
-from raftq.client.transport.sweeper import CacheSweeper
+from raftq.client.internal.control_requests import ControlRequests, router_of
+from raftq.client.reading.queue_reads import ReadAllowance, make_room
+from raftq.client.transport.router_cache import CacheSweeper
 from raftq.errors import InvalidArgument
 
 __all__ = ["ClientSweeper", "PolicyChange", "ReadAllowance", "change_policy", "create_session_token", "make_room"]

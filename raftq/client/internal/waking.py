@@ -8,14 +8,14 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from raftq.base.call_errors import after_effect
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MAX_WOKEN_MESSAGES
-from raftq.base.partial_effects import after_effect
 from raftq.base.wire import operations as ops
-from raftq.client.administration.positions import NamedMessage, QueuePosition, locate, read_references
+from raftq.client.administration.chosen_messages import NamedMessage, QueuePosition, locate, read_references
 from raftq.client.client import BaseClient
-from raftq.client.internal.requests import router_of
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.internal.control_requests import router_of
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import QueueNotFound
 
 __all__ = ["MessageWaker", "WakeOutcome"]

@@ -19,7 +19,7 @@ Rules:
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -33,20 +33,30 @@ from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.parsing import Duration, parse_duration, text_bytes
 from raftq.client import tracing
 from raftq.client.encryption import OVERHEAD_BYTES, Seal
+from raftq.client.environment import SECOND_US
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.options import ManyOptions, MessageOptions, SharedOptions
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.direct import DirectProducer
-from raftq.client.producing.encoding import BARE, Envelope, MessageColumns, as_bytes, encode_many, envelope_of
-from raftq.client.producing.failures import OpenProducers, SubmitFailures, is_success
-from raftq.client.producing.identity import ProducerIdentity, take_name
-from raftq.client.producing.lifetimes import warn_if_any_never_due, warn_if_one_never_due
-from raftq.client.producing.limit_lookups import LimitLookups
-from raftq.client.producing.many import PartitionChoice, collect, divide
-from raftq.client.producing.outgoing import DEFAULT_LIMITS, BatchLimits, OutgoingBatch, full_at
+from raftq.client.producing.batch_splitting import PartitionChoice, collect, divide
+from raftq.client.producing.direct_sends import DirectProducer
+from raftq.client.producing.outgoing import (
+    BARE,
+    DEFAULT_LIMITS,
+    BatchLimits,
+    Envelope,
+    MessageColumns,
+    OutgoingBatch,
+    as_bytes,
+    encode_many,
+    envelope_of,
+    full_at,
+    warn_if_any_never_due,
+    warn_if_one_never_due,
+)
+from raftq.client.producing.producer_identity import ProducerIdentity, take_name
 from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, receipt_in
 from raftq.client.producing.send_queue import SendQueue
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.producing.submit_failures import OpenProducers, SubmitFailures, is_success
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, MessageTooLarge, ProducerFenced, QueueNotFound, RaftqError
 
@@ -66,6 +76,35 @@ REFRESH_US: Final = 2 * SECOND_US
 
 
 BatchPosition = tuple[OutgoingBatch, int]
+
+
+class LimitLookups:
+    """The calls of one producer that wait for a lookup, in the order in which they began.
+
+    A message above the cached limit waits for the current one. A later message of its key must not overtake it.
+    """
+
+    def __init__(self) -> None:
+        self.waiting = 0
+        """The number of calls in `wait_turn`. While there is one, every later call must join them."""
+        self._turn = asyncio.Lock()
+        self._calls = 0
+        self._answered_calls = 0
+        """The calls up to this number began before the last lookup, and so need none of their own."""
+
+    async def wait_turn(self, look_up: Callable[[], Awaitable[None]] | None) -> None:
+        """Wait for the earlier calls, and with `look_up` for a current limit. Raises: as `look_up` does."""
+        self._calls += 1
+        number = self._calls
+        self.waiting += 1
+        try:
+            async with self._turn:
+                if look_up is not None and number > self._answered_calls:
+                    begun_calls = self._calls
+                    await look_up()
+                    self._answered_calls = begun_calls
+        finally:
+            self.waiting -= 1
 
 
 class _WaitingMessage(NamedTuple):
@@ -283,7 +322,9 @@ class Producer:
         self._unregister_if_done()
 
     def lend(self) -> DirectProducer | None:
-        """Internal: let other threads send the next messages themselves (`direct.py`). Return None if they cannot."""
+        """Internal: let other threads send the next messages themselves (`direct_sends.py`). Return None if they
+        cannot.
+        """
         self._follow_metadata()
         info = self._info
         # Each partition could need another connection. Ciphers and compressors belong to one thread.

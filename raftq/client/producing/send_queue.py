@@ -28,15 +28,15 @@ to it are resent unchanged, to get their offsets, and the rest are renumbered. A
 delay and no error, unless the server has evicted the idle producer: then the outcome is unknown.
 
 A batch is split if several calls share it and it is refused for its contents, or if it exceeds a lowered limit
-(`refusals.py`). A new epoch first proves that it is not in the log, and that no later batch has overtaken it.
+(`batch_splitting.py`). A new epoch first proves that it is not in the log, and that no later batch has overtaken it.
 
-A send queue that is refused backs off (`transport/send_backoff.py`), so that its bodies do not cross the
+A send queue that is refused backs off (`transport/write_admission.py`), so that its bodies do not cross the
 network again and again, and their outcomes are known:
 
 - After a refusal it waits for the responses to its other attempts. Batches that were all refused give up
   their sequence numbers and are queued again, so that those which then time out leave no gap.
 - Then, and while the group is overloaded, each large batch first requests *admission*: the leader's promise
-  to accept it (`transport/admission.py`).
+  to accept it (`transport/write_admission.py`).
 - A batch that has too little time left for a commit fails without being sent.
 
 A batch with acks below "quorum" is done on its response, and may still be lost with its leader.
@@ -46,7 +46,7 @@ While the Raft group is dead (it cannot elect a leader), the producer may move b
 but only if every attempt was refused. A batch with an unknown outcome stays, or it could be stored twice.
 
 An idle send queue can lend its connection and its next sequence numbers to a blocking caller's thread
-(`direct.py`). It takes them back before it accepts or lists batches.
+(`direct_sends.py`). It takes them back before it accepts or lists batches.
 
 Invariant: sequence numbers ascend in `_outstanding`.
 """
@@ -63,18 +63,27 @@ from raftq.base.ids import GroupId, PartitionNumber, ProducerId, QueueId
 from raftq.base.wire import requests
 from raftq.base.wire.errors import Moved, NotLeader, WireError
 from raftq.base.wire.frames import Frame, FrameKind
-from raftq.base.wire.planned import PlannedBatch
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.identity import ProducerIdentity
+from raftq.base.wire.planned_batches import PlannedBatch
+from raftq.client.environment import SECOND_US
+from raftq.client.producing.batch_splitting import (
+    check_not_held_back,
+    divide_refused,
+    hold_back_keys,
+    is_refused_for_contents,
+)
 from raftq.client.producing.outgoing import OutgoingBatch
-from raftq.client.producing.refusals import check_not_held_back, divide_refused, hold_back_keys, is_refused_for_contents
-from raftq.client.producing.response_time import ResponseTime
-from raftq.client.transport.admission import PendingWrite, is_over_limit, leader_timeout_us
+from raftq.client.producing.producer_identity import ProducerIdentity
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
 from raftq.client.transport.connection import ATTEMPT_SECONDS, Callback, Connection
 from raftq.client.transport.retry import final_error
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
-from raftq.client.transport.send_backoff import SendBackoff, lacks_capacity
+from raftq.client.transport.write_admission import (
+    PendingWrite,
+    SendBackoff,
+    is_over_limit,
+    lacks_capacity,
+    leader_timeout_us,
+)
 from raftq.errors import (
     ConnectionFailed,
     MessageTooLarge,
@@ -99,6 +108,34 @@ _RESPONSES_POLL_SECONDS: Final = 0.01
 
 Adopted = Callable[[OutgoingBatch], None]
 """Called with a batch that the borrowing thread sent and the send queue took over. Its `batch_done` follows."""
+
+
+class ResponseTime:
+    """Measures one batch in each round trip of the window.
+
+    A slow round counts only if the next one is slow too. After a single stall, such as an election,
+    the queued batches would succeed at once, and must not be given up.
+
+    The send queue fails a waiting batch without sending it if its response would come after its deadline.
+    """
+
+    __slots__ = ("_last_us", "_measured_at", "usual_us")
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        self.usual_us = 0
+        """The time that a response is expected to need at most; 0 while that is not known."""
+        self._last_us = 0
+        self._measured_at = 0
+
+    def observe(self, sent_at: int, now: int) -> None:
+        if sent_at >= self._measured_at:
+            took_us = now - sent_at
+            self.usual_us = min(took_us, self._last_us) * 5 // 4
+            self._last_us = took_us
+            self._measured_at = now
 
 
 class SendQueueOwner(Protocol):

@@ -12,35 +12,98 @@ Rules:
 3. Each message's key is compared with the wanted one, because two keys can have the same hash.
 4. If the version has changed too when messages are dropped, the read goes on up to the new version. Otherwise a
    key whose old values retention by key (`keep_last`) removes meanwhile could read as empty, although it never was.
+
+Concurrent reads of a partition share a request of `read_keys` (`KeyPages`, `base/coalescing.py`).
 """
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from raftq.base.batch import Batch, key_hash
+from raftq.base.coalescing import MEMBERS_MAX, RequestCoalescer, Resend, SharedCall
+from raftq.base.env import Clock
 from raftq.base.ids import Micros, Offset, PartitionNumber, ranges_of_offsets
 from raftq.base.jumps import Jumps
 from raftq.base.limits import MAX_KEY_BYTES, OFFSET_MAX
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.parsing import shown
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.base.wire import operations as ops
-from raftq.base.wire.reading import StoredBatch
+from raftq.base.wire.read_requests import StoredBatch
 from raftq.client.encryption import open_message
 from raftq.client.message import AnyMessage, BatchSource, messages_of, send_times
-from raftq.client.reading.budget import HistoryBudget
-from raftq.client.reading.key_pages import KeyPages
-from raftq.client.reading.partition import UnpackSettings, lost_history, reader_target
-from raftq.client.reading.requests import QueueReads
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.reading.partition_reader import UnpackSettings, lost_history, reader_target
+from raftq.client.reading.queue_reads import HistoryBudget, QueueReads
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
+
+_FEW_PAGES: Final = 8
+"""In a full response with fewer pages, each has over 100 KiB, so a request for each costs little (rule 3)."""
 
 _Result = TypeVar("_Result")
 
 _TIMES: Final = range(10**9, 1 << 62)
 """Today's times, from seconds to nanoseconds. As an offset beyond the end, one would delete all of a key."""
+
+assert MEMBERS_MAX <= ops.KEY_READS_MAX
+
+
+class _KeyPageRequest(NamedTuple):
+    queue: QueueReads
+    fields: ops.ReadKey
+
+
+class _UnlimitedCapacity:
+    def take(self, _read: _KeyPageRequest) -> bool:
+        return True
+
+
+class _KeyReadSender:
+    def new_capacity(self) -> _UnlimitedCapacity:
+        return _UnlimitedCapacity()
+
+    async def send_alone(self, read: _KeyPageRequest, _waited_us: int) -> ops.KeyPage:
+        partition = PartitionNumber(read.fields["partition"])
+        return await read.queue.key_page(partition, ops.READ_KEY(**read.fields))
+
+    async def send_together(self, members: Sequence[SharedCall[_KeyPageRequest, ops.KeyPage]]) -> Resend | None:
+        queue, first = members[0].item
+        request = ops.READ_KEYS(
+            name=first["name"],
+            id=first["id"],
+            partition=first["partition"],
+            reads=ops.pack_key_reads([member.item.fields for member in members]),
+        )
+        reply = await queue.key_page(PartitionNumber(first["partition"]), request)
+        for member, page in zip(members, reply["pages"], strict=False):
+            member.succeed(page)
+        return Resend.ALONE if len(reply["pages"]) < _FEW_PAGES else Resend.TOGETHER
+
+
+class KeyPages:
+    """Coalesces the key reads of one client.
+
+    Rules:
+
+    1. A read joins only a request that has not started, so it sees every write that was acknowledged before it.
+    2. A response may cover only the first reads. The others are sent again, and never count as empty.
+    3. After a response with few pages, the others are sent one by one. Their pages are large, or one of them
+       fails, and sharing would make them wait for each other.
+    4. A read of only a key's version is sent by itself, because the others may have to wait for the key index.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._reads = _KeyReadSender()
+        self._sharing = RequestCoalescer(self._reads, clock)
+
+    async def read(self, queue: QueueReads, fields: ops.ReadKey) -> ops.KeyPage:
+        """Fetch one page of a key's messages, in a shared request if possible. Raises: RaftqError."""
+        read = _KeyPageRequest(queue, fields)
+        if not fields["limit"]:
+            return await self._reads.send_alone(read, 0)
+        return await self._sharing.call((fields["id"], fields["partition"]), read)
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,13 +22,35 @@ Rules:
    shortest list reaches, and the next page starts there. Starting later would miss duplicates.
 2. A message that a subscription still needs is no duplicate. A caller that guesses where records are
    missing must fetch the needed offsets of a folded partition, or a wrong guess would lose a live message.
+
+`ReaderDuplicates` applies the records for a reader, which marks a duplicate or leaves it out.
+
+Rules for readers:
+
+1. A message whose record may be gone counts as not retained, even if its batch was fetched. Otherwise a
+   duplicate could pass for a new message. This applies to folded messages, and to those that retention
+   removes while the reader fetches the records.
+2. A message that was discarded for an unknown reason counts as a duplicate only if neither its queue nor
+   its batch has a delay or an expiry. Otherwise it may have expired or been cancelled, and a reader that
+   skips duplicates would lose it.
+3. The record of a message that retention by key (`keep_last`) or `delete_key` has removed can go without
+   notice. That may happen after its batch was fetched, so the removed offsets are listed again after the records.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
+from functools import partial
+from typing import Final
 
+from raftq.base.batch import DUE, EXPIRE, Header
+from raftq.base.ids import PartitionNumber
 from raftq.base.wire import operations as ops
-from raftq.client.reading.absent import OffsetSet
+from raftq.base.wire.read_requests import LATEST
+from raftq.client.reading.absent_offsets import NOTHING_ABSENT, OffsetSet
+from raftq.client.reading.queue_reads import QueueReads
+
+_DISCARDING_OPTIONS: Final = ("message_ttl_us", "delay_us")
+"""With one of these queue options, any message can expire or be cancelled."""
 
 
 class ListedOffsets(OffsetSet):
@@ -161,3 +183,54 @@ class DuplicateRecords:
     def duplicates_within(self, start: int, stop: int) -> set[int]:
         """Return the offsets from `start` to just before `stop` that count as duplicates."""
         return self.repeated.within(start, stop) | self.unexplained.within(start, stop)
+
+
+class ReaderDuplicates:
+    """The records for the part of one partition that a reader has reached."""
+
+    def __init__(self, reads: QueueReads, partition: PartitionNumber) -> None:
+        self.known_until = 0
+        """A batch with dedup ids that ends after this offset needs a call of `learn` first."""
+        self.folded = ListedOffsets()
+        """The offsets of the folded messages. The reader reports them as a gap (rule 1)."""
+        self.absent = NOTHING_ABSENT
+        """The offsets that were removed by key when the records were collected (rule 3)."""
+        self._records = DuplicateRecords()
+        self._reads = reads
+        self._partition = partition
+
+    async def learn(self, start: int, stop: int) -> int:
+        """Replace the records by those from `start` to at least `stop`.
+
+        Returns the first retained offset. The caller must yield no message below it (rule 1).
+        """
+        may_discard_others = any(map(self._reads.info.config.get, _DISCARDING_OPTIONS))
+        # This chooses which unexplained discards count as duplicates (rule 2).
+        unexplained = UnexplainedDiscards.NONE if may_discard_others else UnexplainedDiscards.ALL
+        records = DuplicateRecords(start, stop, unexplained=unexplained, lists_folded=True)
+        await records.fetch(partial(self._reads.unsettled, self._partition))
+        # This request must follow the pages. It then covers whatever retention has removed meanwhile,
+        # and fails if the pages came from a new queue of the same name.
+        bounds = await self._reads.raw_read(self._partition, LATEST)
+        absent = NOTHING_ABSENT
+        if bounds.removed is not None:  # See rule 3.
+            recorded = range(start, max(stop, records.folded.end))
+            absent = await self._reads.removed(self._partition, recorded)
+            # Offsets that retention has taken during that request are no longer listed as removed.
+            bounds = await self._reads.raw_read(self._partition, LATEST)
+        # Nothing is assigned before the last await, so a failed or cancelled call changes nothing.
+        self._records = records
+        self.folded = records.folded
+        self.absent = absent
+        self.known_until = records.known_until
+        return bounds.first_offset
+
+    def among(self, header: Header, start: int, stop: int) -> set[int]:
+        """Return the duplicates from `start` to just before `stop`, in the batch with this header."""
+        records = self._records
+        duplicates = records.repeated.within(start, stop)
+        if records.unexplained.ranges:
+            has_timers = header.flags & (DUE | EXPIRE) or header.delay or header.ttl
+            if not has_timers:  # See rule 2.
+                duplicates |= records.unexplained.within(start, stop)
+        return duplicates

@@ -1,6 +1,7 @@
 """Transactions, which acknowledge and send messages atomically, and conditional appends.
 
-- `transaction`: the public `Transaction`. `transaction_buffer`: its sends. `locations`: its Raft group.
-- `append`: one validated append. `commit`: the request that applies a transaction or an append.
-- `committer`, `appender`: let concurrent ones share a commit. `stored`: the result.
+- `transaction`: the public `Transaction`. `transaction_buffer`: its sends.
+- `append`: one validated append.
+- `commit`: the request that applies a transaction or an append, its Raft group and its result.
+- `shared_commits`: lets concurrent ones share a commit.
 """

@@ -6,18 +6,17 @@ An append stores messages in one partition atomically, optionally only at an exp
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftq.base.bare_offsets import only_partition
 from raftq.base.batch import key_hash
 from raftq.base.batch.conditions import NONE, AppendCondition
-from raftq.base.ids import PartitionNumber
+from raftq.base.ids import PartitionNumber, only_partition
 from raftq.base.limits import MAX_KEY_BYTES
 from raftq.base.placement.partitioner import partition_for
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.client.encryption import seal_dead_error
 from raftq.client.options import check_number
-from raftq.client.producing.encoding import MessageColumns
+from raftq.client.producing.outgoing import MessageColumns
 from raftq.client.producing.producer import too_large_error
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.client.transport.routing import Router
 from raftq.errors import AccessDenied, Conflict, InvalidArgument, MessageTooLarge, QueueNotFound
 

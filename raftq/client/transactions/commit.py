@@ -1,6 +1,6 @@
 """Builds and sends a commit: the one request that applies a transaction or an append.
 
-Concurrent transactions can share a commit (`committer.py`), and are then its *members*.
+Concurrent transactions can share a commit (`shared_commits.py`), and are then its *members*.
 
 A commit goes to one Raft group, and is numbered in the client's session there, so it can be retried and is
 applied once. The group is that of the first message received or acknowledged.
@@ -21,36 +21,47 @@ Rules:
    can be requeued. An expiry counts as a failure, and a full output would turn good input into dead letters.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple, cast
+from itertools import accumulate, groupby
+from typing import Any, Final, NamedTuple, Self, cast
 
 from raftq.base.batch import Header, encode_one, read_header
 from raftq.base.batch.conditions import AppendCondition
-from raftq.base.ids import GroupId, QueueId
+from raftq.base.coalescing import SharedCall
+from raftq.base.ids import GroupId, Offset, QueueId
 from raftq.base.limits import OFFSET_MAX
-from raftq.base.sharing import SharedCall
-from raftq.base.wire import requests, transactions
+from raftq.base.wire import requests
 from raftq.base.wire.errors import WireError
 from raftq.base.wire.frames import Frame, FrameKind
-from raftq.base.wire.planned import PlannedBatch
-from raftq.client.consuming.claims import withdraw_claims
-from raftq.client.consuming.confirmations import record_losses
-from raftq.client.consuming.settle import RangesByTarget, Settling, receipts_of, runs_of, stale_error
+from raftq.base.wire.planned_batches import PlannedBatch
+from raftq.base.wire.requests import Published
+from raftq.client.consuming.settle import (
+    RangesByTarget,
+    Settling,
+    receipts_of,
+    record_losses,
+    runs_of,
+    stale_error,
+    withdraw_claims,
+)
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.message import BaseMessage, DeliveryReceipt
-from raftq.client.producing.outgoing import sent_batch
+from raftq.client.producing.outgoing import SentBatch, sent_batch
+from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import PreparedAppend
-from raftq.client.transactions.locations import Placements, TransactionLocations
-from raftq.client.transactions.stored import CommitResult
 from raftq.client.transactions.transaction_buffer import TransactionBuffer
-from raftq.client.transport.admission import UNASKED_OVER_LIMIT_BYTES_MAX, PendingWrite, is_over_limit
-from raftq.client.transport.queue_info import named_id
+from raftq.client.transport.group_session import CommandHeader, EncodedRequest, Sessions
 from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.router_cache import QueueInfo, named_id
 from raftq.client.transport.routing import QUEUE_CACHE_US, Router
-from raftq.client.transport.send_backoff import SendBackoff
-from raftq.client.transport.session import CommandHeader, EncodedRequest, Sessions
+from raftq.client.transport.write_admission import (
+    UNASKED_OVER_LIMIT_BYTES_MAX,
+    PendingWrite,
+    SendBackoff,
+    is_over_limit,
+)
 from raftq.errors import (
     Busy,
     Conflict,
@@ -65,6 +76,10 @@ from raftq.errors import (
     Throttled,
     TransactionAborted,
 )
+
+_REMEMBERED_MAX: Final = 256
+
+Placements = frozenset[tuple[QueueId, int]]
 
 _CAUSED_BY_ONE: Final = (
     Busy,
@@ -84,6 +99,113 @@ _REQUEUE_US: Final = 250_000
 """The most time that rule 5 leaves for requeueing."""
 
 _Members = Sequence[SharedCall[Any, Any]]
+
+
+class TransactionLocations:
+    """The queues of one transaction. It makes no request for queues that have never moved.
+
+    Colocated queues change groups together, but the client caches each queue by itself, so it may know of such a
+    move for only one of them. A queue's placement is a version number that rises with each move. Placements are
+    compared only once they are known to have been valid at the same time. They may still be outdated, which the
+    commit's group finds out.
+    """
+
+    def __init__(self, router: Router, seconds: float) -> None:
+        self._router = router
+        self._seconds = seconds
+        self._queues: dict[QueueId, str] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._queues)
+
+    def add(self, name: str, queue: QueueId) -> None:
+        self._queues[queue] = name
+
+    def include(self, other: Self) -> None:
+        self._queues |= other._queues
+
+    def group_of(self, message: BaseMessage) -> GroupId:
+        """Return the group of the message's partition, which need not be the one that delivered it."""
+        target = message.source.target
+        info = self._router.moved(target.queue, target.queue_id)
+        if info is None or message.partition >= len(info.groups):
+            return target.group
+        return info.groups[message.partition]
+
+    def has_partition(self, queue: QueueInfo, group: GroupId) -> bool:
+        return group in self._router.latest(queue).groups
+
+    def placements(self) -> Placements:
+        found = ((queue, self._router.moved(name, queue)) for queue, name in self._queues.items())
+        return frozenset((queue, info.placement if info else 0) for queue, info in found)
+
+    def _is_comparable(self) -> bool:
+        """Whether the known placements were valid at the same time, because there is one or none has changed."""
+        return len(self._queues) < 2 or not any(placement for _, placement in self.placements())
+
+    async def align(self) -> None:
+        """Try to learn placements that were valid at the same time."""
+        if not self._is_comparable() and self.placements() not in self._router.placed_together:
+            await self.refresh()
+
+    async def refresh(self) -> None:
+        """Look all queues up, as far as the metadata leader responds soon."""
+        seconds = self._seconds / (2 * len(self._queues) or 1)
+        await self._look_up(partial(self._router.locate, seconds=seconds))
+
+    async def confirm(self) -> None:
+        """Make sure that the known placements were valid at the same time, before a transaction is refused.
+
+        Colocated queues would otherwise seem to be apart while the metadata leader is away. Raises: RaftqError.
+        """
+
+        async def locate(name: str) -> bool:
+            await self._router.current_queue(name, self._seconds)
+            return True
+
+        if not self._is_comparable() and not self._router.placed_together.get(self.placements()):
+            await self._look_up(locate)
+
+    async def _look_up(self, locate: Callable[[str], Awaitable[bool]]) -> None:
+        """Look all queues up, until no move came between the lookups. `locate` returns whether it succeeded."""
+        before = None
+        successes = []
+        while before != (known := self.placements()):
+            before = known
+            successes = [await locate(name) for name in list(self._queues.values())]
+        remembered = self._router.placed_together
+        remembered[known] = all(successes) or remembered.get(known, False)
+        if len(remembered) > _REMEMBERED_MAX:
+            del remembered[next(iter(remembered))]
+
+
+class CommitResult(NamedTuple):
+    """The batches that a commit has stored. Each list has one item for each batch."""
+
+    batches: list[Published]
+    positions: list[list[int]]
+    """Where the batch's messages are among all that were sent, in ascending order."""
+    sent: list[SentBatch]
+
+    def receipts(self) -> Receipts:
+        positions = self.positions if len(self.batches) > 1 else None
+        return Receipts(self.batches, positions, self.sent)
+
+    def split(self, counts: Sequence[int]) -> list["CommitResult"]:
+        """Split the result among transactions that have sent `counts` messages, one after another."""
+        parts = [CommitResult([], [], []) for _ in counts]
+        starts = [0, *accumulate(counts)]
+        senders = [member for member, count in enumerate(counts) for _ in range(count)]
+        for batch, positions, sent in zip(self.batches, self.positions, self.sent, strict=True):
+            offset = batch.base_offset
+            for member, run in groupby(positions, senders.__getitem__):
+                own_positions = [position - starts[member] for position in run]
+                part = parts[member]
+                part.batches.append(batch._replace(base_offset=offset, count=len(own_positions)))
+                part.positions.append(own_positions)
+                part.sent.append(sent)
+                offset = Offset(offset + len(own_positions))
+        return parts
 
 
 class ClientParts(NamedTuple):
@@ -319,7 +441,7 @@ class TransactionCommit:
         if any(target.group != through for target in runs):
             raise await self._abort_split(group)
         acks = tuple(
-            transactions.SubscriptionAcks(target.queue_id, target.subscription, tuple(items))
+            requests.SubscriptionAcks(target.queue_id, target.subscription, tuple(items))
             for target, items in runs.items()
         )
         acked_partition = next((message.partition for message in self.acked), None)
@@ -332,7 +454,7 @@ class TransactionCommit:
             deadline.begin_attempt(write.size if write else 0)
             if any(target.session != header.session for target in runs):
                 raise TransactionAborted(failed=tuple(all_ranges))
-            request = transactions.Commit(
+            request = requests.Commit(
                 through,
                 header.session,
                 header.attachment,  # Identifies the session's current connection.
@@ -344,7 +466,7 @@ class TransactionCommit:
             )
             if deadline.refusal is not None:
                 request = _probe_for(request)
-            return FrameKind.COMMIT, transactions.encode_commit(request)
+            return FrameKind.COMMIT, requests.encode_commit(request)
 
         session = self._sessions.of(through)
         queues = [named_id(target.queue, target.queue_id) for target in runs] + self.buffer.infos()
@@ -403,7 +525,7 @@ class TransactionCommit:
             await self._settling.nack(messages, delay=0.0, reason=reason, count=count, reject=False)
 
 
-def _probe_for(request: transactions.Commit) -> transactions.Commit:
+def _probe_for(request: requests.Commit) -> requests.Commit:
     """Turn a commit into a probe (rule 4).
 
     The probe names the same partitions, because after a move they decide which group has the response.
@@ -444,8 +566,8 @@ def _write_of(batches: Sequence[bytes]) -> PendingWrite | None:
     return PendingWrite(headers[0].queue, headers[0].partition, sender=0, size=size, batches=planned)
 
 
-def _committed(frame: Frame) -> transactions.Committed:
-    return transactions.decode_committed(frame.body)
+def _committed(frame: Frame) -> requests.Committed:
+    return requests.decode_committed(frame.body)
 
 
 def _aborted(runs: RangesByTarget, stale: Sequence[object], full: QueueFull | None) -> TransactionAborted | QueueFull:

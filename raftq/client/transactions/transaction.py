@@ -1,7 +1,7 @@
 """Transactions: the acks and sends of one block take effect together or not at all.
 
 Only receives leave the client before the block ends. The commit is one request to one Raft group
-(`commit.py`), which concurrent transactions may share (`committer.py`). Colocated queues
+(`commit.py`), which concurrent transactions may share (`shared_commits.py`). Colocated queues
 (`colocate_with`) have partitions in the same groups.
 
 Rules:
@@ -28,18 +28,17 @@ from raftq.base.batch import Headers
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.text.parsing import Duration
 from raftq.client import tracing
-from raftq.client.consuming.confirmations import record_losses
 from raftq.client.consuming.receive import FindReceiver, Receiver, Receivers, check_receive
-from raftq.client.consuming.settle import DirectSettler, notify_settled, ranges_of, requeue, runs_of
+from raftq.client.consuming.settle import DirectSettler, notify_settled, ranges_of, record_losses, requeue, runs_of
 from raftq.client.encryption import ExceptionText
+from raftq.client.environment import SECOND_US
 from raftq.client.message import AnyMessage, BaseMessage
 from raftq.client.options import MessageOptions, visibility_us
-from raftq.client.ports import SECOND_US
-from raftq.client.producing.encoding import as_bytes, checked_key, encode_many, envelope_of
+from raftq.client.producing.outgoing import as_bytes, checked_key, encode_many, envelope_of
 from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import AppendArguments, stored_bodies
 from raftq.client.transactions.commit import ClientParts, TransactionCommit
-from raftq.client.transactions.committer import Committer
+from raftq.client.transactions.shared_commits import Committer
 from raftq.client.transactions.transaction_buffer import cross_group_error
 from raftq.errors import CrossGroupTransaction, InvalidArgument, MessageTooLarge, RaftqError
 

@@ -17,14 +17,12 @@ from raftq.base.batch.conditions import NONE, AppendCondition
 from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.wire.requests import ACKS_QUEUE, ACKS_QUORUM
+from raftq.client.environment import Outside
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.ports import Outside
-from raftq.client.producing.encoding import Envelope
-from raftq.client.producing.lifetimes import warn_if_one_never_due
-from raftq.client.producing.outgoing import OutgoingBatch
+from raftq.client.producing.outgoing import Envelope, OutgoingBatch, warn_if_one_never_due
 from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import PreparedAppend
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import Conflict, CrossGroupTransaction, InvalidArgument, ProtocolError
 
 _size_of: Final = attrgetter("size")

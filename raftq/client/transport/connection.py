@@ -6,7 +6,7 @@ Rules:
 
 1. A written request may have been applied. When the connection breaks, every request without a
    response fails with ConnectionFailed and outcome "unknown". An unsent one is "not_applied".
-2. A node that stays silent for too long (`watchdog.py`) is disconnected. It is pinged before that, even when
+2. A node that stays silent for too long (`adaptive_timeouts.py`) is disconnected. It is pinged before that, even when
    idle, so that a broken connection is found before it is needed. A connection is *spare*, and pinged rarely,
    if it has carried only control requests, or if its last request was redirected. A node pings the client
    when one of its peers has gone silent; the client then probes the connections on which it waits.
@@ -23,33 +23,45 @@ Rules:
 """
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final, TypeVar, cast, get_args
+from typing import Any, Final, Literal, TypeVar, cast, get_args
 
 from raftq.base import last_release
 from raftq.base.addresses import Address
 from raftq.base.env import Buffer, Network, Transport
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.env.lent_socket import LentSocket
-from raftq.base.env.offload import offload
+from raftq.base.env.network import reset, write, write_vectors
 from raftq.base.env.process import drop_inherited, never_finalize
-from raftq.base.env.streams import reset, write, write_vectors
+from raftq.base.env.threads import offload
 from raftq.base.ids import ClusterId
-from raftq.base.limits import MAX_ANSWER_BYTES
+from raftq.base.limits import MAX_ANSWER_BYTES, MAX_STREAMS
 from raftq.base.security.scram import ClientExchange
-from raftq.base.wire import arrival, cbor, handshake
+from raftq.base.wire import arrival_deadline, cbor, handshake
 from raftq.base.wire import operations as ops
-from raftq.base.wire.connection import CANCELLABLE, GOODBYE, OPEN, PING, PONG, ClientEnd
 from raftq.base.wire.errors import Moved, NotLeader, WireError, decode_error
-from raftq.base.wire.frames import Frame, FrameKind
-from raftq.base.wire.progress import decode_progress, ping_frame
+from raftq.base.wire.frames import CANCELLABLE, GOODBYE, OPEN, PING, PONG, ClientEnd, Frame, FrameKind
+from raftq.base.wire.progress_reports import decode_progress, ping_frame
+from raftq.client.transport.adaptive_timeouts import FACTOR, AdaptiveTimeouts, Stopwatch, Watchdog
 from raftq.client.transport.borrowed_connection import BorrowedConnection, ReturnedConnection
-from raftq.client.transport.stream_quotas import CLASS_OF_KIND, RequestClass, StreamQuota
 from raftq.client.transport.timely_changes import TimelyChanges
-from raftq.client.transport.timeouts import FACTOR, AdaptiveTimeouts
-from raftq.client.transport.watchdog import Stopwatch, Watchdog
 from raftq.errors import ConnectionFailed, ProtocolError, RaftqError, Timeout, TlsError, UnsupportedVersion
+
+RequestClass = Literal["write", "control", "fetch", "long poll"]
+
+STREAMS_PER_CLASS: Final = MAX_STREAMS // 4
+
+CLASS_OF_KIND: Final[dict[int, RequestClass]] = {
+    FrameKind.PUBLISH: "write",
+    FrameKind.SETTLE: "write",
+    FrameKind.COMMIT: "write",
+    FrameKind.CONTROL: "control",
+    FrameKind.RECEIVE: "fetch",
+    FrameKind.READ: "fetch",
+}
+"""The class of a request whose sender names none."""
 
 Result = TypeVar("Result")
 
@@ -85,6 +97,29 @@ _WRITES: Final = frozenset({FrameKind.PUBLISH, FrameKind.COMMIT})
 
 _JOIN_BELOW_BYTES: Final = 16 * 1024
 """Short frames are joined: one copy is cheaper than three vectors."""
+
+
+class StreamQuota:
+    """The streams of one class on one connection.
+
+    A request beyond the quota of its class is held back, as if in a socket's buffer. Each response releases the
+    oldest one of its class. Refusing it instead would make all such callers retry, again and again.
+    """
+
+    __slots__ = ("free", "held")
+
+    def __init__(self) -> None:
+        self.free = STREAMS_PER_CLASS
+        self.held = OrderedDict[int, list[Buffer]]()
+        """By stream, the frames that are held back, oldest first."""
+
+
+def favor_long_polls(quotas: dict[RequestClass, StreamQuota]) -> None:
+    """Give long polls the streams that other classes can spare. Fetches keep theirs, which credits would fill."""
+    for quota in (quotas["write"], quotas["control"]):
+        spare = max(quota.free - STREAMS_PER_CLASS // 4, 0)
+        quota.free -= spare
+        quotas["long poll"].free += spare
 
 
 def call_in_slot(seconds: float, callback: Callable[[], None], *, slot: float = SLOT_SECONDS) -> asyncio.TimerHandle:
@@ -181,7 +216,7 @@ class Connection(asyncio.BufferedProtocol):
         self.on_alert: Callable[[], None] = lambda: None
         """Called when the node pings."""
         self.on_pong: Callable[[int], None] = lambda _: None
-        """Called on a PONG, with the checksum of the node's list of nodes and leaders (`discovery.py`), or 0."""
+        """Called on a PONG, with the checksum of the node's list of nodes and leaders (`connection_pool.py`), or 0."""
         self.on_slow_download: Callable[[Connection], None] = lambda _: None
         """Called at each tick at which a response is still arriving."""
         self._is_probing = False
@@ -342,7 +377,7 @@ class Connection(asyncio.BufferedProtocol):
 
     async def control(self, values: ops.Call[ops.Reply], seconds: float, *, is_patient: bool = False) -> ops.Reply:
         """Run one CONTROL operation. It raises the same errors as `request`."""
-        if values["do"] in arrival.CHANGES:
+        if values["do"] in arrival_deadline.CHANGES:
 
             def send(body: bytes, left: float) -> Awaitable[Frame]:
                 return self.request(FrameKind.CONTROL, [body], left, is_patient=is_patient, request_class="control")

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from raftq.base.env import Clock
-from raftq.base.env.offload import offload
 from raftq.base.env.secret_files import decode_secret, read_file
+from raftq.base.env.threads import offload
 from raftq.base.security.scram import TOKEN
 from raftq.base.text.parsing import parse_path
 from raftq.errors import AuthenticationFailed, CredentialsExpired, InvalidArgument

@@ -12,15 +12,23 @@ Rules:
    Timeout and NoQuorum also say what was slow, if anything was.
 5. No retry begins just before the deadline. Its response could not arrive, so Timeout would hide the cause,
    and make the outcome unknown.
+
+Consumers and readers with `reconnect=True` retry through an outage of any length (`Reconnector`). A client that waits
+for its cluster logs that once for each outage (`OutageNotice`).
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Final
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeVar
 
+from raftq.base.addresses import Address
 from raftq.base.backoff import Backoff
+from raftq.base.env.network import parse_ip
+from raftq.base.redaction import printable
 from raftq.base.wire.errors import Moved, NotLeader, WireError
-from raftq.client.ports import SECOND_US, Outside
+from raftq.client.environment import SECOND_US, Outside
+from raftq.client.transport.client_tls import is_certificate_date_error
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -49,6 +57,23 @@ _LAST_ATTEMPT_US: Final = 100_000
 """The least time for a retry, unless that is more than a tenth of the timeout."""
 _SLOW_ADVICE: Final = "raise `timeout`, or check `raftq cluster status`"
 _REFUSALS: Final = (AccessDenied, AuthenticationFailed, ClusterMismatch, ProtocolError, TlsError)
+
+Result = TypeVar("Result")
+
+log: Final = logging.getLogger("raftq.consumer")
+
+_WARN_EVERY_US: Final = 60 * SECOND_US
+_STALL_US: Final = 2 * SECOND_US
+
+_SILENT_SECONDS: Final = 1.5
+"""How long the nodes may neither accept nor refuse a connection before the notice."""
+
+_SHORT_WAIT_SECONDS: Final = 2.0
+"""A call with no more time than this soon raises its own error, or is a refresh in the background."""
+
+DEV_QUESTION: Final = "; is `raftq dev` running?"
+
+_log: Final = logging.getLogger("raftq.client")
 
 
 class RetryDeadline:
@@ -208,3 +233,136 @@ def final_error(error: WireError | None, seconds: float, *, unknown: bool, slow:
         )
     found.__cause__ = error
     return found
+
+
+class Reconnector:
+    """Retries the requests of one consumer or reader, and logs an outage once a minute."""
+
+    def __init__(self, outside: Outside, queue: str, *, enabled: bool) -> None:
+        self.enabled = enabled
+        self._outside = outside
+        self._queue = queue
+        self._warned_at: int | None = None
+        self._loop_ran_at: int | None = None
+        self._stalls = 0
+        self._has_connected = False
+
+    async def watch_loop(self) -> None:
+        """Notice a blocked event loop. A request that timed out meanwhile is always retried."""
+        self._loop_ran_at = self._outside.clock.monotonic()
+        try:
+            while True:
+                await asyncio.sleep(_STALL_US / 2 / SECOND_US)
+                self._count_stalls()
+        finally:
+            self._loop_ran_at = None
+
+    def _count_stalls(self) -> int:
+        if self._loop_ran_at is not None:
+            now = self._outside.clock.monotonic()
+            self._stalls += now - self._loop_ran_at >= _STALL_US
+            self._loop_ran_at = now
+        return self._stalls
+
+    async def run(self, request: Callable[[], Awaitable[Result]]) -> Result:
+        """Retry `request` after transient errors, while reconnecting is enabled."""
+
+        async def repeat(renewal: Renewal) -> Result:
+            while True:
+                try:
+                    return await request()
+                except RaftqError as error:
+                    await renewal(error)
+
+        return await self.run_once(repeat)
+
+    async def run_once(self, request: Callable[[Renewal], Awaitable[Result]]) -> Result:
+        """As `run`, for a request that must not start over. It awaits the renewal with each error that would end it."""
+        tries = 0
+        stalls = self._count_stalls()
+
+        async def renewal(error: RaftqError) -> None:
+            nonlocal tries, stalls
+            if not (error.retriable and self._count_stalls() > stalls):
+                if not (self.enabled and self._is_transient(error)):
+                    raise error
+                self._warn(error)
+                tries += 1
+                await asyncio.sleep(pause_before(self._outside, tries, error) / SECOND_US)
+            stalls = self._count_stalls()
+
+        result = await request(renewal)
+        self._has_connected = True
+        if tries and self._warned_at is not None:
+            self._warned_at = None
+            log.info("queue %r is available again", self._queue)
+        return result
+
+    def _is_transient(self, error: RaftqError) -> bool:
+        """Return whether waiting can cure the error. TLS settings that have worked once count as right."""
+        is_node_fault = self._has_connected and isinstance(error, TlsError)
+        return error.retriable or is_node_fault or is_certificate_date_error(error)
+
+    def _warn(self, error: RaftqError) -> None:
+        now = self._outside.clock.monotonic()
+        if self._warned_at is None or now - self._warned_at >= _WARN_EVERY_US:
+            self._warned_at = now
+            log.warning("queue %r is unavailable, retrying: %s", self._queue, printable(error))
+
+
+class OutageNotice:
+    """Logs a warning when a client without any connection keeps a call waiting, if `is_enabled` is set."""
+
+    def __init__(self, addresses: Sequence[Address]) -> None:
+        self.is_enabled = False
+        self._addresses = addresses
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_logged = False
+
+    @property
+    def advice(self) -> str:
+        """A hint to append to a message that says that no node responds; empty unless all nodes are local."""
+        return DEV_QUESTION if self.is_enabled and are_local(self._addresses) else ""
+
+    def dialing(self, seconds: float) -> None:
+        """Note that a call begins to wait for a connection, for up to this long."""
+        if self.is_enabled and seconds > _SHORT_WAIT_SECONDS and self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(_SILENT_SECONDS, self._slow)
+
+    def unreachable(self) -> None:
+        """Log the notice if a call is waiting."""
+        self._log_once(self.advice)
+
+    def login_expired(self, error: CredentialsExpired) -> None:
+        """Log the notice with its cause. The nodes respond, but the outage lasts until a login succeeds."""
+        self._log_once(f": {error}")
+
+    def _slow(self) -> None:
+        """Log the notice without implying that the cluster is down, since it may only be busy."""
+        detail = ", which has not responded yet and may be busy"
+        if are_local(self._addresses):
+            detail += "; if you have none, start one with `raftq dev`"
+        self._log_once(detail)
+
+    def _log_once(self, detail: str) -> None:
+        if self._timer is not None and not self._is_logged:
+            self._is_logged = True
+            nodes = ", ".join(map(str, self._addresses))
+            _log.warning("waiting for the raftq cluster at %s%s", nodes, detail)
+
+    def end(self) -> None:
+        """Note that a node has responded, or that the client is closed."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        self._is_logged = False
+
+
+def are_local(addresses: Sequence[Address]) -> bool:
+    """Return whether all the addresses are on this machine."""
+    return all(map(_is_local, addresses))
+
+
+def _is_local(address: Address) -> bool:
+    ip = parse_ip(address.host)
+    return address.host == "localhost" if ip is None else ip.is_loopback or ip.is_unspecified

@@ -14,33 +14,31 @@ if a lookup has found it under the queue's name since that connection was opened
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from raftq.base.addresses import Address
 from raftq.base.backoff import Backoff
+from raftq.base.coalescing import SingleFlight
 from raftq.base.env import Network
 from raftq.base.env.network import is_wildcard
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import LOWEST_LIVE_LEVEL
-from raftq.base.single_flight import SingleFlight
 from raftq.base.task_groups import cancel_all, shielded, start_task, together
 from raftq.base.wire import operations as ops
-from raftq.base.wire.control import check_queue_name
 from raftq.base.wire.errors import Moved, NotLeader, WireError
+from raftq.base.wire.names import check_queue_name
 from raftq.client.encryption import Keyring, Keys
+from raftq.client.environment import SECOND_US, Outside
 from raftq.client.ledger import LedgerWriter
-from raftq.client.ports import SECOND_US, Outside
-from raftq.client.transport.admission import AdmissionRequester, is_overload
 from raftq.client.transport.connection import Connection
-from raftq.client.transport.kept_leases import KeptLeases
-from raftq.client.transport.leaders import LeaderCache
-from raftq.client.transport.pool import SLOW_SECONDS, ConnectionPool
-from raftq.client.transport.queue_info import QueueInfo, SubscriptionList, queue_info
+from raftq.client.transport.connection_pool import SLOW_SECONDS, ConnectionPool
 from raftq.client.transport.retry import RetryDeadline
+from raftq.client.transport.router_cache import KeptLeases, LeaderCache, QueueInfo, SubscriptionList, queue_info
 from raftq.client.transport.url import Servers
+from raftq.client.transport.write_admission import AdmissionRequester, is_overload
 from raftq.errors import (
     ConnectionFailed,
     ProtocolError,
@@ -68,6 +66,8 @@ QUEUE_CACHE_US: Final = 2_000_000
 
 NO_CONFIRMATION_US: Final = 3_000_000
 """After no node could confirm its metadata, the first response is accepted for this long."""
+
+Send = Callable[[ops.Call[ops.Reply]], Awaitable[ops.Reply]]
 
 
 class _SeenQueue(NamedTuple):
@@ -646,3 +646,27 @@ def _queue_in(reply: ops.Routes, name: str) -> QueueInfo:
     except (KeyError, TypeError) as error:
         raise ProtocolError(f"malformed metadata: {error}") from error
     raise QueueNotFound(f"queue {name!r} does not exist; create it first", reason="missing")
+
+
+async def fetch_pages(send: Send[ops.Reply], request: ops.Call[ops.Reply]) -> list[ops.Reply]:
+    """Return the responses to `request`, in order."""
+    pages: list[ops.Reply] = []
+    after: int | None = -1
+    while after is not None:
+        page = await send(ops.Call(request, after=after))
+        pages.append(page)
+        after = cast("dict[str, Any]", page).pop("next", None)
+    return pages
+
+
+async def fetch_status(send: Send[ops.Status]) -> ops.Status:
+    """Fetch and merge all pages of the status. It is one node's view, so start over if the node changes."""
+    while True:
+        status, *rest = await fetch_pages(send, ops.STATUS())
+        if all(page["node"] == status["node"] for page in rest):
+            for page in rest:
+                status["groups"] += page["groups"]
+                status["placement"] += page["placement"]
+                status["changing"] += page["changing"]
+                status["dead_groups"] += page["dead_groups"]
+            return status

@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from raftq.base.limits import MAX_ANSWER_BYTES, SECOND
-from raftq.base.wire import arrival, cbor
+from raftq.base.wire import arrival_deadline, cbor
 from raftq.base.wire.frames import Frame
-from raftq.client.transport.timeouts import FACTOR, AdaptiveTimeouts
+from raftq.client.transport.adaptive_timeouts import FACTOR, AdaptiveTimeouts
 from raftq.errors import ConnectionFailed, Timeout
 
 _TRAVEL_SECONDS_MIN: Final = 0.5
@@ -51,15 +51,15 @@ class TimelyChanges:
             sent_at = self._loop.time()
             due_at = min(sent_at + travel, ends_at)
             try:
-                frame = await send(arrival.with_time(request, self._age_at(due_at)), max(ends_at - sent_at, 0))
+                frame = await send(arrival_deadline.with_time(request, self._age_at(due_at)), max(ends_at - sent_at, 0))
             except (ConnectionFailed, Timeout) as error:
                 if error.outcome == "unknown":
                     await asyncio.sleep(max(due_at - self._loop.time(), 0))  # Rule 1.
                 raise
             reply = cbor.decode(frame.body, max_bytes=MAX_ANSWER_BYTES)
-            if arrival.ARRIVED_AT not in reply:
+            if arrival_deadline.ARRIVED_AT not in reply:
                 return reply
-            self._age = reply[arrival.ARRIVED_AT]
+            self._age = reply[arrival_deadline.ARRIVED_AT]
             self._heard_at = self._loop.time()
             travel = max(travel, FACTOR * (self._heard_at - sent_at))  # Rule 3.
             if self._heard_at >= ends_at:

@@ -14,25 +14,24 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 
 from raftq import MessageStatus
-from raftq.client.internal.results import UNKNOWN
-from raftq.contrib.django import declared, fates, transactions
+from raftq.client.internal.call_results import UNKNOWN
+from raftq.contrib.django import declared, enqueueing, fates
 from raftq.contrib.django.api import BaseTaskBackend, InvalidTask, TaskResultDoesNotExist, signals, task_backends
-from raftq.contrib.django.cache_records import CacheRecords
-from raftq.contrib.django.checks import check_results, check_tasks
+from raftq.contrib.django.backend_options import BackendOptions, RaftqTask, check_results, check_tasks, read_schedules
+from raftq.contrib.django.backend_queues import BackendQueues, shared_queues
 from raftq.contrib.django.enqueueing import OutgoingTask, new_result
-from raftq.contrib.django.log_records import LogRecords
-from raftq.contrib.django.options import BackendOptions
-from raftq.contrib.django.outbox.checks import check_outbox
-from raftq.contrib.django.outbox.databases import outbox_of, possible_outboxes, refusal_in
-from raftq.contrib.django.outbox.records import record_of_row
-from raftq.contrib.django.outbox.relay import RELAY_SEND_SECONDS, OutboxRelay
-from raftq.contrib.django.outbox.rows import OutboxRows
-from raftq.contrib.django.outbox.sending import SEND_SECONDS, Outbox
-from raftq.contrib.django.queues import BackendQueues, shared_queues
-from raftq.contrib.django.records import RecordStore
-from raftq.contrib.django.results import ResultStore
-from raftq.contrib.django.schedules import read_schedules
-from raftq.contrib.django.task_options import RaftqTask
+from raftq.contrib.django.outbox.relay import RELAY_SEND_SECONDS, SEND_SECONDS, Outbox, OutboxRelay
+from raftq.contrib.django.outbox.rows import (
+    OutboxRows,
+    check_outbox,
+    outbox_of,
+    possible_outboxes,
+    record_of_row,
+    refusal_in,
+)
+from raftq.contrib.django.record_stores import CacheRecords, LogRecords
+from raftq.contrib.django.task_records import RecordStore
+from raftq.contrib.django.task_results import ResultStore
 from raftq.errors import InvalidArgument, InvalidQueueName, RaftqError, Timeout
 from raftq.worker.soft_limits import reraising_soft_limit
 
@@ -163,16 +162,16 @@ class RaftqBackend(BaseTaskBackend):
         options = self.settings
         if options.enqueue_on_commit is False:
             return _Route()
-        connections = transactions.open_transactions()
+        connections = enqueueing.open_transactions()
         is_default = options.outbox is None and options.enqueue_on_commit is None
-        if not connections or (is_default and all(map(transactions.is_of_test, connections))):
+        if not connections or (is_default and all(map(enqueueing.is_of_test, connections))):
             return _Route(self._outbox_outside_transactions(outgoing))
         if (rows := outbox_of(connections, self.outboxes)) is not None:
             return _Route(rows)
         if not options.enqueue_on_commit:
             raise ImproperlyConfigured(refusal_in([each.alias for each in connections], self.alias, options))
         outgoing.check()
-        transactions.after_commit(connections, outgoing.result, partial(self._send_after_commit, outgoing))
+        enqueueing.after_commit(connections, outgoing.result, partial(self._send_after_commit, outgoing))
         return _Route(is_deferred=True)
 
     def _outbox_outside_transactions(self, outgoing: OutgoingTask) -> OutboxRows | None:

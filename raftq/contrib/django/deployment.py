@@ -12,24 +12,20 @@ from django import db
 from django.apps import apps
 
 from raftq import QueueDescription, QueueSummary
-from raftq.client.internal.requests import BaseClient
-from raftq.contrib.django.checks import cache_problem
+from raftq.client.internal.control_requests import BaseClient
+from raftq.contrib.django.backend_options import BackendOptions, cache_problem
+from raftq.contrib.django.backend_queues import opened, outbox_problem
 from raftq.contrib.django.declared import UnknownTask, find_task
-from raftq.contrib.django.encryption import opened
-from raftq.contrib.django.options import BackendOptions
-from raftq.contrib.django.outbox.databases import possible_outboxes
-from raftq.contrib.django.outbox.rows import OutboxRows
-from raftq.contrib.django.queues import outbox_problem
+from raftq.contrib.django.outbox.rows import OutboxRows, possible_outboxes
 from raftq.errors import RaftqError
-from raftq.jobs.abandoned import QueueOwnership, find_abandoned_queues, package_of
+from raftq.jobs.abandoned_queues import QueueOwnership, find_abandoned_queues, package_of
 from raftq.jobs.calls.format import Call
-from raftq.jobs.checking.backlog import Backlog
-from raftq.jobs.checking.deployment import Deployment, Incompatibility, WorkerPermission
-from raftq.jobs.checking.verdicts import incompatibility_of
-from raftq.jobs.core.arguments import judge_call
+from raftq.jobs.checking.deployment import Deployment, Incompatibility, WorkerPermission, incompatibility_of
+from raftq.jobs.checking.incompatible_jobs import Backlog
+from raftq.jobs.core.call_verdicts import judge_call
 from raftq.jobs.core.findings import Finding
 from raftq.jobs.core.task_options import DeclaredTask
-from raftq.worker.logs import describe
+from raftq.worker.worker_log import describe
 
 _KEEP_TASK: Final = (
     "Keep the task importable under that name until those jobs have run. Its module may need an "

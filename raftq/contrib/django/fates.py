@@ -12,12 +12,12 @@ import msgspec
 
 from raftq import MessageStatus
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.results import UNKNOWN
-from raftq.client.internal.sending import SentBatch, receipt_at
-from raftq.contrib.django.queues import BackendQueues
+from raftq.client.internal.call_results import UNKNOWN
+from raftq.client.internal.message_copies import BaseMessage
+from raftq.client.internal.own_sends import SentBatch, receipt_at
+from raftq.contrib.django.backend_queues import BackendQueues
 from raftq.errors import RaftqError
-from raftq.jobs.calls.ownership import OwnerLookup
+from raftq.jobs.calls.job_queues import OwnerLookup
 
 ASK_SECONDS: Final = 2.0
 """The longest wait for the cluster."""

@@ -1,11 +1,8 @@
 """A persistence module for the `eventsourcing` library: set PERSISTENCE_MODULE to its name.
 
-factory    the client and the logs of an application
-settings   the client's arguments, from the application's settings
-recorders  the library's recorders and subscriptions
-histories  searches among the events of one aggregate
-heads      caches each aggregate's latest version, so that a save needs no read
-events     stored events as messages
+factory     the client and the logs of an application, from its settings
+recorders   the library's recorders and subscriptions
+aggregates  how an aggregate's events are stored as messages, and found again
 """
 
 from raftq.errors import NotInstalled

@@ -1,6 +1,6 @@
 """Implements the `eventsourcing` library's recorders and subscriptions on raftq logs with one partition.
 
-Each aggregate is one indexed key, whose *head* has its latest version (`heads.py`). An insert checks the
+Each aggregate is one indexed key, whose *head* has its latest version (`aggregates.py`). An insert checks the
 library's constraints against the heads, and appends on the condition that they have not changed. It first tries
 cached heads. After a conflict it reads them and checks again: only a broken constraint is an error.
 
@@ -31,10 +31,16 @@ from eventsourcing.persistence import (
 )
 
 from raftq import BlockingMessage, Client, Receipt
-from raftq.client.internal.logs import LogPageRequest, PagedLog
-from raftq.contrib.eventsourcing import events
-from raftq.contrib.eventsourcing.heads import UNWRITTEN, KeyHead, RecentHeads
-from raftq.contrib.eventsourcing.histories import AggregateHistories, EventSelection, Messages
+from raftq.client.internal.log_pages import LogPageRequest, PagedLog
+from raftq.contrib.eventsourcing import aggregates
+from raftq.contrib.eventsourcing.aggregates import (
+    UNWRITTEN,
+    AggregateHistories,
+    EventSelection,
+    KeyHead,
+    Messages,
+    RecentHeads,
+)
 from raftq.errors import Conflict, CrossGroupTransaction, MessageTooLarge, OffsetOutOfRange, QueueNotFound, RaftqError
 
 Result = TypeVar("Result")
@@ -135,12 +141,12 @@ def _commit(client: Client, writes: list[_CheckedAppend]) -> list[int]:
 
 def _without_predecessor(stored: Sequence[StoredEvent], writes: list[_CheckedAppend]) -> dict[bytes, KeyHead]:
     """The heads of the aggregates whose first new event needs a version that is not stored."""
-    first_events = {events.key_of(event.originator_id): event for event in reversed(stored)}
+    first_events = {aggregates.key_of(event.originator_id): event for event in reversed(stored)}
     heads = {key: writes[0].before[key] for key in first_events}
     return {
         key: heads[key]
         for key, event in first_events.items()
-        if event.originator_version > (heads[key].highest or 0) + 1 and events.needs_predecessor(event)
+        if event.originator_version > (heads[key].highest or 0) + 1 and aggregates.needs_predecessor(event)
     }
 
 
@@ -159,7 +165,7 @@ class RaftqAggregateRecorder(AggregateRecorder):
     def _prepare(self, stored: Sequence[StoredEvent], *, may_recall: bool, **_kwargs: Any) -> list[_CheckedAppend]:
         if not stored:
             return []
-        keys = [events.key_of(event.originator_id) for event in stored]
+        keys = [aggregates.key_of(event.originator_id) for event in stored]
         versions: dict[bytes, list[int]] = {}
         for key, event in zip(keys, stored, strict=True):
             versions.setdefault(key, []).append(event.originator_version)
@@ -172,7 +178,7 @@ class RaftqAggregateRecorder(AggregateRecorder):
             highest = version if head.highest is None else max(head.highest, version)
             is_ascending = head.is_ascending and head.is_below(version)
             after[key] = KeyHead(queue_id=None, token=None, highest=highest, is_ascending=is_ascending)
-            headers.append(events.headers_of(event, highest, is_ascending=is_ascending))
+            headers.append(aggregates.headers_of(event, highest, is_ascending=is_ascending))
         bodies = [event.state for event in stored]
         return [_CheckedAppend(self.log, bodies, keys, headers, before, after, self._histories.heads)]
 
@@ -188,10 +194,10 @@ class RaftqAggregateRecorder(AggregateRecorder):
                 return head
 
         def is_enough(messages: Messages) -> bool:
-            return events.highest_of(messages[-1]) < lowest
+            return aggregates.highest_of(messages[-1]) < lowest
 
         newest = self._histories.search(key, 1, is_enough)
-        stored_versions = map(events.version_of, newest.messages)
+        stored_versions = map(aggregates.version_of, newest.messages)
         if has_repeats or not set(new).isdisjoint(stored_versions):
             raise IntegrityError(f"a version of {key.decode()!r} would be recorded twice")
         return newest.head
@@ -207,8 +213,8 @@ class RaftqAggregateRecorder(AggregateRecorder):
     ) -> Sequence[StoredEvent]:
         selection = EventSelection(gt=gt, lte=lte, desc=desc, limit=limit)
         with library_errors():
-            messages = self._histories.select(events.key_of(originator_id), selection)
-        return [events.event_of(message) for message in messages]
+            messages = self._histories.select(aggregates.key_of(originator_id), selection)
+        return [aggregates.event_of(message) for message in messages]
 
 
 class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
@@ -271,7 +277,7 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
         inclusive_of_start: bool = True,
     ) -> Sequence[Notification]:
         def is_wanted(message: BlockingMessage) -> bool:
-            return not topics or events.topic_of(message) in topics
+            return not topics or aggregates.topic_of(message) in topics
 
         # The offset after a notification equals its id.
         first = 0 if start is None else start
@@ -288,7 +294,7 @@ class RaftqApplicationRecorder(RaftqAggregateRecorder, ApplicationRecorder):
         )
         with library_errors():
             messages = self._pages.read(page)
-        return [events.notification_of(message) for message in messages]
+        return [aggregates.notification_of(message) for message in messages]
 
     def max_notification_id(self) -> int | None:
         with library_errors():
@@ -325,7 +331,7 @@ class RaftqSubscription(Subscription[RaftqApplicationRecorder]):
                 raise (StopIteration if self._has_been_stopped else error) from error.__cause__
             if message is None:
                 break
-            found = events.notification_of(message)
+            found = aggregates.notification_of(message)
             if not self._topics or found.topic in self._topics:
                 return found
         raise StopIteration
@@ -363,7 +369,7 @@ class RaftqTrackingRecorder(TrackingRecorder):
         head = KeyHead(queue_id=None, token=history.version, highest=None)
         if history.messages:
             [last] = history.messages
-            head = head._replace(queue_id=events.queue_id_of(last), highest=int(last.body))
+            head = head._replace(queue_id=aggregates.queue_id_of(last), highest=int(last.body))
         self._tracking_heads.remember(key, head)
         return head
 

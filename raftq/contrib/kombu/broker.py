@@ -1,29 +1,34 @@
 """Runs the raftq client of one kombu connection on a private thread, and makes blocking calls into it.
 
 The transport and its channels call `Broker.run`, which applies deadlines and turns raftq's errors into kombu's.
+
+A context variable bounds how long a call waits for the cluster.
+kombu retries connection errors, in several places without a limit. A call that has run out of time
+therefore ends with `Unavailable`, which kombu does not retry.
 """
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from amqp.exceptions import ChannelError, NotFound, PreconditionFailed, RecoverableConnectionError
+from kombu.exceptions import OperationalError
 
 from raftq import AsyncClient
 from raftq.base.env.clock import monotonic_seconds
 from raftq.base.text.parsing import parse_duration
-from raftq.client.internal.settings import parse_url
-from raftq.client.internal.threads import Bridge
+from raftq.client.internal.client_thread import Bridge
+from raftq.client.internal.setting_checks import parse_url
 from raftq.client.options import QueueOptions
-from raftq.contrib.kombu import deadlines, supported, worker
-from raftq.contrib.kombu.arguments import QueueSettings
-from raftq.contrib.kombu.deadlines import Interrupted, Unavailable
-from raftq.contrib.kombu.deliveries import ReadyConsumers, UnackedDeliveries
-from raftq.contrib.kombu.publishing import Publisher
-from raftq.contrib.kombu.queues import DeclaredQueues
-from raftq.contrib.kombu.relay import KombuRelay
+from raftq.contrib.kombu import celery_worker, declarations
+from raftq.contrib.kombu.consuming import ReadyConsumers, UnackedDeliveries
+from raftq.contrib.kombu.declarations import QueueSettings
+from raftq.contrib.kombu.declared_queues import DeclaredQueues
+from raftq.contrib.kombu.exchanges import KombuRelay, Publisher
 from raftq.contrib.kombu.revocations import Revocations
 from raftq.errors import ClusterMismatch, InvalidArgument, QueueNotEmpty, QueueNotFound, RaftqError
 
@@ -33,6 +38,55 @@ CLOSE_SECONDS: Final = 5.0
 _SLACK_SECONDS: Final = 0.5
 """Lets the client raise its own error first, which says more than a timeout."""
 _SHUTDOWN_POLL_SECONDS: Final = 0.5
+
+
+class Unavailable(OperationalError):
+    """The cluster did not respond in time. A message that was being sent may have been stored."""
+
+    cluster = ""
+    """Its URL, without a login."""
+
+
+class Interrupted(RecoverableConnectionError, Unavailable):
+    """The call has time left, so kombu retries this error, with a new connection."""
+
+
+@dataclass
+class _Deadline:
+    """The time at which a block of calls gives up, and the limit on each of its requests."""
+
+    until: float
+    request_seconds: float
+
+
+_current: ContextVar[_Deadline | None] = ContextVar("raftq.kombu.deadline", default=None)
+
+
+@contextmanager
+def limit_wait(*, total: float = math.inf, per_request: float = math.inf) -> Iterator[None]:
+    """Limit the seconds that this thread or greenlet waits for the cluster in the block."""
+    deadline = _Deadline(monotonic_seconds() + total, per_request)
+    if outer := _current.get():
+        deadline.until = min(deadline.until, outer.until)
+        deadline.request_seconds = min(per_request, outer.request_seconds)
+    token = _current.set(deadline)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+def seconds_left() -> float:
+    """How long the next request may take."""
+    if deadline := _current.get():
+        return min(deadline.until - monotonic_seconds(), deadline.request_seconds)
+    return math.inf
+
+
+def expire_deadline() -> None:
+    """Make the block's remaining requests, such as its cleanup, fail at once."""
+    if deadline := _current.get():
+        deadline.until = -math.inf
 
 
 class Broker:
@@ -52,7 +106,7 @@ class Broker:
         if visibility <= 0:
             raise InvalidArgument("visibility_timeout must be more than 0 seconds")
         self._visibility = min(visibility, 86_400)
-        given = {name: options[name] for name in supported.CLIENT_OPTIONS if name in options}
+        given = {name: options[name] for name in declarations.CLIENT_OPTIONS if name in options}
         self._client = AsyncClient(url, **given)
         self._cluster = parse_url(url).public_url
         self.queue_options: QueueOptions = options.get("queue_options") or QueueOptions()
@@ -99,7 +153,7 @@ class Broker:
         They end after `seconds` (the client's timeout), or at the caller's deadline.
         """
         seconds = (seconds or self._client.timeout) + _SLACK_SECONDS
-        allowed = deadlines.seconds_left()
+        allowed = seconds_left()
         try:
             if allowed <= 0:
                 work.close()
@@ -135,13 +189,13 @@ class Broker:
                 self._timeouts.discard(timeout)
 
     def _failure(self, problem: str, *, is_final: bool) -> Unavailable:
-        if worker.shutdown is not None and worker.shutdown.grace_seconds() is not None:
-            worker.shutdown.note_outage()
+        if celery_worker.shutdown is not None and celery_worker.shutdown.grace_seconds() is not None:
+            celery_worker.shutdown.note_outage()
             is_final = True
         error = Unavailable(problem) if is_final else Interrupted(problem)
         error.cluster = self._cluster
         if is_final:
-            deadlines.expire()
+            expire_deadline()
             self._abort_if_idle()  # Otherwise the client would send a failed message after the outage.
         return error
 
@@ -155,7 +209,7 @@ class Broker:
         settings = await self.queues.open(queue, is_consumer=is_consumer)
         if not queue.endswith(".pidbox"):
             await self.relay.start()
-            if worker.main():
+            if celery_worker.main():
                 await self.revocations.follow()
         return settings
 
@@ -212,7 +266,7 @@ class Broker:
 
 async def _watch_shutdown(timeouts: set[asyncio.Timeout]) -> None:
     """Shorten the requests in flight when the worker begins to stop."""
-    while worker.shutdown is not None:
+    while celery_worker.shutdown is not None:
         await asyncio.sleep(_SHUTDOWN_POLL_SECONDS)
         latest = asyncio.get_running_loop().time() + _grace_seconds()
         for timeout in timeouts:
@@ -221,4 +275,4 @@ async def _watch_shutdown(timeouts: set[asyncio.Timeout]) -> None:
 
 
 def _grace_seconds() -> float:
-    return (worker.shutdown and worker.shutdown.grace_seconds()) or math.inf
+    return (celery_worker.shutdown and celery_worker.shutdown.grace_seconds()) or math.inf

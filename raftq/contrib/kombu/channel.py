@@ -22,12 +22,12 @@ from kombu.transport import base
 from raftq import Message
 from raftq.base.limits import MAX_RECEIVE_MESSAGES
 from raftq.base.redaction import printable
-from raftq.contrib.kombu import deadlines, mapping, revocations, supported, worker
-from raftq.contrib.kombu.arguments import QueueDeclaration, QueueSettings
+from raftq.contrib.kombu import broker as deadlines
+from raftq.contrib.kombu import celery_worker, declarations, mapping, revocations
 from raftq.contrib.kombu.broker import CLOSE_SECONDS, Broker
-from raftq.contrib.kombu.deliveries import requeue_pause
-from raftq.contrib.kombu.logs import log
-from raftq.contrib.kombu.subscription import BasicConsumer
+from raftq.contrib.kombu.consuming import BasicConsumer, requeue_pause
+from raftq.contrib.kombu.declarations import QueueDeclaration, QueueSettings
+from raftq.contrib.kombu.logger import log
 from raftq.contrib.kombu.topology import BUILT_IN, RoutingTables, alternate_of
 from raftq.errors import QueueNotFound
 
@@ -77,7 +77,7 @@ class Channel(base.StdChannel):
     @property
     def events(self) -> Any:
         """Kombu adds a producer's `on_return` here."""
-        raise supported.Unsupported(supported.problem("option", "on_return"))
+        raise declarations.Unsupported(declarations.unsupported_text("option", "on_return"))
 
     def _tables(self) -> RoutingTables:
         # The topology is a shared log of the exchanges and bindings.
@@ -99,9 +99,9 @@ class Channel(base.StdChannel):
         if passive or not exchange:
             self._require_exchange(exchange)
             return
-        supported.check("exchange type", [type], supported.EXCHANGE_TYPES)
-        supported.check("exchange argument", arguments, supported.EXCHANGE_ARGUMENTS)
-        supported.refuse("exchange option", auto_delete=auto_delete)
+        declarations.check_supported("exchange type", [type], declarations.EXCHANGE_TYPES)
+        declarations.check_supported("exchange argument", arguments, declarations.EXCHANGE_ARGUMENTS)
+        declarations.refuse_unsupported("exchange option", auto_delete=auto_delete)
         if exchange not in (tables := self._tables()).exchanges:
             self._write("exchange", exchange, BUILT_IN.get(exchange, type))
             tables = self._tables()
@@ -123,12 +123,12 @@ class Channel(base.StdChannel):
         self._write("delete_exchange", exchange)
 
     def exchange_bind(self, *_: Any, **__: Any) -> None:
-        supported.refuse("method", exchange_bind=True)
+        declarations.refuse_unsupported("method", exchange_bind=True)
 
     exchange_unbind = exchange_bind
 
     def flow(self, *_: Any) -> None:
-        supported.refuse("method", flow=True)
+        declarations.refuse_unsupported("method", flow=True)
 
     def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
         return base.to_rabbitmq_queue_arguments(arguments, **options)
@@ -162,7 +162,7 @@ class Channel(base.StdChannel):
 
     def _own(self, queue: str) -> str:
         if queue == "amq.rabbitmq.reply-to":
-            raise supported.Unsupported(supported.problem("queue", queue))
+            raise declarations.Unsupported(declarations.unsupported_text("queue", queue))
         return self._mailboxes.get(queue, queue)
 
     def queue_bind(
@@ -173,7 +173,7 @@ class Channel(base.StdChannel):
         arguments: Mapping[str, Any] | None = None,
         **_: Any,
     ) -> None:
-        supported.check("binding argument", arguments, ())
+        declarations.check_supported("binding argument", arguments, ())
         queue, key = self._own(queue), routing_key or ""
         if exchange and not self._require_exchange(exchange).is_bound(exchange, key, queue):
             self._broker.run(self._broker.queues.settings(queue))  # It must exist.
@@ -189,7 +189,7 @@ class Channel(base.StdChannel):
         arguments: Mapping[str, Any] | None = None,
         **_: Any,
     ) -> None:
-        supported.check("binding argument", arguments, ())
+        declarations.check_supported("binding argument", arguments, ())
         self._write("unbind", exchange, routing_key or "", self._own(queue))
 
     def queue_purge(self, queue: str, **_: Any) -> int:
@@ -237,12 +237,14 @@ class Channel(base.StdChannel):
         """Return once a majority has synced the message, in every queue that it is routed to."""
         broker, headers = self._broker, message["headers"]
         exchange, routing_key = exchange or "", routing_key or ""
-        supported.refuse("option or header", immediate=immediate, CC=headers.get("CC"), BCC=headers.get("BCC"))
-        if (own := worker.main()) and exchange == own.event_exchange:
+        declarations.refuse_unsupported(
+            "option or header", immediate=immediate, CC=headers.get("CC"), BCC=headers.get("BCC")
+        )
+        if (own := celery_worker.main()) and exchange == own.event_exchange:
             broker.publisher.publish_event(message, exchange, routing_key)
             return
         is_control = exchange.endswith(".pidbox")
-        with deadlines.limit(total=min(timeout or math.inf, confirm_timeout or math.inf)):
+        with deadlines.limit_wait(total=min(timeout or math.inf, confirm_timeout or math.inf)):
             if is_control and (ids := revocations.revoked_by(message)):
                 broker.run(broker.revocations.add(ids))
             if broker.run(broker.publisher.publish(message, exchange, routing_key)):
@@ -256,7 +258,7 @@ class Channel(base.StdChannel):
             log.warning("message dropped: %s", problem)
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, a_global: bool = False) -> None:
-        supported.refuse("option", prefetch_size=prefetch_size, apply_global=a_global)
+        declarations.refuse_unsupported("option", prefetch_size=prefetch_size, apply_global=a_global)
         broker = self._broker
         self._prefetch = min(prefetch_count or MAX_RECEIVE_MESSAGES, MAX_RECEIVE_MESSAGES)
         for subscription in self._subscriptions.values():
@@ -274,14 +276,14 @@ class Channel(base.StdChannel):
         on_cancel: Callable[[str], object] | None = None,
         **options: Any,
     ) -> str:
-        supported.check("consumer argument", arguments, ())
-        supported.refuse("consumer option", **options | {"nowait": False})
+        declarations.check_supported("consumer argument", arguments, ())
+        declarations.refuse_unsupported("consumer option", **options | {"nowait": False})
         broker, queue = self._broker, self._own(queue)
         consumer_tag = consumer_tag or f"raftq-{next(_ids)}"
         if consumer_tag in self._subscriptions:
             raise PreconditionFailed(f"consumer tag {consumer_tag!r} is in use")
         settings = broker.run(broker.open_queue(queue, is_consumer=True))
-        own = worker.main()
+        own = celery_worker.main()
         deliver = partial(self._deliver, callback, consumer_tag, no_ack, settings)
         stop = partial(self._stop, on_cancel, consumer_tag)
         self._callbacks[consumer_tag] = deliver, stop
@@ -325,7 +327,7 @@ class Channel(base.StdChannel):
             deliveries.passed_on(stored, {} if message is None else message.headers)
 
     def _check_acks(self, queue: str, task: Any) -> None:
-        if (own := worker.main()) and own.acks_early(task) and (queue, task) not in self._warned:
+        if (own := celery_worker.main()) and own.acks_early(task) and (queue, task) not in self._warned:
             self._warned.add((queue, task))
             log.warning(
                 "queue %r limits the tasks in flight, but %s is acknowledged when it starts, so "
@@ -345,7 +347,7 @@ class Channel(base.StdChannel):
         headers = fields["headers"]
         if settings.counts_requeues and stored.delivery_count > 1:
             headers["x-delivery-count"] = stored.delivery_count - 1
-        if (own := worker.main()) and self._broker.revocations.covers(str(headers.get("id")), stored):
+        if (own := celery_worker.main()) and self._broker.revocations.covers(str(headers.get("id")), stored):
             own.revoke(str(headers.get("id")))
         tag = next(_ids)
         self._unacked[tag] = _UnackedMessage(stored, settings.counts_requeues, is_get and settings.may_expire)
@@ -416,7 +418,7 @@ class Channel(base.StdChannel):
 
     def basic_recover(self, requeue: bool = False) -> None:
         if not requeue:
-            raise supported.Unsupported("raftq does not support recover with requeue=False; pass requeue=True")
+            raise declarations.Unsupported("raftq does not support recover with requeue=False; pass requeue=True")
         deliveries = self._broker.deliveries
         unacked, self._unacked = self._unacked, {}
         deliveries.requeue(each.stored for each in unacked.values())

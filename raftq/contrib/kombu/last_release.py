@@ -21,11 +21,11 @@ from raftq import AsyncClient, QueueDescription
 from raftq.base import levels
 from raftq.base.env.clock import monotonic_seconds
 from raftq.base.redaction import printable
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.client.options import QueueOptions
-from raftq.contrib.kombu.arguments import MIN_EXPIRY_SECONDS, UNCONSUMED_EXPIRY_SECONDS, QueueSettings
+from raftq.contrib.kombu.declarations import MIN_EXPIRY_SECONDS, UNCONSUMED_EXPIRY_SECONDS, QueueSettings
 from raftq.contrib.kombu.lifetimes import Lifetimes
-from raftq.contrib.kombu.logs import log
+from raftq.contrib.kombu.logger import log
 from raftq.contrib.kombu.mapping import is_generated
 from raftq.contrib.kombu.topology import Topology
 from raftq.errors import AccessDenied, QueueExists, QueueNotFound, RaftqError

@@ -7,7 +7,7 @@ from typing import Final
 from raftq import AsyncClient, QueueDescription
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.client.options import QueueOptions
 from raftq.contrib.kombu.mapping import is_generated
 

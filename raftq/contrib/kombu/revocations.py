@@ -21,7 +21,7 @@ from kombu.exceptions import KombuError
 from raftq import AsyncClient, Message, Reader
 from raftq.base.limits import MIB
 from raftq.base.redaction import printable
-from raftq.contrib.kombu.logs import log
+from raftq.contrib.kombu.logger import log
 from raftq.errors import AccessDenied, OffsetOutOfRange, QueueExists, QueueNotFound, RaftqError
 
 KEPT_MAX: Final = 50_000

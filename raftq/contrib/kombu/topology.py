@@ -6,10 +6,14 @@ and a cursor (a stored read position) marks that offset, so a new connection nev
 
 The log can lose records, as when its group is abandoned. Each connection then records again what it knew:
 kombu does not repeat a declaration, so messages would be dropped as unroutable for good.
+
+`DeferringTopology` lets a Celery worker start while the cluster's disks are full, since consuming the backlog is what
+frees them.
 """
 
 import asyncio
 import json
+from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -17,9 +21,11 @@ from typing import Any, Final
 
 from raftq import AsyncClient, Message, Reader
 from raftq.base.limits import MIB
+from raftq.base.redaction import printable
 from raftq.base.task_groups import finish_all
+from raftq.contrib.kombu.logger import log
 from raftq.contrib.kombu.mapping import is_generated, topic_matches
-from raftq.errors import AccessDenied, OffsetOutOfRange, QueueExists, QueueNotFound
+from raftq.errors import AccessDenied, OffsetOutOfRange, QueueExists, QueueNotFound, RaftqError
 
 BUILT_IN: Final = {"amq.direct": "direct", "amq.topic": "topic", "amq.fanout": "fanout"}
 """The exchanges that need no declaration, and their types."""
@@ -27,6 +33,9 @@ CHECKPOINT_RECORDS: Final = 500
 _RETAIN_BYTES: Final = 256 * MIB
 _SLOW_WRITE_SECONDS: Final = 1.0
 """How long a write takes before a full disk is suspected."""
+
+_POLL_SECONDS: Final = 1.0
+"""How often a full disk is looked at."""
 
 
 @dataclass
@@ -256,3 +265,43 @@ def _parse(body: bytes) -> Any:
     with suppress(ValueError):  # A stray message must not break every connection.
         return json.loads(body)
     return []
+
+
+class DeferringTopology(Topology):
+    """A topology that keeps the records which a full disk refuses, and writes them in order once there is space.
+
+    A starting worker records its control queue in the topology log, and a full disk refuses that like any message.
+    The records wait here instead, and apply to this connection alone until they are written.
+    """
+
+    def __init__(self, client: AsyncClient, stored_name: Callable[[str], str], declared: Container[str]) -> None:
+        super().__init__(client, stored_name, declared)
+        self._deferred: deque[list[Any]] = deque()
+        self._catching_up: asyncio.Task[None] | None = None
+
+    async def read(self) -> RoutingTables:
+        deferred = list(self._deferred)  # One that is written during the read may not be part of it.
+        tables = await super().read()
+        return tables.after(deferred) if deferred else tables
+
+    async def write(self, *record: object) -> None:
+        if not self._deferred and await self.write_unless_full(*record):
+            return
+        if (await self.read()).is_changed_by(list(record)):
+            self._deferred.append(list(record))
+            if self._catching_up is None or self._catching_up.done():
+                log.warning("the cluster's disk is full; new bindings and remote control wait until it has space")
+                self._catching_up = asyncio.create_task(self._write_deferred())
+
+    async def _write_deferred(self) -> None:
+        while self._deferred:
+            try:
+                if await self.is_disk_full() or not await self.write_unless_full(*self._deferred[0]):
+                    await asyncio.sleep(_POLL_SECONDS)
+                    continue
+            except RaftqError as error:
+                if error.retriable:
+                    await asyncio.sleep(_POLL_SECONDS)
+                    continue
+                log.warning("cannot record a declaration: %s", printable(error))
+            self._deferred.popleft()

@@ -14,11 +14,10 @@ from kombu.transport import base
 from raftq.base.addresses import DEFAULT_PORT, Address
 from raftq.base.env.clock import monotonic_seconds
 from raftq.base.redaction import redact
-from raftq.client.internal.settings import parse_url
-from raftq.contrib.kombu import supported
-from raftq.contrib.kombu.broker import Broker
+from raftq.client.internal.setting_checks import parse_url
+from raftq.contrib.kombu import declarations
+from raftq.contrib.kombu.broker import Broker, Unavailable
 from raftq.contrib.kombu.channel import Channel
-from raftq.contrib.kombu.deadlines import Unavailable
 from raftq.errors import InvalidArgument
 from raftq.version import VERSION
 
@@ -48,7 +47,7 @@ class Transport(base.Transport):
     channel_errors = (ChannelError,)
     recoverable_channel_errors = ()
     implements = base.Transport.implements.extend(
-        asynchronous=True, exchange_type=frozenset(supported.EXCHANGE_TYPES), heartbeats=False
+        asynchronous=True, exchange_type=frozenset(declarations.EXCHANGE_TYPES), heartbeats=False
     )
 
     def __init__(self, client: Any, **options: Any) -> None:
@@ -172,9 +171,9 @@ class Transport(base.Transport):
 def _check_settings(connection: Any) -> None:
     """Refuse the settings of a `kombu.Connection` that are not supported. Raises: InvalidArgument."""
     options = connection.transport_options
-    supported.check("transport option", options, supported.TRANSPORT_OPTIONS, InvalidArgument)
+    declarations.check_supported("transport option", options, declarations.TRANSPORT_OPTIONS, InvalidArgument)
     for_queues = options.get("queue_options") or {}
-    supported.refuse(
+    declarations.refuse_unsupported(
         "setting",
         InvalidArgument,
         encrypted=for_queues.get("encrypted"),
@@ -184,6 +183,6 @@ def _check_settings(connection: Any) -> None:
         credential_provider=getattr(connection, "credential_provider", None),
     )
     if isinstance(tls := connection.ssl, Mapping):
-        supported.check("TLS option", tls, supported.SSL_OPTIONS, InvalidArgument)
+        declarations.check_supported("TLS option", tls, declarations.SSL_OPTIONS, InvalidArgument)
         if tls.get("cert_reqs", ssl.CERT_REQUIRED) != ssl.CERT_REQUIRED:
             raise InvalidArgument("raftq always verifies the certificate; set cert_reqs to ssl.CERT_REQUIRED")

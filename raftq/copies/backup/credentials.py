@@ -16,8 +16,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from raftq.base.env.entropy import secure_bytes
-from raftq.copies.backup.manifest import Manifest, Protection
-from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.repository import BackupRepository, Manifest, Protection
 from raftq.copies.backup.store import Store
 from raftq.errors import AuthenticationFailed, InvalidArgument, NotInstalled
 

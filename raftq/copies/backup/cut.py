@@ -18,7 +18,7 @@ from raftq.base.ids import GroupId, QueueId
 from raftq.base.limits import FEATURE_LEVEL, SECOND
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.errors import QueueNotFound, SessionExpired
 
 Key = tuple[int, int]

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from raftq.base.text.commands import joined, raftq_command
+from raftq.base.text.shell_commands import joined, raftq_command
 
 _CLUSTER_DIGITS: Final = 8
 _CREATING: Final = {"token": "token", "access_key": "access-key"}

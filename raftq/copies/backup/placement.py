@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftq.base.wire import operations as ops
-from raftq.copies.backup.manifest import SavedQueue
+from raftq.copies.backup.repository import SavedQueue
 
 _ONE_NUMBER: Final = 1
 """The `reach` of transactions that each needed only the partitions of one number."""

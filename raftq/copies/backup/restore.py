@@ -6,43 +6,47 @@ From feature level 10, the entry that opens a partition also makes it jump.
 A repeated restore recognizes its unfinished queues by that label or by their import.
 
 Users get their grants only once all queues exist, because their programs can then create queues.
+
+Messages are due and expire at their original times, as after an outage. But an old backup may consist of expired
+messages, and restoring it would then restore nothing. So the operator chooses what becomes of them.
+
+The clock also decides where new offsets begin (`raftq.base.jumps`), so a restore checks it.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from functools import partial
 from typing import Any, Final, Literal, cast
 
 from raftq.base import levels
-from raftq.base.env.offload import offload
-from raftq.base.labels import OwnLabels
+from raftq.base.env.threads import offload
+from raftq.base.jumps import LAST_FLOOR, floor_at
+from raftq.base.limits import SECOND
 from raftq.base.queue_options import LINK_OPTIONS, exported_options
-from raftq.base.reserved_names import RESTORE_LABEL
+from raftq.base.reserved_names import RESTORE_LABEL, OwnLabels
 from raftq.base.security.allow_open import check_not_weaker
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.task_groups import together
-from raftq.base.text import going_back
-from raftq.base.text.commands import queue_command
-from raftq.base.text.plurals import abridged, counted
+from raftq.base.text import restore_warnings
+from raftq.base.text.parsing import exact_duration
+from raftq.base.text.quantities import abridged, counted
+from raftq.base.text.shell_commands import queue_command
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
 from raftq.client.administration.older_clusters import with_known_options
 from raftq.client.client import AsyncClient
 from raftq.client.options import read_queue_options
-from raftq.copies.backup import users
-from raftq.copies.backup.cluster import ClusterRequests, Progress, no_progress
+from raftq.copies.backup import restore_users
+from raftq.copies.backup.cluster_requests import ClusterRequests, Progress, copy_schedules, no_progress
 from raftq.copies.backup.credentials import Passphrases, SavedUsers
-from raftq.copies.backup.damage import DamageReport, RestoreLosses
-from raftq.copies.backup.manifest import Manifest, SavedQueue
 from raftq.copies.backup.next_steps import Credential, NextStep, after_restore
 from raftq.copies.backup.placement import RestorePlacement
-from raftq.copies.backup.repository import BackupRepository
-from raftq.copies.backup.schedules import copy_schedules
-from raftq.copies.backup.source import STREAM_BITS, SavedSource, has_other_loss, keeps_expiries
-from raftq.copies.backup.survey import SurveyedQueues, survey_queues
-from raftq.copies.backup.times import IfExpired, check_clock, would_expire
+from raftq.copies.backup.repository import BackupRepository, Manifest, SavedQueue
+from raftq.copies.backup.restore_losses import DamageReport, RestoreLosses, SurveyedQueues, survey_queues
+from raftq.copies.backup.saved_source import STREAM_BITS, SavedSource, has_other_loss, keeps_expiries
 from raftq.copies.backup.unfinished import restore_notes
 from raftq.errors import (
     Corrupted,
@@ -55,7 +59,10 @@ from raftq.errors import (
     Timeout,
     UnsupportedVersion,
 )
-from raftq.federation.live_level import require_live_level
+from raftq.federation.copy_checks import require_live_level
+
+_QUEUES_SHOWN: Final = 10
+_CLOCK_TOLERANCE_US: Final = 300 * SECOND
 
 _QUEUES_AT_ONCE: Final = 500
 """A cluster runs at most 1,000 moves."""
@@ -76,6 +83,41 @@ _START_AGAIN: Final = (
     "the backup's files have changed since the restore began. Repeat it; if this error stays, first "
     "delete the queues that `raftq queue list` shows as restoring, with --force"
 )
+
+
+class IfExpired(StrEnum):
+    """What to do if unfinished messages have expired since the backup."""
+
+    EXPIRE = "expire"
+    """They expire on arrival: they are discarded or dead-lettered, as their queue says."""
+    SHIFT = "shift"
+    """Every restored message gets the time to live that it had left at the backup."""
+
+
+def check_clock(now: int, *, cut_at: int) -> None:
+    """Raise InvalidArgument if the target's time `now` cannot be right for a backup of the time `cut_at`."""
+    if now < cut_at - _CLOCK_TOLERANCE_US:
+        distance = exact_duration((cut_at - now) // SECOND)
+        problem = f"is {distance} before the backup was made, so new messages could get the offsets of lost ones"
+    elif floor_at(now) == LAST_FLOOR:
+        problem = "is past the year 2079, so offsets would jump to the end of their range for good"
+    else:
+        return
+    raise InvalidArgument(
+        f"the cluster's clock {problem}. Nothing was restored; set the clocks of its nodes, or add --accept-clock "
+        "if they are right"
+    )
+
+
+def would_expire(queues: Mapping[str, int]) -> InvalidArgument:
+    """The refusal of a restore that needs this choice. `queues` has the number of such messages in each."""
+    messages = counted(sum(queues.values()), "unfinished message")
+    counts = abridged([f"{count} in {name!r}" for name, count in queues.items()], _QUEUES_SHOWN)
+    return InvalidArgument(
+        f"{messages} would expire on arrival ({counts}), so the restore has not begun. `--if-expired expire` lets "
+        "them expire. `--if-expired shift` gives all messages the time to live that they had left at the backup",
+        reason="would_expire",
+    )
 
 
 @dataclass
@@ -183,15 +225,17 @@ async def restore(
     elif is_whole and new_cluster:
         await cluster.call(ops.RAISE_FLOOR())  # For the queues that were created after the backup.
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
-    accounts = users.UserRestore(cluster, saved_users, present, _queue_counts(manifest), may_create=restores_users)
+    accounts = restore_users.UserRestore(
+        cluster, saved_users, present, _queue_counts(manifest), may_create=restores_users
+    )
     await accounts.resume(now)
     await run.create(targets, accounts if is_secured and manifest.is_secured else None)
     new_names = {each.saved.name: each.name for each in targets}
     if with_users is not False and is_secured:
-        await users.restore_quotas(cluster, saved_users, new_names)
+        await restore_users.restore_quotas(cluster, saved_users, new_names)
     await run.fill(targets, accounts, keeps_dead_letter_queue=keeps_dead_letter_queue)
     if is_whole:
-        result.settings = await users.restore_settings(cluster, manifest, catalog)
+        result.settings = await restore_users.restore_settings(cluster, manifest, catalog)
     if restores_users:
         await run.finish_users(accounts)
     elif takes_users and with_users is None and (missing := accounts.missing()):
@@ -338,7 +382,7 @@ class _RestoreRun:
             return False
         return all(each > min(own) for each in other_ids)
 
-    async def finish_users(self, accounts: users.UserRestore) -> None:
+    async def finish_users(self, accounts: restore_users.UserRestore) -> None:
         """Restore the users, unless `fill` has, and put them into the result."""
         await accounts.complete()
         self.result.users = sorted(accounts.created)
@@ -406,7 +450,7 @@ class _RestoreRun:
             "or restore only other queues"
         )
 
-    async def create(self, targets: list[_RestoredQueue], accounts: users.UserRestore | None) -> None:
+    async def create(self, targets: list[_RestoredQueue], accounts: restore_users.UserRestore | None) -> None:
         """Create the queues, and with `accounts` their creators.
 
         Imports begin as early as they can: nothing can be colocated with a queue in an import.
@@ -420,15 +464,15 @@ class _RestoreRun:
                 without_creator.setdefault(reason, []).append(target.name)
             target.queue = target.queue or await self._create(target)
             if not self._placement.add(target.saved, target.queue):
-                self.result.warnings.append(going_back.split_from_its_transactions(target.name))
+                self.result.warnings.append(restore_warnings.split_from_its_transactions(target.name))
             if target.move is None and count < _QUEUES_AT_ONCE and target.saved.name not in bases:
                 await self._begin(target)
         self.result.warnings += [
-            going_back.without_creator(reason, names, counted_against="the user who restored them")
+            restore_warnings.without_creator(reason, names, counted_against="the user who restored them")
             for reason, names in without_creator.items()
         ]
 
-    async def _create_as_creator(self, target: _RestoredQueue, accounts: users.UserRestore) -> str | None:
+    async def _create_as_creator(self, target: _RestoredQueue, accounts: restore_users.UserRestore) -> str | None:
         """Create the queue in the name of its creator, if it had one. Returns why that is impossible."""
         creator = target.saved.creator
         # A copy beside its original must not use up the quota of the live application.
@@ -461,7 +505,7 @@ class _RestoreRun:
                     self._placement.add(saved, queue, ties=name != saved.name or not has_copy)
 
     async def fill(
-        self, targets: list[_RestoredQueue], accounts: users.UserRestore, *, keeps_dead_letter_queue: bool
+        self, targets: list[_RestoredQueue], accounts: restore_users.UserRestore, *, keeps_dead_letter_queue: bool
     ) -> None:
         names = {each.saved.name: each.name for each in targets}
         await copy_schedules(self._cluster.client, self._manifest.schedules or [], names)
@@ -481,9 +525,11 @@ class _RestoreRun:
         """Put the warning about stored positions into the result. An interrupted run has not given it."""
         result = self.result
         restored = [each for each in self._manifest.queues if each.name in result.queues]
-        result.versions_void = any(going_back.hands_out_versions(each.config) for each in restored)
+        result.versions_void = any(restore_warnings.hands_out_versions(each.config) for each in restored)
         if restored or self._finished:
-            result.positions_warning = going_back.reused_offsets("restore", are_versions_void=result.versions_void)
+            result.positions_warning = restore_warnings.reused_offsets(
+                "restore", are_versions_void=result.versions_void
+            )
 
     def _count_timed(self, target: _RestoredQueue) -> None:
         result = self.result

@@ -7,13 +7,12 @@ A queue that is being restored has a note, in a label or in its import, that nam
 from collections.abc import Mapping
 from functools import partial
 
-from raftq.base.env.offload import offload
+from raftq.base.env.threads import offload
 from raftq.base.reserved_names import RESTORE_LABEL
 from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.backup.manifest import Manifest
-from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.cluster_requests import ClusterRequests
+from raftq.copies.backup.repository import BackupRepository, Manifest
 
 
 async def restore_notes(cluster: ClusterRequests, catalog: ops.Catalog) -> dict[str, str]:

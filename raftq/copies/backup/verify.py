@@ -1,7 +1,7 @@
 """Verifies a backup without a cluster: it reads every object, and checks that each partition's state can be
 imported and has all the messages that it needs.
 
-`raftq backup verify` runs it. A restore runs the same checks before it changes anything; see `survey.py`.
+`raftq backup verify` runs it. A restore runs the same checks before it changes anything; see `restore_losses.py`.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,16 +10,22 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftq.base.env import loop
-from raftq.base.env.offload import set_threads
+from raftq.base.env.threads import set_threads
 from raftq.base.ids import PartitionNumber
 from raftq.broker.queue.moving import backups
 from raftq.broker.queue.moving.pieces import ranges_of
-from raftq.broker.queue.state.export import DetachedPartition
+from raftq.broker.queue.state.transit import DetachedPartition
 from raftq.broker.queue.structures.ranges import RangeSet
-from raftq.copies.backup.cluster import Progress, no_progress
-from raftq.copies.backup.manifest import Manifest, SavedPartition, SavedPiece, SavedQueue
-from raftq.copies.backup.repository import BackupRepository
-from raftq.copies.backup.transfers import THREADS, Transfers
+from raftq.copies.backup.cluster_requests import Progress, no_progress
+from raftq.copies.backup.repository import (
+    THREADS,
+    BackupRepository,
+    Manifest,
+    SavedPartition,
+    SavedPiece,
+    SavedQueue,
+    Transfers,
+)
 from raftq.errors import Corrupted, RaftqError
 
 _STATE_EXPANSION: Final = 8

@@ -9,8 +9,8 @@ Rules:
    message at the same offset.
 2. A standby is deleted only if the primary has not gone back since then. Otherwise the id that the primary has
    deleted may be that of another queue.
-3. The proof of that is the checkpoint's mark in the primary's history (`broker/metadata/epochs.py`). It says nothing
-   about the batches that were copied after the checkpoint.
+3. The proof of that is the checkpoint's mark in the primary's history (`broker/metadata/recoveries.py`). It says
+   nothing about the batches that were copied after the checkpoint.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from raftq.base import last_release
 from raftq.base.ids import GroupId, PartitionNumber
 from raftq.base.wire import operations as ops
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.comparison import BatchReader, ComparedBatch, ComparisonFailed, CopyDiffers, proven_end
 from raftq.copies.backup.cut import Leadership
 from raftq.errors import NotInstalled, ProtocolError

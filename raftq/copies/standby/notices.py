@@ -1,9 +1,17 @@
-"""Tells the standby's nodes what a running mirror is doing: which queues get new messages, and whether it is full.
+"""Tells the nodes of both clusters what only a standby's mirror knows.
 
-A promotion waits for the first to end (`client/administration/standbys.py`). Checkpoints would not show it, because
-they are rare while the mirror copies a backlog or large states, and stop when the standby is full.
-A slow sender pauses for longer than a failover can wait. So while the primary answers, the mirror also names the queues
-whose pace lets it expect another message, and a promotion waits to see whether that comes.
+`MirrorNotices` tells the standby's nodes which queues get new messages, and whether the standby is full. A promotion
+waits for the first to end (`client/administration/cluster_admin.py`). Checkpoints would not show it,
+because they are rare while the mirror copies a backlog or large states, and stop when the standby is full. A slow
+sender pauses for longer than a failover can wait. So while the primary answers, the mirror also names the queues whose
+pace lets it expect another message, and a promotion waits to see whether that comes.
+
+`StandbyReporter` tells them which of the primary's queues they lack, so that they can say so without the mirror.
+Each node keeps the report by itself (`broker/server/standby_reports.py`). So it goes to all of them, and is
+repeated for those that were down or have joined since.
+
+`OldStandbyNotice` keeps the primary from taking the newest feature level by itself while its standby may run the last
+release. The primary's nodes meet only the mirror, which may be newer than the standby.
 """
 
 import asyncio
@@ -14,12 +22,12 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from raftq.base.ids import GroupId, QueueId
-from raftq.base.limits import SECOND
-from raftq.base.task_groups import race, together
+from raftq.base.limits import FEATURE_LEVEL, SECOND
+from raftq.base.task_groups import race, shielded, together
 from raftq.base.wire import operations as ops
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.cut import Key
-from raftq.copies.standby.progress import StandbyProgress
+from raftq.copies.standby.mirror_progress import StandbyProgress
 from raftq.errors import RaftqError
 
 REVISIONS_AT_ONCE: Final = 2_000
@@ -31,6 +39,15 @@ _ANSWER_US: Final = 1 * SECOND
 _LONGEST_PAUSE_US: Final = 20 * SECOND
 """No message is expected after this long, because a promotion waits as long after the senders have stopped."""
 _ARRIVALS_KEPT: Final = 8
+
+NAMES_MAX: Final = 1_000
+"""The most missing queues in a report, which is one request."""
+_REPEAT_US: Final = 10 * SECOND
+_SEND_SECONDS: Final = 5.0
+_WAIT_SECONDS: Final = 1.0
+"""How long the mirror waits for the nodes to store news. One that is down must not hold up the copying."""
+
+_OLD_STANDBY_REPEAT_SECONDS: Final = 60.0
 
 
 class WatchedQueue(NamedTuple):
@@ -139,3 +156,62 @@ class MirrorNotices:
         self._ends[key] = end
         if pace := self._paces.get(queue):
             pace.answered_at = now
+
+
+class StandbyReporter:
+    """Sends the reports of one run of a mirror."""
+
+    def __init__(self, target: ClusterRequests) -> None:
+        self._target = target
+        self._sent: ops.StandbyReport | None = None
+        self._repeat_at = 0
+
+    async def send(self, report: ops.StandbyReport) -> None:
+        """Send the report if it is news or due again. Nodes that fail are passed over."""
+        now = self._target.outside.clock.monotonic()
+        is_news = self._is_news(report)
+        if not report["followed"] or not (is_news or now >= self._repeat_at):
+            return
+        self._sent = report
+        self._repeat_at = now + _REPEAT_US
+        sending = self._target.tell_all_nodes(ops.REPORT_STANDBYS(report=report), _SEND_SECONDS)
+        if is_news:
+            with suppress(TimeoutError, RaftqError):
+                async with asyncio.timeout(_WAIT_SECONDS):
+                    await shielded(sending)
+
+    def _is_news(self, report: ops.StandbyReport) -> bool:
+        if self._sent is None:
+            return True  # The nodes may have the report of an earlier mirror.
+        has_findings = any(each["missing"] or each["split"] for each in (report, self._sent))
+        return has_findings and report != self._sent
+
+
+def _may_have_old_node(status: ops.Status) -> bool:
+    """Whether some node is not known to support the newest level. It may also be down, or held at a lower one."""
+    if status["feature_level"] == FEATURE_LEVEL:
+        return False
+    return any((node["max_feature_level"] or 0) < FEATURE_LEVEL for node in status["nodes"])
+
+
+class OldStandbyNotice:
+    """Sends `note_old_standby` to the primary. No failure stops the mirror: the last release refuses the request."""
+
+    def __init__(self, primary: ClusterRequests, standby: ClusterRequests) -> None:
+        self._primary = primary
+        self._standby = standby
+        self._is_old = False
+        """As of the standby's last response, so that an outage of the standby does not let the primary rise."""
+
+    async def send(self) -> None:
+        with suppress(RaftqError):
+            self._is_old = _may_have_old_node(await self._standby.client.status())
+        if self._is_old:
+            with suppress(RaftqError):
+                await self._primary.call(ops.NOTE_OLD_STANDBY())
+
+    async def repeat(self) -> None:
+        """Send the notice about once a minute, until cancelled."""
+        while True:
+            await asyncio.sleep(_OLD_STANDBY_REPEAT_SECONDS)
+            await self.send()

@@ -6,8 +6,8 @@ messages are published again, at new offsets. Rules:
 1. The old primary's state decides, because its log also has cancelled, acknowledged and duplicate messages. A
    message is sent if some subscription there has it ready, delayed or in flight.
 2. A named producer sends them, with the old offsets as its sequence numbers. So the target knows what earlier
-   runs have sent (`runs.py`), and a repeated run sends nothing twice. It forgets an idle producer, so a run that
-   finds none long after the failover needs the operator's consent. So does a dead letter, if the target's log no
+   runs have sent (`resent_messages.py`), and a repeated run sends nothing twice. It forgets an idle producer, so a run
+   that finds none long after the failover needs the operator's consent. So does a dead letter, if the target's log no
    longer tells whether its original was resent.
 3. A log with indexed keys gets nothing. An old message would follow the key's newer ones, without the version
    check that its writer has asked for.
@@ -27,24 +27,23 @@ from raftq.base.batch import DEDUP, Batch
 from raftq.base.ids import NEVER
 from raftq.base.limits import PRODUCER_EXPIRES_US
 from raftq.base.reserved_names import HOLD_PREFIX
-from raftq.base.text.commands import queue_command
+from raftq.base.text.shell_commands import queue_command
 from raftq.base.wire import operations as ops
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
-from raftq.client.internal.requests import ControlRequests
 from raftq.client.partitions import Columns, PartitionWriter, StoredBatch, Stretch
 from raftq.client.producing.outgoing import full_at
-from raftq.client.transport.queue_info import QueueInfo
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.standby.originals import CopiedOriginals, ResentOffsets
-from raftq.copies.standby.runs import SentMessages, begin_run, checkpoint_end, jumps_of
-from raftq.copies.standby.selection import QueueSelection
+from raftq.client.transport.router_cache import QueueInfo
+from raftq.copies.backup.cluster_requests import ClusterRequests
+from raftq.copies.standby.copied_originals import CopiedOriginals, ResentOffsets
+from raftq.copies.standby.resent_messages import SentMessages, begin_run, checkpoint_end, jumps_of
+from raftq.copies.standby.standby_queues import QueueSelection
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueFull, QueueNotFound, Throttled
-from raftq.federation.copying.partition import LONG_AGO, copied_columns
-from raftq.federation.copying.publish_options import OptionHistory
-from raftq.federation.live_level import require_live_level
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.holds import partition_state
-from raftq.federation.weaker_place import TargetCheck
+from raftq.federation.copy_checks import TargetCheck, require_live_level
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.republishing import LONG_AGO, copied_columns
+from raftq.federation.mirrors.retention_holds import partition_state
+from raftq.federation.mirrors.source_records import OptionHistory
 
 _AT_ONCE: Final = 0
 """The due time of a message that is not delayed."""

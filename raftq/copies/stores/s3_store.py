@@ -16,11 +16,10 @@ from functools import partial
 from typing import IO, Any, Final, TypeVar
 
 from raftq.base.backoff import Backoff
+from raftq.base.call_errors import after_effect, check_all_applied
 from raftq.base.limits import MIB
-from raftq.base.partial_effects import after_effect, check_all_applied
-from raftq.copies.stores.s3_bucket import Bucket
+from raftq.copies.stores.s3_bucket import PAGE_KEYS, Bucket, ListedObject
 from raftq.copies.stores.s3_errors import UPLOAD_LOST, RequestError
-from raftq.copies.stores.s3_replies import PAGE_KEYS, ListedObject
 from raftq.copies.stores.s3_settings import S3Settings
 from raftq.errors import InvalidArgument
 

@@ -25,9 +25,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftq.base.env.boot import boot_number
 from raftq.base.env.clock import RealClock
 from raftq.base.env.entropy import RealEntropy
+from raftq.base.env.machine_info import boot_number
 from raftq.base.env.service_manager import ServiceManager
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger

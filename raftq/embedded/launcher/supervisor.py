@@ -10,7 +10,7 @@ Rules
    The others keep serving: one damaged directory must not take the whole machine away.
 4. If no child can start at all, the supervisor fails, as a single node does.
 5. A child gets SIGHUP only once it listens. Earlier, it may have no handler yet, and would die.
-6. A child's event loop prints heartbeats. A child that `raftq/base/env/freezes.py` finds frozen is killed, and
+6. A child's event loop prints heartbeats. A child that `raftq/base/env/service_manager.py` finds frozen is killed, and
    then started again by rule 3.
 7. The node is ready once a child listens, and none is still opening its data. A child that joins is not
    waited for, because joining needs a quorum.
@@ -31,8 +31,7 @@ from typing import Final
 import msgspec
 
 from raftq.base.backoff import Backoff
-from raftq.base.env.freezes import HEARTBEAT_SECONDS, FreezeDetector, ThreadProbe
-from raftq.base.env.service_manager import ServiceManager
+from raftq.base.env.service_manager import HEARTBEAT_SECONDS, FreezeDetector, ServiceManager, ThreadProbe
 from raftq.base.env.signals import SHUTDOWN_SECONDS
 from raftq.base.installation import require_own_files
 from raftq.base.observability.logs import logger

@@ -9,11 +9,11 @@ from typing import Any
 from raftq.base.ids import QueueId
 from raftq.base.wire import operations as ops
 from raftq.client.administration.older_clusters import with_known_options
-from raftq.client.administration.users import Quota
+from raftq.client.administration.user_admin import Quota
 from raftq.client.options import read_queue_options
 from raftq.client.results import QueueSummary
 from raftq.errors import InvalidArgument
-from raftq.federation.member import MemberClient, log
+from raftq.federation.member_client import MemberClient, log
 
 
 async def _is_admin(member: MemberClient) -> bool:

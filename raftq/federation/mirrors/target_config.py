@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftq.base import labels, last_release
+from raftq.base import last_release, reserved_names
 from raftq.base.queue_options import FILTERS_KEY, OPTIONS, exported_options, filter_bits
 from raftq.client.administration.older_clusters import with_known_options
-from raftq.client.transport.queue_info import QueueInfo
-from raftq.federation.member import ClusterClient
+from raftq.client.transport.router_cache import QueueInfo
+from raftq.federation.member_client import ClusterClient
 
 _NOT_MIRRORED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "never")
 _FIXED: Final = tuple(name for name, each in OPTIONS.items() if each.mirror == "at creation")
@@ -97,7 +97,7 @@ async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, A
         config = {**config, FILTERS_KEY: queue.config.get(FILTERS_KEY)}
     present, wanted = _changeable(queue.config), _changeable(config)
     # The target keeps settings that its source lacks, so no update could make those equal either.
-    wanted["labels"] = labels.OwnLabels(labels.replaced(present["labels"], wanted["labels"]))
+    wanted["labels"] = reserved_names.OwnLabels(reserved_names.replaced_labels(present["labels"], wanted["labels"]))
     changes = changes_between(present, wanted)
     if not queue.config.get("index_keys"):
         changes = {name: value for name, value in changes.items() if name not in _NEEDING_INDEX}

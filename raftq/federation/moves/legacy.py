@@ -10,22 +10,26 @@ publishes, and replaces the source's subscriptions with a guard.
 from contextlib import suppress
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, QueueId
-from raftq.base.placement.federation import Move, QueueRecord
+from raftq.base.placement.federation_layout import Move, QueueRecord
 from raftq.base.reserved_names import MOVE_GUARD_PREFIX
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import ConnectionFailed, QueueNotFound
-from raftq.federation.clusters.registry import Registry
-from raftq.federation.member import MemberClient
-from raftq.federation.moves import ending
+from raftq.federation.clusters.registry_cache import Registry
+from raftq.federation.member_client import MemberClient
+from raftq.federation.moves import move_ending
+from raftq.federation.part_subscriptions import copy_subscriptions
 from raftq.federation.sending import republishing_error
-from raftq.federation.subscriptions import copy_subscriptions
 
 
 async def check_not_republishing(registry: Registry, queue: QueueRecord) -> None:
     """Raise Busy, naming the command that finishes it, if the queue has such a move."""
-    if (move := queue.layout.move) and not ending.is_decided(queue) and await _is_republishing(registry, queue, move):
+    if (
+        (move := queue.layout.move)
+        and not move_ending.is_decided(queue)
+        and await _is_republishing(registry, queue, move)
+    ):
         raise republishing_error(queue.name, move)
 
 
@@ -34,10 +38,10 @@ async def _is_republishing(registry: Registry, queue: QueueRecord, move: Move) -
         return True
     target = registry.member(move.target)
     try:
-        copy = await target.run(ending.find_queue(target, queue.name))
+        copy = await target.run(move_ending.find_queue(target, queue.name))
     except ConnectionFailed:
         return move.phase == "copying"  # Before that, a copy has no messages.
-    if copy is None or ending.attempt_of(copy) is not None:
+    if copy is None or move_ending.attempt_of(copy) is not None:
         return False
     if (await registry.fetch(queue.name)).revision != queue.revision:  # An exact move may have removed its label.
         return False

@@ -1,8 +1,12 @@
-"""The context that every SQS operation gets (`SqsCall`): the caller's client, URL parsing and cached queue metadata."""
+"""The context that every SQS operation gets (`SqsCall`): the caller's client, URL parsing and cached queue metadata.
+
+The entries of a batch operation are validated here too, and its response is built. A single operation is a batch of
+one.
+"""
 
 import asyncio
 import re
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -10,19 +14,17 @@ from typing import Any, Final
 import msgspec
 from async_lru import alru_cache
 
-from raftq.client.internal.results import require_complete
-from raftq.client.internal.settings import Keyring
+from raftq.client.internal.call_results import require_complete
+from raftq.client.internal.setting_checks import Keyring
 from raftq.errors import InvalidQueueName, QueueNotFound, RaftqError
-from raftq.gateway.federation import GatewayClient
-from raftq.gateway.listing import queue_names
+from raftq.gateway.clients import GatewayClient, queue_names
 from raftq.gateway.memory import GatewayMemory, MemoryClaim, MemoryOwner
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError, invalid
-from raftq.gateway.sqs.lease_changes import LeaseChanger
+from raftq.gateway.sqs.handle_changes import LeaseChanger
 from raftq.gateway.sqs.polling import Pollers
 from raftq.gateway.sqs.publishing import SqsPublisher
-from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.gateway.sqs.subscriptions import SEPARATOR, SqsSubscription, is_valid_name, split_name
+from raftq.gateway.sqs.sqs_queue import SEPARATOR, SqsQueue, SqsSubscription, is_valid_name, split_name
 
 Json = dict[str, Any]
 
@@ -34,6 +36,11 @@ CACHE_AGE_SECONDS: Final = 1.2
 _URL: Final = re.compile(r"(?:(?:https?://[^/]+)?(?:/[^/]+)*/([^/]+)/)?([^/]+)/?")
 _URL_WITHOUT_PATH: Final = re.compile(r"https?://[^/]+/?")
 _ARN: Final = re.compile(r"arn:aws[a-z-]{0,16}:sqs:[a-z0-9-]{1,32}:([0-9]*):([^:]+)")
+
+MAX_BATCH: Final = 10
+_ENTRY_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,80}")
+
+Outcome = Json | SqsError
 
 
 class RequestShape(msgspec.Struct, rename="pascal", forbid_unknown_fields=True):
@@ -188,9 +195,46 @@ class SqsCall:
         return require_complete(await queue_names(self.client, dead_letter_queue=queue.name))
 
     def stored_body(self, queue: SqsQueue, body: bytes) -> bytes:
-        """Return the body to publish, encrypted if the gateway does that for this queue; see `sse.py`."""
+        """Return the body to publish, encrypted if the gateway does that for this queue; see `attributes.py`."""
         return self.keyring.seal_marked(queue.name, body) if queue.is_marked else body
 
     def require_key(self, queue: SqsQueue) -> None:
         if (queue.is_encrypted or queue.is_marked) and not self.settings.has_key(queue.name):
             raise SqsError("KmsNotFound", "The queue is encrypted; give the gateway --encryption-key-file.")
+
+
+def check_batch(entries: Sequence[Any]) -> None:
+    if not entries:
+        raise SqsError("EmptyBatchRequest", "The batch must have at least one entry.")
+    if len(entries) > MAX_BATCH:
+        raise SqsError(
+            "TooManyEntriesInBatchRequest",
+            f"Maximum number of entries per request are {MAX_BATCH}. You have sent {len(entries)}.",
+        )
+    if not all(_ENTRY_ID.fullmatch(entry.id) for entry in entries):
+        raise SqsError(
+            "InvalidBatchEntryId",
+            "A batch entry id can only contain alphanumeric characters, hyphens and underscores. "
+            "It can be at most 80 letters long.",
+        )
+    if len({entry.id for entry in entries}) < len(entries):
+        raise SqsError("BatchEntryIdsNotDistinct", "Two batch entries have the same Id.")
+
+
+def batch_result(call: SqsCall, entries: Sequence[Any], outcomes: Sequence[Outcome]) -> Json:
+    successful, failed = [], []
+    for entry, each in zip(entries, outcomes, strict=True):
+        if isinstance(each, SqsError):
+            fault = {"SenderFault": each.is_sender_fault, "Code": each.code, "Message": str(each)}
+            failed.append({"Id": entry.id, **fault})
+        else:
+            successful.append({"Id": entry.id, **each})
+    call.messages = len(successful)
+    return {"Successful": successful, "Failed": failed}
+
+
+def single_result(call: SqsCall, outcomes: Sequence[Outcome]) -> Json:
+    if isinstance(outcome := outcomes[0], SqsError):
+        raise outcome
+    call.messages = 1
+    return outcome

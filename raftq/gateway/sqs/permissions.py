@@ -3,7 +3,7 @@
 A cluster without users only stores a policy. In a cluster with users, its statements become raftq grants that
 end with the queue, and a statement that grants cannot express is refused.
 
-A policy that was set as a whole is stored in several labels (`documents.py`). A statement from AddPermission
+A policy that was set as a whole is stored in several labels (`sqs_queue.py`). A statement from AddPermission
 is one label, `principal,principal action,action`.
 """
 
@@ -15,14 +15,13 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.base.labels import OwnLabels
 from raftq.base.observability.logs import logger
-from raftq.base.reserved_names import SQS_LABEL_PREFIX
+from raftq.base.reserved_names import SQS_LABEL_PREFIX, OwnLabels
 from raftq.base.security.permissions import User
 from raftq.client.internal.serving import PolicyChange, change_policy
 from raftq.errors import AccessDenied
-from raftq.gateway.federation import policy_holders
-from raftq.gateway.sqs import documents
+from raftq.gateway.clients import policy_holders
+from raftq.gateway.sqs import sqs_queue
 from raftq.gateway.sqs.call import Json, QueueRequest, SqsCall
 from raftq.gateway.sqs.errors import SqsError, bad_attribute, invalid, invalid_value
 from raftq.gateway.sqs.sqs_queue import SqsQueue
@@ -69,12 +68,12 @@ def _statements(policy: Json | None) -> list[Json]:
 
 def _decode(text: str) -> Json:
     """Parse a policy, and check its size and form. Raises: SqsError."""
-    if len(text.encode()) <= documents.MAX_BYTES:
+    if len(text.encode()) <= sqs_queue.MAX_BYTES:
         with suppress(msgspec.DecodeError, RecursionError):
             policy = msgspec.json.decode(text, type=Json)
             if all(isinstance(each, dict) for each in _statements(policy)):
                 return policy
-    raise bad_attribute("Policy", f"Must be a JSON policy of up to {documents.MAX_BYTES} bytes.")
+    raise bad_attribute("Policy", f"Must be a JSON policy of up to {sqs_queue.MAX_BYTES} bytes.")
 
 
 def check_syntax(text: str) -> None:
@@ -85,7 +84,7 @@ def check_syntax(text: str) -> None:
 
 def _stored(queue: SqsQueue) -> Json | None:
     try:
-        return _decode(documents.read(queue, _DOCUMENT))
+        return _decode(sqs_queue.read_document(queue, _DOCUMENT))
     except SqsError:
         return None
 
@@ -115,13 +114,13 @@ def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
         default = {"Version": "2008-10-17", "Id": f"{call.arn(queue.name)}/SQSDefaultPolicy"}
         statements = _all_statements(call, queue)
         return {"Policy": json.dumps((policy or default) | {"Statement": statements})}
-    return {} if policy is None else {"Policy": documents.read(queue, _DOCUMENT)}
+    return {} if policy is None else {"Policy": sqs_queue.read_document(queue, _DOCUMENT)}
 
 
 def labels_for(queue: SqsQueue | None, text: str) -> dict[str, str | None]:
     """The label changes that replace the whole policy."""
     added = [SQS_LABEL_PREFIX + _PREFIX + label for label in queue.settings(_PREFIX)] if queue else []
-    return dict.fromkeys(added) | documents.changes(queue, _DOCUMENT, text)
+    return dict.fromkeys(added) | sqs_queue.document_changes(queue, _DOCUMENT, text)
 
 
 # --- Enforcement -------------------------------------------------------------------------------
@@ -272,7 +271,7 @@ async def remove_permission(call: SqsCall, request: _RemovePermissionRequest) ->
     kept = [each for each in _statements(policy) if each in others]
     if policy and kept != _statements(policy):
         text = msgspec.json.encode(policy | {"Statement": kept}).decode() if kept else ""
-        changes |= documents.changes(queue, _DOCUMENT, text)
+        changes |= sqs_queue.document_changes(queue, _DOCUMENT, text)
     await call.client.update_labels(queue.name, OwnLabels(changes))
 
 

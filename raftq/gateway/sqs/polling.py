@@ -39,15 +39,15 @@ from math import ceil
 from typing import Any, Final, NamedTuple
 
 from raftq import Lease
+from raftq.base.call_errors import own_copy
+from raftq.base.coalescing import LINGER_SECONDS
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, MAX_RECEIVE_BYTES, MIB
 from raftq.base.observability.logs import logger
-from raftq.base.outcomes import own_copy
-from raftq.base.sharing import LINGER_SECONDS
 from raftq.base.task_groups import cancel_all
 from raftq.errors import RaftqError
-from raftq.gateway.federation import GatewayClient, GatewayLeaseSource, lease_source
+from raftq.gateway.clients import GatewayClient, GatewayLeaseSource, lease_source
 from raftq.gateway.memory import SMALL_BYTES, MemoryClaim, MemoryOwner, overloaded
-from raftq.gateway.sqs.subscriptions import SqsSubscription
+from raftq.gateway.sqs.sqs_queue import SqsSubscription
 
 _FETCH_MESSAGES_MAX: Final = 200
 """Bounds the work that one message causes while thousands of polls wait."""

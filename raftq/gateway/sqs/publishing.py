@@ -20,11 +20,11 @@ from collections.abc import Hashable, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftq import Receipt
+from raftq.base.coalescing import RequestCoalescer, Resend, SharedCall
 from raftq.base.env.clock import RealClock
-from raftq.base.sharing import RequestCoalescer, Resend, SharedCall
-from raftq.client.internal.sending import BATCH_BYTES, fixed_partition, full_at, size_in_batch
+from raftq.client.internal.own_sends import BATCH_BYTES, fixed_partition, full_at, size_in_batch
 from raftq.errors import InvalidArgument, MessageTooLarge, QueueFull, RaftqError
-from raftq.gateway.federation import GatewayClient
+from raftq.gateway.clients import GatewayClient
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 
 NO_DELAY: Final = 1e-6

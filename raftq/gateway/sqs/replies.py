@@ -5,7 +5,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from raftq.gateway.sqs import content
+from raftq.gateway.sqs import sqs_message
 from raftq.gateway.sqs.call import Json
 from raftq.gateway.sqs.errors import SqsError
 
@@ -71,7 +71,7 @@ class XmlFormat(NamedTuple):
 
     def result(self, operation: str, result: Json, request_id: str) -> bytes:
         if messages := result.get("Messages"):
-            result = {"Messages": [content.fit_for_xml(each) for each in messages]}
+            result = {"Messages": [sqs_message.fit_for_xml(each) for each in messages]}
         return _document(f"{operation}Response", _envelope(operation, result, request_id), operation)
 
     def error(self, error: SqsError, request_id: str) -> bytes:
@@ -151,7 +151,7 @@ def _element(name: str, value: Any, operation: str) -> str:
         inner = _children(value, operation)
         return f"<{name}>{inner}</{name}>" if inner else f"<{name}/>"
     if isinstance(value, str):
-        text = content.escape_invalid(value)
+        text = sqs_message.escape_invalid(value)
         for character, entity in _ESCAPES:
             text = text.replace(character, entity)
     else:

@@ -1,14 +1,39 @@
-"""Says which subscriptions need attention, and ranks them, for the dashboard's front page and a queue's pages."""
+"""Finds what needs an operator's attention, for the dashboard's front page and its banners.
 
+- What is wrong with the cluster, such as a lost quorum or a full disk, comes from one node's status.
+- The subscriptions that need attention are ranked.
+- The diagnosis of why a queue is not moving (`client.why`) becomes a banner. Advice to run a command becomes a button,
+  where a page can do the same.
+"""
+
+import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from raftq import QueueStats, SubscriptionStats
+from raftq import QueueStats, Reason, SubscriptionStats
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.client.internal.results import most_in_dead_letter_queue, without_unused_backlog
+from raftq.base.queue_options import OPTIONS
+from raftq.base.text.quantities import abridged
+from raftq.base.wire import operations as ops
+from raftq.client.internal.call_results import most_in_dead_letter_queue, without_unused_backlog
 
 BEHIND_SECONDS: Final = 300
+
+_TONES: Final = {
+    **dict.fromkeys(("moving", "empty", "handing_out", "log"), "good"),
+    **dict.fromkeys(("delayed", "in_flight", "indexing", "oldest_message"), ""),
+    **dict.fromkeys(("no_leader", "disk_full", "failing"), "bad"),
+}
+_LIMITS: Final = ("max_in_flight", "max_in_flight_per_key", "delivery_rate", "delivery_rate_per_key")
+_TITLES: Final = {"no_credit": "Waiting for consumers", "handing_out": "Delivering"}
+_ADVICE: Final = re.compile(
+    r"\. Resume it with `raftq queue resume [^`]*`"
+    r"|\. To allow more, raise it with `raftq queue update(?:-subscription)? [^`]*`"
+    r"|: `raftq dead list [^`]*` shows why"
+    r"|: `raftq queue describe [^`]*` shows what blocks them, `[^`]*` discards them"
+    r"| with `raftq cluster status`"
+)
 
 
 def is_behind(queue: QueueStats, subscription: SubscriptionStats) -> bool:
@@ -104,3 +129,100 @@ def failing(queues: Iterable[QueueStats]) -> list[FailingSubscription]:
         if subscription.is_failing and not queue.is_standby
     ]
     return sorted(found, key=lambda each: -each.retrying)
+
+
+class Banner(NamedTuple):
+    """One banner. `actions` name buttons of the template macro `actions`, which hides those the user may not use."""
+
+    tone: str
+    title: str
+    text: str
+    actions: tuple[str, ...]
+
+
+def banner(reason: Reason, *, is_behind: bool = False) -> Banner:
+    """The banner of one reason. With `is_behind`, it does not suggest that all is well."""
+    code, facts = reason.code, reason.facts
+    oldest = facts.get("oldest", {})
+    # A handler that is merely slow harms nobody.
+    is_stuck = code == "oldest_message" and (oldest["followers"] or oldest["failures"])
+    tone = "warn" if is_stuck or facts.get("growing") or facts.get("failing") else _TONES.get(code, "warn")
+    title = _TITLES.get(code) or code.replace("_", " ").capitalize()
+    if is_behind and code in {"moving", "handing_out"}:
+        tone, title = "warn", f"{title}, but behind"
+    quotes_an_error = code in {"failing", "delayed", "oldest_message"}
+    text = reason.text if quotes_an_error else _ADVICE.sub("", reason.text)
+    if code in _LIMITS:
+        actions = ("options",) if facts.get("is_own") else ("edit",)
+        return Banner(tone, "At a limit", text.replace(f"{code}=", f"{OPTIONS[code].title} of ", 1), actions)
+    return Banner(tone, title, text, _actions(reason))
+
+
+def _actions(reason: Reason) -> tuple[str, ...]:
+    if reason.code == "failing":
+        counts = {"retries": reason.facts.get("retrying"), "dead": reason.facts.get("died")}
+        return tuple(action for action, count in counts.items() if count)
+    if reason.code == "oldest_message":
+        return ("subscription",)
+    if reason.code == "paused":
+        return ("options",) if reason.facts.get("is_own") else ("resume",)
+    if reason.code in {"no_leader", "partition_moving", "replica_damaged", "disk_full"}:
+        return ("cluster",)
+    if not reason.facts.get("dead"):
+        return ()
+    return ("dead", "purge") if reason.code == "deleting" else ("dead", "redrive")
+
+
+class ClusterProblem(NamedTuple):
+    """One banner about the cluster. `tone` is "bad" or "warn"."""
+
+    tone: str
+    title: str
+    text: str
+
+
+def _leaderless(status: ops.Status) -> list[int]:
+    up = {node["name"] for node in status["nodes"] if node["up"]}
+    groups = {each["group"]: each["leader"] for each in status.get("placement", ())}
+    groups |= {each["group"]: each["leader"] for each in status["groups"]}
+    return sorted(number for number, leader in groups.items() if leader not in up)
+
+
+def lacks_leader(status: ops.Status) -> bool:
+    """Whether a slow request may be waiting for a leader, and so might never finish."""
+    return bool(_leaderless(status))
+
+
+def cluster_problems(status: ops.Status) -> Iterator[ClusterProblem]:
+    up = {node["name"] for node in status["nodes"] if node["up"]}
+    lost = {each["group"] for each in status.get("dead_groups", ())}
+    lost |= {
+        each["group"]
+        for each in status.get("placement", ())
+        if (voters := each["voters"] or each["nodes"]) and 2 * len(up & {*voters}) <= len(voters)
+    }
+    if lost:
+        text = f"Everything stored in {_groups(sorted(lost))} is unavailable."
+        text += " Queues and users cannot be changed." * (0 in lost)
+        yield ClusterProblem("bad", "No quorum", f"{text} Start the nodes that are down.")
+    if electing := [number for number in _leaderless(status) if number not in lost]:
+        yield ClusterProblem("warn", "No leader", f"No leader is known for {_groups(electing)}.")
+    if down := [node["name"] for node in status["nodes"] if not node["up"]]:
+        title = "1 node is down" if len(down) == 1 else f"{len(down)} nodes are down"
+        yield ClusterProblem("bad", title, f"{', '.join(down)} cannot be reached from {status['node']}.")
+    for node in status["nodes"]:
+        if node["up"] and node["load"] and node["load"]["is_full"]:
+            yield ClusterProblem("bad", "Disk full", f"{node['name']} has no room for new messages.")
+    for group in status["groups"]:
+        if trouble := group["quarantined"] or group["health"]:
+            yield ClusterProblem("warn", "Damaged replica", f"Group {group['group']}: {trouble}")
+    if status["problem"]:
+        yield ClusterProblem("bad", f"Problem on {status['node']}", status["problem"])
+    for warning in status.get("warnings", ()):
+        yield ClusterProblem("warn", "Warning", warning)
+    for slow in status.get("slow", ()):
+        yield ClusterProblem("warn", f"Slow {slow['kind']}", slow["text"])
+
+
+def _groups(numbers: Sequence[int]) -> str:
+    return f"Raft group{'s' * (len(numbers) > 1)} {abridged(numbers, 8)}"

@@ -12,6 +12,8 @@ from typing import Final, NamedTuple
 
 from raftq import AsyncClient
 from raftq.base.limits import MIB, SECOND
+from raftq.client.internal.client_state import adaptive_timeout, outside_of
+from raftq.client.internal.message_copies import BaseMessage, detach
 from raftq.client.internal.message_walk import (
     MessageStateRange,
     MessageWalker,
@@ -19,8 +21,6 @@ from raftq.client.internal.message_walk import (
     UnreadableMessages,
     WalkedMessage,
 )
-from raftq.client.internal.messages import BaseMessage, detach
-from raftq.client.internal.state import adaptive_timeout, outside_of
 from raftq.errors import RaftqError
 
 MAX_MESSAGES: Final = 50_000

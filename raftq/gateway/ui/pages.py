@@ -19,21 +19,26 @@ from raftq.base.text.display import in_quotes, shortened
 from raftq.base.wire import operations as ops
 from raftq.base.wire.operations import Status
 from raftq.checks.assess import assess
+from raftq.checks.fitness_report import Remedies
 from raftq.checks.gather import gather
-from raftq.checks.remedies import Remedies
-from raftq.client.internal.requests import ControlRequests
-from raftq.client.internal.results import is_possibly_incomplete, without_unused_backlog
+from raftq.client.internal.call_results import is_possibly_incomplete, without_unused_backlog
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
-from raftq.gateway.ui import many_queues, queue_settings
-from raftq.gateway.ui.attention import dead_letters_of, failing, forwarded_by_target, is_behind, most_urgent
-from raftq.gateway.ui.banners import banner
+from raftq.gateway.ui import queue_settings, queue_statistics
+from raftq.gateway.ui.attention import (
+    banner,
+    cluster_problems,
+    dead_letters_of,
+    failing,
+    forwarded_by_target,
+    is_behind,
+    lacks_leader,
+    most_urgent,
+)
 from raftq.gateway.ui.forms import integer
-from raftq.gateway.ui.health import lacks_leader, problems
-from raftq.gateway.ui.sampler import StatsSampler
-from raftq.gateway.ui.samples import FIELDS, Point
+from raftq.gateway.ui.queue_statistics import FIELDS, Point, StatsSampler
 from raftq.gateway.ui.visit import Context, Params, Visit
-from raftq.jobs.calls.flow_queues import holds_flows
-from raftq.jobs.calls.log_names import is_application_log
+from raftq.jobs.calls.log_names import holds_flows, is_application_log
 
 QUEUES_PER_PAGE: Final = 50
 MESSAGES_PER_PAGE: Final = 20
@@ -117,10 +122,10 @@ async def _all_stats(visit: Visit, status: Status) -> list[QueueStats] | None:
     """Return the statistics of all queues, or of those in use if there are many; None if unavailable."""
     if visit.user is NOBODY:  # Without a quorum, the cluster cannot say who the visitor is.
         return None
-    if status["queues"] > many_queues.FETCHED_MAX:
-        stats = await _within(_STATS_SECONDS, many_queues.fetch(visit.client, {"in_use": True}))
+    if status["queues"] > queue_statistics.FETCHED_MAX:
+        stats = await _within(_STATS_SECONDS, queue_statistics.fetch_statistics(visit.client, {"in_use": True}))
         if stats:
-            stats[:] = many_queues.with_depths(sorted(stats, key=attrgetter("name")), stats)
+            stats[:] = queue_statistics.with_depths(sorted(stats, key=attrgetter("name")), stats)
     else:
         seconds = _STATS_SECONDS if lacks_leader(status) else None
         stats = await _within(seconds, ControlRequests(visit.client).known_stats())
@@ -137,10 +142,10 @@ async def queues_in_use(visit: Visit) -> list[QueueStats]:
 
 async def _by_age(visit: Visit, search: str, after: int, in_use: list[QueueStats] | None) -> Context:
     """Return one page of a cluster with many queues, in order of creation. `after` is a queue id."""
-    fetch = many_queues.fetch(visit.client, {"search": search, "after": after}, QUEUES_PER_PAGE + 1)
+    fetch = queue_statistics.fetch_statistics(visit.client, {"search": search, "after": after}, QUEUES_PER_PAGE + 1)
     if (found := await _within(_STATS_SECONDS, fetch)) is None:
         return {"count": None, "queues": [], "previous_start": None, "next_start": None}
-    page = many_queues.with_depths(found[:QUEUES_PER_PAGE], in_use or ())
+    page = queue_statistics.with_depths(found[:QUEUES_PER_PAGE], in_use or ())
     page = list(map(without_unused_backlog, page))
     return {
         "queues": page if in_use is None else _without_lost_targets(visit, page, in_use),
@@ -179,12 +184,12 @@ async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context
     sees_all = visit.user.may("audit") and not search
     # The sampler has the history of the figures, for the charts.
     points = await sampler.read(None if sees_all else found) if sees_all or found else []
-    stop, has_many = start + QUEUES_PER_PAGE, status["queues"] > many_queues.FETCHED_MAX
+    stop, has_many = start + QUEUES_PER_PAGE, status["queues"] > queue_statistics.FETCHED_MAX
     shows_own = bool(search or params.get("own") or has_many)
     listed = [each for each in found if shows_own or not _is_in_background(each)]
     context: Context = {
         "status": status,
-        "problems": list(problems(status)),
+        "problems": list(cluster_problems(status)),
         "failing": failing(found),
         "forwarded": forwarded_by_target(stats or ()),
         "search": search,
@@ -228,7 +233,7 @@ async def cluster(visit: Visit, _params: Params) -> Context:
     }
     return {
         "status": status,
-        "problems": list(problems(status)),
+        "problems": list(cluster_problems(status)),
         "check": assess(facts, Remedies()),
         "up": up,
         "memory": await _node_memory(visit),

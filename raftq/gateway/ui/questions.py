@@ -8,16 +8,14 @@ nothing. The pages that purge, delete and seek are questions themselves.
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from raftq.base.text.plurals import counted
-from raftq.gateway.sqs import moves
-from raftq.gateway.ui import dead_letters, job_actions, job_run
-from raftq.gateway.ui.forms import integer
-from raftq.gateway.ui.job_lookup import find_requested_job
+from raftq.base.text.quantities import counted
+from raftq.gateway.sqs import move_tasks
+from raftq.gateway.ui import dead_letter_pages, job_pages, subscription_page
+from raftq.gateway.ui.forms import blaming, integer
+from raftq.gateway.ui.job_pages import find_requested_job
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.queue_forms import losses_of_edit
-from raftq.gateway.ui.refusals import blaming
-from raftq.gateway.ui.subscription import chosen
-from raftq.gateway.ui.subscription.section import subscription_of
+from raftq.gateway.ui.subscription_page import subscription_of
 from raftq.gateway.ui.visit import Params, Visit
 from raftq.jobs.calls.job_actions import Action
 from raftq.jobs.calls.run_now import RunNow
@@ -64,7 +62,7 @@ async def cancel_message(visit: Visit, params: Params) -> Question:
 
 
 async def skip(visit: Visit, params: Params) -> Question:
-    partition, offset = (await chosen.find(visit, params))[:2]
+    partition, offset = (await subscription_page.find_chosen(visit, params))[:2]
     title = f"Skip the message {partition}:{offset} in the subscription {subscription_of(params)} of {params['name']}?"
     return Question(title, "Skip", ["It becomes a dead letter, and the later messages of its key go on without it."])
 
@@ -80,15 +78,15 @@ async def redrive(visit: Visit, params: Params) -> Question | None:
 
 async def move(visit: Visit, params: Params) -> Question:
     visit.require("manage", params["name"])
-    moves.check_rate(integer(params, "rate"))
+    move_tasks.check_rate(integer(params, "rate"))
     if destination := params.get("destination", "").strip():
         with blaming("destination"):
-            await moves.check_destination(visit.call, await visit.call.queue(params["name"]), destination)
+            await move_tasks.check_destination(visit.call, await visit.call.queue(params["name"]), destination)
     context = await queue_context(visit, params)
     sources = ", ".join(context["queue"].dead_letter_sources or ())
     where = destination or f"the queues where they failed ({sources})"
     title = f"Move {_count(context['totals']['ready'], 'message')} from {params['name']} to {where}?"
-    return Question(title, "Start redrive", fields={"latest": await dead_letters.latest_move(visit, params)})
+    return Question(title, "Start redrive", fields={"latest": await dead_letter_pages.latest_move(visit, params)})
 
 
 async def move_one(visit: Visit, params: Params) -> Question:
@@ -104,7 +102,7 @@ async def _about_jobs(visit: Visit, params: Params, verb: str, count: int, state
 
 
 async def change_jobs(action: Action, visit: Visit, params: Params) -> Question:
-    count = await job_actions.count_all(action, visit, params)
+    count = await job_pages.count_all(action, visit, params)
     if action == "retry":
         return await _about_jobs(visit, params, "Retry", count, "dead", "They will run again.")
     state = params.get("state") or "waiting"
@@ -113,7 +111,7 @@ async def change_jobs(action: Action, visit: Visit, params: Params) -> Question:
 
 async def run_jobs(visit: Visit, params: Params) -> Question:
     planned = RunNow(visit.client, dry_run=True)
-    await planned.run_retrying(*job_run.selected(visit, params))
+    await planned.run_retrying(*job_pages.selected(visit, params))
     detail = "They run before they are due, and each uses an attempt."
     return await _about_jobs(visit, params, "Run", planned.changed, "retrying", detail)
 

@@ -16,13 +16,13 @@ from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.retry_defaults import with_defaults
 from raftq.base.wire import operations as ops
 from raftq.checks.update_losses import Losses, update_losses
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.errors import AccessDenied, InvalidArgument, QueueExists, QueueNotFound, RaftqError
 from raftq.gateway.settings import ANY_QUEUE
-from raftq.gateway.sqs import queues as sqs_queues
-from raftq.gateway.sqs import redrive
+from raftq.gateway.sqs import attributes as redrive
+from raftq.gateway.sqs import queue_operations as sqs_queues
 from raftq.gateway.sqs.sqs_queue import SqsQueue
-from raftq.gateway.ui.forms import integer, require_confirmation, require_count
+from raftq.gateway.ui.forms import WrongField, blaming, integer, require_confirmation, require_count
 from raftq.gateway.ui.pages import queue_context
 from raftq.gateway.ui.queue_settings import (
     KEY_LIMITS,
@@ -35,7 +35,6 @@ from raftq.gateway.ui.queue_settings import (
     type_of,
     values_of,
 )
-from raftq.gateway.ui.refusals import WrongField, blaming
 from raftq.gateway.ui.rendering import may_create, queue_url
 from raftq.gateway.ui.visit import Context, Params, Visit
 
@@ -250,7 +249,7 @@ async def delete(visit: Visit, params: Params) -> str:
 @asynccontextmanager
 async def _without_dead_letter_queue(visit: Visit, queue: QueueSummary) -> AsyncIterator[None]:
     """Keep a deletion from moving the remaining messages there. If it fails, the queue gets it back."""
-    detached = redrive.options_for("", None)
+    detached = redrive.redrive_options("", None)
     before: Options = {name: value for name, value in queue.options.items() if name in (*detached, "implicit_limit")}
     if not (target := before.get("dead_letter_queue")) or queue.config.get("protected"):
         yield

@@ -7,13 +7,19 @@ from math import isfinite
 from typing import Any, Final, NamedTuple
 
 from raftq import QueueDescription, QueueSummary
-from raftq.base.labels import user_labels
 from raftq.base.queue_options import BY_GROUP, GROUPS, OPTIONS, Kind, Option
+from raftq.base.reserved_names import user_labels
 from raftq.base.retry_defaults import spared_by_limit
 from raftq.base.text.display import in_quotes, shortened
-from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, parse_size
+from raftq.base.text.parsing import (
+    OPTIONS_NEEDING_UNIT,
+    exact_duration,
+    exact_size,
+    parse_duration,
+    parse_duration_with_unit,
+    parse_size,
+)
 from raftq.base.text.rates import exact_rate, parse_rate
-from raftq.base.text.units import OPTIONS_NEEDING_UNIT, parse_duration_with_unit
 from raftq.errors import InvalidArgument
 from raftq.gateway.sqs.sqs_queue import SqsQueue
 

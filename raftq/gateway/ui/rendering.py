@@ -15,15 +15,14 @@ from raftq.base.limits import KIB
 from raftq.base.redaction import redact
 from raftq.base.security.permissions import User, names_subscription
 from raftq.base.text.display import RIGHT_TO_LEFT, end_of, escape, is_plain, start_of
-from raftq.base.text.durations import rounded_duration
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted, rounded_duration
 from raftq.gateway.ui import attention
 from raftq.gateway.ui.queue_settings import grouped
-from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.flows.overview import holds_plan, listed_arguments
+from raftq.jobs.calls.job_messages import call_in, listed_task
 from raftq.jobs.calls.job_queues import NO_WORKER_FOR_FLOWS
-from raftq.jobs.calls.reading import call_in, listed_task
-from raftq.jobs.calls.seen import arguments_text, cause_of_letter, job_id_of, labeled_arguments, value_text
+from raftq.jobs.calls.job_summary import arguments_text, cause_of_letter, job_id_of, labeled_arguments, value_text
+from raftq.jobs.calls.log_names import holds_flows
 
 SECURITY_HEADERS: Final = {
     "Content-Security-Policy": (

@@ -25,8 +25,10 @@ from starlette.routing import BaseRoute, Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from raftq.base.env.entropy import RealEntropy
+from raftq.base.limits import MIB
 from raftq.base.task_groups import cancel_all
-from raftq.client.internal.settings import Keyring
+from raftq.client.internal.serving import ReadAllowance
+from raftq.client.internal.setting_checks import Keyring
 from raftq.errors import (
     AccessDenied,
     AuthenticationFailed,
@@ -42,43 +44,58 @@ from raftq.errors import (
     Throttled,
 )
 from raftq.gateway.clients import GatewayClients
-from raftq.gateway.memory import GatewayMemory, MemoryClaim, MemoryOwner, counted, overloaded
+from raftq.gateway.memory import GatewayMemory, MemoryBudget, MemoryClaim, MemoryOwner, counted, overloaded
 from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.errors import SqsError
 from raftq.gateway.ui import (
-    dead_letters,
-    job_actions,
-    job_list,
-    job_run,
-    jobs,
-    messages,
+    dead_letter_pages,
+    job_pages,
+    message_pages,
     pages,
     questions,
     queue_forms,
-    sending,
-    users,
+    subscription_page,
+    user_pages,
 )
 from raftq.gateway.ui.forms import (
     CSRF_COOKIE,
+    LABELS,
     MAX_FORM_BYTES,
+    PASSWORDS,
     SESSION_COOKIE,
     FormTooLarge,
+    PostedForm,
+    WrongField,
     csrf_token,
+    explain,
     integer,
+    labels_in,
     read_form,
     return_path,
 )
-from raftq.gateway.ui.history import ReplayLimiter
-from raftq.gateway.ui.page_memory import PageMemory
+from raftq.gateway.ui.message_history import ReplayLimiter
 from raftq.gateway.ui.questions import Question
 from raftq.gateway.ui.queue_settings import SETTINGS
-from raftq.gateway.ui.refusals import LABELS, PASSWORDS, PostedForm, WrongField, explain, labels_in
+from raftq.gateway.ui.queue_statistics import StatsSampler
 from raftq.gateway.ui.rendering import SECURITY_HEADERS, render
-from raftq.gateway.ui.sampler import StatsSampler
-from raftq.gateway.ui.sessions import SESSION_SECONDS, VisitorSessions
-from raftq.gateway.ui.subscription import page as subscription_page
-from raftq.gateway.ui.visit import Context, NewSession, Params, SecretPage, Visit, visit_of
+from raftq.gateway.ui.visit import (
+    SESSION_SECONDS,
+    Context,
+    NewSession,
+    Params,
+    SecretPage,
+    Visit,
+    VisitorSessions,
+    visit_of,
+)
 from raftq.jobs.calls.job_actions import ACTS_ON
+
+PAGE_BYTES_MAX: Final = 12 * MIB
+LARGE_PAGE_BYTES_MAX: Final = 128 * MIB
+"""What the page of rule 2 can take: the messages that it shows, and the copies of the batch that it decodes."""
+_HISTORY_BYTES_MAX: Final = 20 * MIB
+"""The most that is read of one job's results or one flow's journal. The largest message fits."""
+_WAIT_SECONDS: Final = 15.0
 
 # `Params` are the fields of the URL or form. A `Visit` is one request, with the visitor's user and client.
 _Handler = Callable[[Request, Params], Awaitable[Response]]
@@ -126,6 +143,38 @@ _DONE: Final = {
 _DASHBOARD: Final = MemoryOwner(user="/ui", queue="/ui")
 """All visitors together count as one user with one queue in the memory for forms and responses."""
 _READS_MESSAGES: Final = frozenset({"messages", "dead", "jobs", "job_list", "job"})
+
+
+class PageMemory:
+    """The reservations of one gateway process.
+
+    Nobody knows the size of a batch before it has arrived, and one can take 16 MiB in each of several copies.
+
+    Rules:
+
+    1. A page reserves enough for ordinary batches. Three such pages read at once, two of them of one user.
+    2. A page that meets a large batch first waits for the one reservation for those, and keeps it until it is
+       rendered. Its holder waits for no other memory, so pages cannot deadlock. Other pages do not wait for it.
+    """
+
+    def __init__(self) -> None:
+        self._ordinary = MemoryBudget(3 * PAGE_BYTES_MAX)
+        self._large = asyncio.Lock()
+
+    @asynccontextmanager
+    async def reserved(self, user: str | None, *, reads_messages: bool) -> AsyncIterator[None]:
+        """Wait for a page's memory, and apply its bounds to the reads within the block. Raises: Busy."""
+        claim = MemoryClaim(self._ordinary, MemoryOwner(user, "/ui"))
+        size = PAGE_BYTES_MAX if reads_messages else 0
+        allowance = ReadAllowance(self._large, wait_seconds=_WAIT_SECONDS, history_bytes_max=_HISTORY_BYTES_MAX)
+        try:
+            if not await self._ordinary.reserve(claim, size, seconds=_WAIT_SECONDS):
+                raise overloaded()
+            with allowance.applied():
+                yield
+        finally:
+            claim.release()
+            allowance.end()
 
 
 class _DashboardPage(NamedTuple):
@@ -197,20 +246,20 @@ class Dashboard:
             "/create": _DashboardPage("create", queue_forms.create_form),
             queue: _DashboardPage("queue", partial(pages.queue, self._sampler)),
             subscription: _DashboardPage("subscription", subscription_page.load),
-            f"{queue}/messages": _DashboardPage("messages", messages.page),
-            f"{queue}/send": _DashboardPage("send", sending.form),
-            f"{queue}/dead": _DashboardPage("dead", dead_letters.page),
-            f"{queue}/move": _DashboardPage("move", dead_letters.moves),
+            f"{queue}/messages": _DashboardPage("messages", message_pages.page),
+            f"{queue}/send": _DashboardPage("send", message_pages.send_form),
+            f"{queue}/dead": _DashboardPage("dead", dead_letter_pages.page),
+            f"{queue}/move": _DashboardPage("move", dead_letter_pages.moves),
             f"{queue}/history": _DashboardPage("history", history.page),
             f"{queue}/edit": _DashboardPage("edit", queue_forms.edit_form),
             f"{queue}/purge": _DashboardPage("purge", queue_forms.purge_form),
             f"{queue}/delete": _DashboardPage("delete", queue_forms.delete_form),
-            "/jobs": _DashboardPage("jobs", jobs.overview),
-            "/jobs/list": _DashboardPage("job_list", job_list.listing),
-            "/jobs/job": _DashboardPage("job", jobs.job),
-            "/users": _DashboardPage("users", users.list_page),
-            user: _DashboardPage("user", users.page),
-            "/account": _DashboardPage("account", users.account),
+            "/jobs": _DashboardPage("jobs", job_pages.overview),
+            "/jobs/list": _DashboardPage("job_list", job_pages.listing),
+            "/jobs/job": _DashboardPage("job", job_pages.job),
+            "/users": _DashboardPage("users", user_pages.list_page),
+            user: _DashboardPage("user", user_pages.page),
+            "/account": _DashboardPage("account", user_pages.account),
         }
         return [
             *(route("GET", path, partial(self._page, page)) for path, page in shown.items()),
@@ -236,43 +285,43 @@ class Dashboard:
             f"{queue}/promote": _Form(queue_forms.promote, queue, questions.promote),
             f"{queue}/purge": _Form(queue_forms.purge, f"{queue}/purge"),
             f"{queue}/delete": _Form(queue_forms.delete, f"{queue}/delete"),
-            f"{queue}/send": _Form(sending.send, f"{queue}/send", max_bytes=sending.MAX_FORM_BYTES),
-            f"{queue}/cancel": _Form(messages.cancel, f"{queue}/messages", questions.cancel_message),
-            f"{queue}/redrive": _Form(dead_letters.redrive, f"{queue}/dead", questions.redrive),
-            f"{queue}/move": _Form(dead_letters.start_move, f"{queue}/move", questions.move),
-            f"{queue}/move/one": _Form(dead_letters.move_one, f"{queue}/messages", questions.move_one),
-            f"{queue}/move/cancel": _Form(dead_letters.cancel_move, f"{queue}/move"),
+            f"{queue}/send": _Form(message_pages.send, f"{queue}/send", max_bytes=message_pages.MAX_FORM_BYTES),
+            f"{queue}/cancel": _Form(message_pages.cancel, f"{queue}/messages", questions.cancel_message),
+            f"{queue}/redrive": _Form(dead_letter_pages.redrive, f"{queue}/dead", questions.redrive),
+            f"{queue}/move": _Form(dead_letter_pages.start_move, f"{queue}/move", questions.move),
+            f"{queue}/move/one": _Form(dead_letter_pages.move_one, f"{queue}/messages", questions.move_one),
+            f"{queue}/move/cancel": _Form(dead_letter_pages.cancel_move, f"{queue}/move"),
             **{
                 f"{subscription}/{path}": _Form(act, subscription, questions.skip if path == "skip" else None)
                 for path, act in subscription_page.ACTIONS.items()
             },
             **{
                 f"/jobs/{verb}": _Form(
-                    partial(job_actions.change_all, verb), "/jobs/list", partial(questions.change_jobs, verb)
+                    partial(job_pages.change_all, verb), "/jobs/list", partial(questions.change_jobs, verb)
                 )
                 for verb in ACTS_ON
             },
-            "/jobs/run": _Form(job_run.run_all, "/jobs/list", questions.run_jobs),
-            f"{job}/run": _Form(job_run.run_one, job, partial(ask_job, "Run", "It runs before it is due.")),
+            "/jobs/run": _Form(job_pages.run_all, "/jobs/list", questions.run_jobs),
+            f"{job}/run": _Form(job_pages.run_one, job, partial(ask_job, "Run", "It runs before it is due.")),
             f"{job}/abort": _Form(
-                job_actions.abort_one, job, partial(ask_job, "Abort", f"It stops, as do the jobs of a flow. {final}")
+                job_pages.abort_one, job, partial(ask_job, "Abort", f"It stops, as do the jobs of a flow. {final}")
             ),
-            f"{job}/retry": _Form(partial(job_actions.change_one, "retry"), job),
-            f"{job}/cancel": _Form(partial(job_actions.change_one, "cancel"), job, partial(ask_job, "Cancel", final)),
-            "/users": _Form(users.create, "/users"),
-            f"{user}/delete": _Form(users.delete, user),
-            f"{user}/grant": _Form(users.grant, user),
-            f"{user}/revoke": _Form(users.revoke, user, questions.revoke),
-            f"{user}/password": _Form(users.set_password, user),
-            f"{user}/tokens": _Form(users.create_token, user),
+            f"{job}/retry": _Form(partial(job_pages.change_one, "retry"), job),
+            f"{job}/cancel": _Form(partial(job_pages.change_one, "cancel"), job, partial(ask_job, "Cancel", final)),
+            "/users": _Form(user_pages.create, "/users"),
+            f"{user}/delete": _Form(user_pages.delete, user),
+            f"{user}/grant": _Form(user_pages.grant, user),
+            f"{user}/revoke": _Form(user_pages.revoke, user, questions.revoke),
+            f"{user}/password": _Form(user_pages.set_password, user),
+            f"{user}/tokens": _Form(user_pages.create_token, user),
             f"{user}/tokens/revoke": _Form(
-                users.revoke_token, user, partial(questions.end_credential, "Revoke", "token")
+                user_pages.revoke_token, user, partial(questions.end_credential, "Revoke", "token")
             ),
-            f"{user}/keys": _Form(users.create_key, user),
+            f"{user}/keys": _Form(user_pages.create_key, user),
             f"{user}/keys/delete": _Form(
-                users.delete_key, user, partial(questions.end_credential, "Delete", "access key")
+                user_pages.delete_key, user, partial(questions.end_credential, "Delete", "access key")
             ),
-            "/account": _Form(partial(users.change_own_password, self._sessions), "/account"),
+            "/account": _Form(partial(user_pages.change_own_password, self._sessions), "/account"),
         }
 
     async def _handle(self, handler: _Handler, max_bytes: int, request: Request) -> Response:

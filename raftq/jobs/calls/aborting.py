@@ -6,16 +6,16 @@ A flow (a workflow of several jobs) is aborted by `flows.abort`, and a single ca
 from collections.abc import Iterable
 from typing import Any
 
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.control_requests import BaseClient
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.aborts import ABORTABLE, WAIT_SECONDS, AbortState, abort, abort_log, grants_to_abort
 from raftq.jobs.calls.flows.abort import abort_flow, grants_to_abort_flow
-from raftq.jobs.calls.flows.journal import FlowJournal
+from raftq.jobs.calls.flows.flow_journal import FlowJournal
+from raftq.jobs.calls.flows.flow_plan import FlowPlan, NewerPlan, decode_plan
 from raftq.jobs.calls.flows.overview import holds_plan
-from raftq.jobs.calls.flows.plan import FlowPlan, NewerPlan, decode_plan
 from raftq.jobs.calls.format import MalformedTask
 from raftq.jobs.calls.job_logs import JobRef, find_application
-from raftq.jobs.calls.seen import SeenJob
+from raftq.jobs.calls.job_summary import SeenJob
 from raftq.worker.grants import NeededGrant, require_grants
 
 

@@ -10,14 +10,14 @@ from typing import Any, Final, Literal
 
 from raftq import Receipt
 from raftq.base.backoff import Backoff
+from raftq.base.call_errors import after_effect
 from raftq.base.endings import CANCELLED, TTL_EXPIRED
-from raftq.base.partial_effects import after_effect
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.results import UNFINISHED
+from raftq.client.internal.call_results import UNFINISHED
+from raftq.client.internal.control_requests import BaseClient
 from raftq.errors import Conflict, RaftqError
 from raftq.jobs.calls.job_logs import ApplicationInfo, JobLog, JobRecord, JobRef
+from raftq.jobs.calls.job_summary import WAITING
 from raftq.jobs.calls.log_names import ABORTS_LOG
-from raftq.jobs.calls.seen import WAITING
 from raftq.worker.grants import NeededGrant, require_grants
 
 AbortState = Literal["cancelled", "requested", "ended"]

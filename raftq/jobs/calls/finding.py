@@ -17,22 +17,19 @@ from raftq import AsyncClient
 from raftq.base.endings import FORWARDED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.jumps import Jumps
+from raftq.client.internal.call_results import UNKNOWN
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage
-from raftq.client.internal.results import UNKNOWN
-from raftq.client.internal.stored import read_stored
+from raftq.client.internal.stored_messages import read_stored
 from raftq.errors import AccessDenied, InvalidQueueName, JobNotFound, QueueNotFound
-from raftq.jobs.calls.copies import CopySearch
-from raftq.jobs.calls.flow_queues import holds_flows
 from raftq.jobs.calls.format import Call
-from raftq.jobs.calls.ids import JobId, not_found
 from raftq.jobs.calls.job_logs import place_of
+from raftq.jobs.calls.job_messages import JobId, not_found
+from raftq.jobs.calls.job_progress import CopySearch, first_job
 from raftq.jobs.calls.job_state import JobState, latest_record, state_of
-from raftq.jobs.calls.log_names import is_application_log
-from raftq.jobs.calls.member_errors import MemberErrors
-from raftq.jobs.calls.progress import first_job
-from raftq.jobs.calls.records import ResultRecord, state_at
+from raftq.jobs.calls.job_summary import STATES, MessageLocation, SeenJob, in_own_queue
+from raftq.jobs.calls.log_names import holds_flows, is_application_log
+from raftq.jobs.calls.result_records import MemberErrors, ResultRecord, state_at
 from raftq.jobs.calls.scan import FOREIGN_MAX, JobScan, ScanLeg, legs_of
-from raftq.jobs.calls.seen import STATES, MessageLocation, SeenJob, in_own_queue
 
 _FINISHED_MAX: Final = 20_000
 """An id without a position is looked for among this many of a queue's newest finished messages."""

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, TypedDict
 import msgspec
 
 from raftq.base.reserved_names import SCHEDULE_HEADER
-from raftq.client.internal.messages import BaseMessage
+from raftq.client.internal.message_copies import BaseMessage
 from raftq.jobs.calls import legacy
 
 EXPIRES: Final = "expires"

@@ -1,7 +1,8 @@
 """Sends chosen dead letters from a dead-letter queue back to their source, without receiving any.
 
 `raftq dead return`, `raftq job retry` and SQS move tasks use this. It selects and removes the dead letters,
-and `returns.DeadLetterReturner` sends their copies. `holder` is always the name of the dead-letter queue.
+and `raftq.client.internal.dead_letter_return.DeadLetterReturner` sends their copies. `holder` is always the name of the
+dead-letter queue.
 
 Rules:
 1. Dead letters are read from the log, and cancelled once their copies are stored. So the others keep their
@@ -21,14 +22,8 @@ from raftq import AsyncClient, PartitionDescription
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.jumps import Jumps
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
-from raftq.client.internal.message_walk import MessageWalker, WalkedMessage, WalkStep
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.state import keyring_of, next_timestamp
-from raftq.federation.internal.requests import clusters_with
-from raftq.jobs.calls.names import sqs_id_at
-from raftq.jobs.calls.progress import first_job_header
-from raftq.jobs.calls.reading import flows_in, level_in
-from raftq.jobs.calls.returns import (
+from raftq.client.internal.client_state import keyring_of, next_timestamp
+from raftq.client.internal.dead_letter_return import (
     SHOWN_DEDUP_ID,
     DeadLetterReturner,
     KeyOrder,
@@ -37,7 +32,13 @@ from raftq.jobs.calls.returns import (
     return_from_log,
     sole_subscription,
 )
-from raftq.jobs.calls.seen import DeadLetterOrigin
+from raftq.client.internal.message_copies import BaseMessage
+from raftq.client.internal.message_walk import MessageWalker, WalkedMessage, WalkStep
+from raftq.federation.internal.part_requests import clusters_with
+from raftq.jobs.calls.job_messages import flows_in, level_in
+from raftq.jobs.calls.job_progress import first_job_header
+from raftq.jobs.calls.job_summary import DeadLetterOrigin
+from raftq.jobs.calls.message_names import sqs_id_at
 from raftq.worker.grants import NeededGrant
 
 _RETURNED_TOGETHER: Final = 100

@@ -16,17 +16,17 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from raftq import AsyncClient
-from raftq.base.partial_effects import after_effect
-from raftq.base.text.plurals import counted
+from raftq.base.call_errors import after_effect
+from raftq.base.text.quantities import counted
+from raftq.client.internal.dead_letter_return import Sent, check_removal, return_from_log
 from raftq.client.internal.message_walk import MessageWalker
 from raftq.errors import AccessDenied
 from raftq.jobs.calls.flows.overview import has_begun, holds_plan
 from raftq.jobs.calls.flows.retry import FlowRetry, grants_to_retry, plan_retry, prepare_retry
 from raftq.jobs.calls.forwarded import open_return
-from raftq.jobs.calls.ids import JobId
-from raftq.jobs.calls.returns import Sent, check_removal, return_from_log
+from raftq.jobs.calls.job_messages import JobId
+from raftq.jobs.calls.job_summary import WAITING, MessageLocation, SeenJob
 from raftq.jobs.calls.scan import JobScan, JobSelection, ScanLeg
-from raftq.jobs.calls.seen import WAITING, MessageLocation, SeenJob
 from raftq.worker.grants import NeededGrant, require_grants
 
 Action = Literal["retry", "cancel"]

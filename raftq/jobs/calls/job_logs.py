@@ -8,11 +8,14 @@ Rules:
 3. Retention removes every record. Workers renew those of jobs that can still run.
 4. Aborts are retained for a year, or an aborted job would start after some days without workers. Workers
    remove those of ended jobs sooner if they may.
+
+In a third, small log, workers leave notes that tell the tools where jobs have failed. Nothing that runs a job depends
+on a note. That log has no index of keys, so readers scan the newest messages.
 """
 
 import hashlib
 import json
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple, Self, TypeVar
 
@@ -21,23 +24,31 @@ import msgspec
 from raftq import DeadLetter, QueueSummary
 from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.client import tracing
-from raftq.client.internal.message_walk import MessageWalker, WalkedMessage
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.control_requests import BaseClient
+from raftq.client.internal.message_copies import BaseMessage
+from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
-from raftq.jobs.calls.borrowed_keys import accept_as_it_is, borrow_key, names_with_keys, sealed_for
-from raftq.jobs.calls.decoding import decode_record
 from raftq.jobs.calls.format import Call, call_id, call_id_at
-from raftq.jobs.calls.log_encryption import must_encrypt
+from raftq.jobs.calls.job_messages import call_in
+from raftq.jobs.calls.job_queues import OwnerLookup, belongs_to, owner_by_name, owner_of
+from raftq.jobs.calls.job_summary import MessageLocation, SeenJob
 from raftq.jobs.calls.log_names import RESULTS_LOG, create_command
-from raftq.jobs.calls.ownership import belongs_to, by_name, owner_of
-from raftq.jobs.calls.queue_lookup import once_created
-from raftq.jobs.calls.reading import call_in
-from raftq.jobs.calls.seen import MessageLocation, SeenJob
+from raftq.jobs.calls.log_setup import (
+    accept_as_it_is,
+    borrow_key,
+    must_encrypt,
+    names_with_keys,
+    once_created,
+    sealed_for,
+)
+from raftq.jobs.calls.value_limits import decode_record
 
 _RECORD_VALUES_MAX: Final = 70_000
 """A cursor of 64 KiB has fewer."""
 _UNFINISHED_STATES: Final = frozenset({"ready", "delayed", "in_flight", "dead"})
+
+_NOTE_VALUES_MAX: Final = 200_000
+_FAILURE_MESSAGES_MAX: Final = 50_000
 
 
 class JobRef(msgspec.Struct, frozen=True):
@@ -229,7 +240,7 @@ def call_digest(text: str) -> str:
 
 async def find_application(client: BaseClient[Any], queue: str) -> ApplicationInfo:
     """Find the application that a queue belongs to. Raises: RaftqError."""
-    queues = by_name(await client.list_queues())
+    queues = owner_by_name(await client.list_queues())
     prefix = owner_of(queue, queues)
     with_keys = [name for name in names_with_keys(client) if belongs_to(prefix, name, queues)]
     return ApplicationInfo(prefix, queues_with_keys=[queue] if queue in with_keys else with_keys)
@@ -260,3 +271,62 @@ async def runnable_job(client: BaseClient[Any], job: JobRef) -> WalkedMessage | 
             async for step in messages.read(partition, [detail]):
                 found += step.found
     return next((held for held in found if JobRef.of_message(held.message) == job), None)
+
+
+class OwnQueues:
+    """The queues of one application."""
+
+    def __init__(self, client: BaseClient[Any], application: ApplicationInfo) -> None:
+        self._declares = application.declares
+        self._prefix = application.prefix
+        self._owners = OwnerLookup(client)
+
+    async def has(self, queue: str) -> bool:
+        """Return whether the application's records may name this queue. Raises: RaftqError."""
+        return self._declares(queue) or await self._owners.belongs_to(self._prefix, queue)
+
+    def surely_has(self, queue: str) -> bool:
+        """Return whether the queue is declared, or `has` has found the application's label on it."""
+        return self._declares(queue) or self._owners.is_labeled(self._prefix, queue)
+
+
+class FailureNote(msgspec.Struct, array_like=True):
+    """The place in the code where one attempt has failed. A message has a list of these."""
+
+    job_digest: str
+    """A hash of the job's id. The id itself would give the log's readers access to the job."""
+    error_type: str
+    location: str
+
+
+def error_type(error: str) -> str:
+    """Return the start of an error's text, which has none of a job's data."""
+    return error.partition(":")[0][:80]
+
+
+async def read_failure(client: BaseClient[Any], log: str, job_id: str, *, since: float) -> FailureNote | None:
+    """Return the job's last note, if it was written after `since`. Raises: RaftqError."""
+    found = None
+    wanted = call_digest(job_id)
+    async for message in _newest_messages(client, log, _FAILURE_MESSAGES_MAX, since=since):
+        if wanted.encode() in message.body:
+            with suppress(ValueError):
+                notes = decode_record(message.body, list[FailureNote], max_values=_NOTE_VALUES_MAX)
+                found = next((each for each in reversed(notes) if each.job_digest == wanted), found)
+    return found
+
+
+async def _newest_messages(
+    client: BaseClient[Any], log: str, count: int, *, since: float = 0.0
+) -> AsyncGenerator[BaseMessage]:
+    messages = await MessageWalker.open(client, log)
+    offsets = await messages.retained(0, since=since, newest=count)
+    readable = unreadable = 0
+    if offsets:
+        async for step in messages.read(0, [MessageStateRange(offsets.start, offsets.stop, "unknown")]):
+            readable += len(step.found)
+            unreadable += step.unreadable
+            for held in step.found:
+                yield held.message
+    if unreadable and not readable:
+        raise AccessDenied(f"{log!r} cannot be decrypted; give its key with encryption_keys")

@@ -6,14 +6,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftq import AsyncClient
-from raftq.base.partial_effects import after_effect
+from raftq.base.call_errors import after_effect
 from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.waking import MessageWaker, WakeOutcome
 from raftq.errors import AccessDenied
 from raftq.jobs.calls.finding import JobDetails
 from raftq.jobs.calls.job_state import PARKED_REASON
+from raftq.jobs.calls.job_summary import WAITING, SeenJob
 from raftq.jobs.calls.scan import JobScan, ScanLeg
-from raftq.jobs.calls.seen import WAITING, SeenJob
 
 GIVEN_UP: Final = "given_up"
 REFUSALS: Final = {

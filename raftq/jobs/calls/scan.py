@@ -14,16 +14,14 @@ from raftq import AsyncClient, QueueStats
 from raftq.base.endings import FILTERED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import OFFSET_MAX
+from raftq.client.internal.message_copies import detach
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker, WalkedMessage, WalkStep
-from raftq.client.internal.messages import detach
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
-from raftq.jobs.calls.flow_queues import holds_flows
+from raftq.jobs.calls.job_messages import begins_like_call, call_in
 from raftq.jobs.calls.job_state import state_of
-from raftq.jobs.calls.log_names import is_application_log
-from raftq.jobs.calls.member_errors import MemberErrors
-from raftq.jobs.calls.reading import begins_like_call, call_in
-from raftq.jobs.calls.records import ResultLogs
-from raftq.jobs.calls.seen import MessageLocation, SeenJob, died_as_job, forwarded, in_own_queue, origin_of
+from raftq.jobs.calls.job_summary import MessageLocation, SeenJob, died_as_job, forwarded, in_own_queue, origin_of
+from raftq.jobs.calls.log_names import holds_flows, is_application_log
+from raftq.jobs.calls.result_records import MemberErrors, ResultLogs
 
 FOREIGN_MAX: Final = 2_000
 """Unless it is named, a queue that begins with this many messages that are not jobs is taken to have none."""

@@ -11,22 +11,21 @@ from raftq import QueueSummary
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import OPTIONS
 from raftq.base.wire.operations import StoredConfig
-from raftq.client.internal.settings import read_queue_options
-from raftq.jobs.calls.log_encryption import has_encrypted_sibling
+from raftq.client.internal.setting_checks import read_queue_options
 from raftq.jobs.calls.log_names import FLOWS_QUEUE, JOURNAL_LOG
+from raftq.jobs.calls.log_setup import has_encrypted_sibling
 from raftq.jobs.checking.deployment import Deployment
 from raftq.jobs.checking.gather import DeploymentFacts
 from raftq.jobs.checking.grants import grant_findings, takes_flows
 from raftq.jobs.checking.plain_logs import plain_log_findings
-from raftq.jobs.checking.report import CheckReport
 from raftq.jobs.core.advice import possible_changes
-from raftq.jobs.core.findings import Finding, Kind
-from raftq.jobs.core.queue_rules import queue_findings, result_log_findings
-from raftq.jobs.core.queues import plain_queue_problem
+from raftq.jobs.core.app_settings import FEDERATED_QUEUE_OPTIONS, RESULTS_LOG, Settings
+from raftq.jobs.core.findings import CheckReport, Finding, Kind
 from raftq.jobs.core.result_log import result_log_problem
-from raftq.jobs.core.settings import FEDERATED_QUEUE_OPTIONS, RESULTS_LOG, Settings
-from raftq.jobs.core.wanted import new_queue, queue_raises, result_log_raises
-from raftq.jobs.flows.queues import journal_problem
+from raftq.jobs.core.startup import queue_findings, result_log_findings
+from raftq.jobs.core.task_queues import plain_queue_problem
+from raftq.jobs.core.workload import new_queue, queue_raises, result_log_raises
+from raftq.jobs.flows.flow import journal_problem
 from raftq.worker.recurring import schedule_problem
 from raftq.worker.schedule_records import has_vanished
 

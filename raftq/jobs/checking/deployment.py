@@ -1,22 +1,33 @@
 """The interface through which the pre-deploy check (`--check`) learns about the new code.
 
 `Jobs` and the Django backend each implement `Deployment`, so that the check serves both.
+
+The check never calls a task. It words a worker's verdict on each call instead.
+A job that a worker would not run is a problem. One that it would run is unchecked if its meaning is in doubt.
 """
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 from raftq import QueueDescription, QueueSummary
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.control_requests import BaseClient
 from raftq.jobs.calls.format import Call
+from raftq.jobs.core.app_settings import Settings
+from raftq.jobs.core.call_verdicts import CallVerdict, foreseen_behind
 from raftq.jobs.core.findings import Finding, Kind
-from raftq.jobs.core.queue_rules import abandoned_queue
-from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.startup import abandoned_queue
+from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.workload import Workload
+from raftq.jobs.values.value_free import describe_without_values
 from raftq.worker import Schedule
+
+_KEEP_ARGUMENTS: Final = (
+    "Keep the old task until those jobs have run, and give the changed one a new name. "
+    "Or add parameters only at the end, with defaults"
+)
 
 
 class WorkerPermission(NamedTuple):
@@ -119,3 +130,23 @@ class Deployment(ABC):
 
     def abandoned_finding(self, queue: QueueDescription) -> Finding:
         return abandoned_queue(queue, self.settings)
+
+
+def incompatibility_of(task: DeclaredTask, verdict: CallVerdict) -> Incompatibility | None:
+    """Return why the job would wait or fail, or else what is in doubt."""
+    call, wait_reason, refusal = verdict
+    if wait_reason or refusal:
+        reason = wait_reason or str(refusal)
+        value_free = describe_without_values(refusal) if refusal and reason == str(refusal) else ""
+        return Incompatibility("problem", "arguments", reason, _KEEP_ARGUMENTS, value_free)
+    return _behind_decorators(task, call)
+
+
+def _behind_decorators(task: DeclaredTask, call: Call) -> Incompatibility | None:
+    found = foreseen_behind(task, call)
+    if found is None:
+        return None
+    if found.is_change:
+        return Incompatibility("problem", "arguments", found.reason, _KEEP_ARGUMENTS)
+    reason = f"unless a decorator changes the arguments, {found.reason}"
+    return Incompatibility("unchecked", "arguments", reason)

@@ -12,22 +12,19 @@ from typing import Any, Final
 
 from raftq import QueueClient, QueueDescription, QueueSummary
 from raftq.base.endings import FORMER_DEAD_LETTERS
-from raftq.base.env.offload import offload
+from raftq.base.env.threads import offload
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.base.schedules import ScheduleRecord
+from raftq.base.schedule_records import ScheduleRecord
 from raftq.base.security.permissions import User
+from raftq.client.internal.control_requests import BaseClient, list_schedule_records
+from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.schedules import list_records
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
+from raftq.jobs.calls.job_summary import died_as_job, origin_of
 from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
-from raftq.jobs.calls.seen import died_as_job, origin_of
-from raftq.jobs.checking.backlog import Backlog, OptionalBacklog
 from raftq.jobs.checking.deployment import Deployment
-from raftq.jobs.checking.plans import FlowBacklog
-from raftq.jobs.checking.results import ResultBacklog
-from raftq.jobs.core.settings import RESULTS_LOG
+from raftq.jobs.checking.incompatible_jobs import Backlog, FlowBacklog, OptionalBacklog, ResultBacklog
+from raftq.jobs.core.app_settings import RESULTS_LOG
 
 Progress = Callable[[int, int], None]
 """Takes the number of jobs that were read so far, and their total."""
@@ -58,7 +55,7 @@ async def gather(client: QueueClient[Any], deployment: Deployment, progress: Pro
     if isinstance(client, BaseClient):
         facts.user = await client.whoami()
         facts.abandoned = await deployment.abandoned_queues(client)
-        facts.schedules = await list_records(client)
+        facts.schedules = await list_schedule_records(client)
         await _gather_logs(client, deployment.settings.queue_prefix, facts)
     for name in dict.fromkeys(_queues_to_look_up(deployment)):
         if facts.user is None or facts.user.sees(name):

@@ -7,8 +7,7 @@ needs it. Each finding includes the command that grants the permission, or that 
 from collections.abc import Iterable, Iterator
 
 from raftq.base.security.permissions import User
-from raftq.base.text.commands import raftq_command
-from raftq.jobs.calls.log_encryption import has_encrypted_sibling
+from raftq.base.text.shell_commands import raftq_command
 from raftq.jobs.calls.log_names import (
     ABORTS_LOG,
     FAILURES_LOG,
@@ -17,11 +16,12 @@ from raftq.jobs.calls.log_names import (
     PROGRESS_LOG,
     create_command,
 )
+from raftq.jobs.calls.log_setup import has_encrypted_sibling
 from raftq.jobs.checking.deployment import Deployment, WorkerPermission
 from raftq.jobs.checking.gather import DeploymentFacts
+from raftq.jobs.core.app_settings import RESULTS_LOG
 from raftq.jobs.core.findings import Finding
-from raftq.jobs.core.settings import RESULTS_LOG
-from raftq.jobs.flows.consumer import NEEDED_GRANTS
+from raftq.jobs.flows.flow_consumer import NEEDED_GRANTS
 
 
 def grant_findings(deployment: Deployment, facts: DeploymentFacts, *, has_results: bool) -> Iterator[Finding]:

@@ -13,12 +13,12 @@ from rich.progress import Progress as Bars
 
 from raftq.base.addresses import DEFAULT_PORT
 from raftq.base.connection_variables import URL_VARIABLE
-from raftq.base.text.commands import with_options
 from raftq.base.text.display import escape
-from raftq.base.text.plurals import counted
-from raftq.client.internal.settings import parse_url
+from raftq.base.text.quantities import counted
+from raftq.base.text.shell_commands import with_options
+from raftq.client.internal.setting_checks import parse_url
 from raftq.jobs.checking.gather import Progress
-from raftq.jobs.checking.report import CheckReport
+from raftq.jobs.core.findings import CheckReport
 
 _JSON_KEYS: Final = {"problem": "problems", "unchecked": "unchecked", "note": "notes"}
 _COMMAND: Final = re.compile(r"`(raftq [^`]*)`")

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from raftq import QueueSummary
-from raftq.base.text.commands import queue_command
+from raftq.base.text.shell_commands import queue_command
 from raftq.jobs.calls.log_names import (
     CREATE_FLAGS,
     FAILURES_LOG,

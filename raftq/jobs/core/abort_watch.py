@@ -1,6 +1,6 @@
 """Follows the abort log for a worker, and cancels each aborted job that no worker is running.
 
-`Job.abort` appends a record to the application's abort log, a raftq queue. The worker's monitor (`monitor.py`)
+`Job.abort` appends a record to the application's abort log, a raftq queue. The worker's monitor (`job_monitor.py`)
 asks this module whether a delivered job has such a record.
 
 Rules:
@@ -26,14 +26,14 @@ from raftq import QueueSummary
 from raftq.base.backoff import Backoff
 from raftq.base.endings import DELIVERY_LIMIT, TTL_EXPIRED
 from raftq.base.reserved_names import FIRST_JOB_HEADER
+from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.message_walk import MessageStateRange
-from raftq.client.internal.messages import BaseMessage
 from raftq.errors import QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.calls.aborts import AbortLog
 from raftq.jobs.calls.job_logs import JobRef, ended_jobs, place_of, runnable_job
-from raftq.jobs.calls.progress import first_job
-from raftq.jobs.calls.queue_lookup import may_exist
-from raftq.jobs.calls.seen import MessageLocation
+from raftq.jobs.calls.job_progress import first_job
+from raftq.jobs.calls.job_summary import MessageLocation
+from raftq.jobs.calls.log_setup import may_exist
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
 from raftq.jobs.core.log_tail import LogTail
 from raftq.worker.monitoring import AbortNack

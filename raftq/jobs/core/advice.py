@@ -8,8 +8,8 @@ from typing import Any
 
 from raftq import QueueSummary
 from raftq.base.queue_options import OPTIONS
-from raftq.base.text.commands import queue_command
-from raftq.base.text.units import OPTIONS_NEEDING_UNIT
+from raftq.base.text.parsing import OPTIONS_NEEDING_UNIT
+from raftq.base.text.shell_commands import queue_command
 from raftq.errors import InvalidArgument
 
 

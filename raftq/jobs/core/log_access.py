@@ -9,12 +9,12 @@ import math
 from functools import lru_cache, partial
 from typing import Any, Final
 
+from raftq.base.coalescing import SingleFlight
 from raftq.base.env import ambient
-from raftq.base.single_flight import SingleFlight
 from raftq.base.text.display import escape
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.control_requests import BaseClient
 from raftq.errors import AccessDenied, RaftqError
-from raftq.worker.logs import describe, log
+from raftq.worker.worker_log import describe, log
 
 _WARN_EVERY_SECONDS: Final = 600
 _GRANT_SECONDS: Final = 10.0

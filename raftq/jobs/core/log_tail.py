@@ -13,13 +13,13 @@ from typing import Any, Final, Generic
 from raftq import QueueSummary
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import FIRST_JOB_HEADER
+from raftq.client.internal.client_state import outside_of
+from raftq.client.internal.control_requests import BaseClient
 from raftq.client.internal.message_walk import Choice, MessageWalker
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.state import outside_of
 from raftq.errors import AccessDenied, Conflict, OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 from raftq.jobs.calls.job_logs import JobLog, JobRecord, Record, runnable_job
-from raftq.jobs.calls.progress import first_job
-from raftq.jobs.calls.queue_lookup import may_exist
+from raftq.jobs.calls.job_progress import first_job
+from raftq.jobs.calls.log_setup import may_exist
 from raftq.jobs.core.log_access import is_granted, may_read, warn_of_problem
 
 _RENEWAL_SECONDS_MAX: Final = 60.0

@@ -1,6 +1,6 @@
 """Records the source lines at which a worker's jobs failed, and the schedules that it lacks, for the tools.
 
-The source lines are called notes. They go to a log in the background, and `raftq.jobs.calls.notes` reads them.
+The source lines are called notes. They go to a log in the background, and `raftq.jobs.calls.job_logs` reads them.
 
 Rules:
 
@@ -25,26 +25,24 @@ from raftq.base.env import ambient
 from raftq.base.limits import MIB
 from raftq.base.task_groups import cancel_all
 from raftq.base.text.display import escape
+from raftq.base.wire import operations as ops
 from raftq.client import tracing
-from raftq.client.internal.messages import BaseMessage
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.control_requests import BaseClient, ControlRequests
+from raftq.client.internal.message_copies import BaseMessage
 from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError, Throttled
-from raftq.jobs.calls.borrowed_keys import borrow_key
 from raftq.jobs.calls.format import MalformedTask, decode
-from raftq.jobs.calls.ids import JobId
-from raftq.jobs.calls.job_logs import call_digest
+from raftq.jobs.calls.job_logs import FailureNote, call_digest, error_type
+from raftq.jobs.calls.job_messages import JobId
+from raftq.jobs.calls.job_queues import labeled_prefix
 from raftq.jobs.calls.log_names import APPLICATION_LOGS, FAILURES_LOG
-from raftq.jobs.calls.notes import FailureNote, error_type
-from raftq.jobs.calls.ownership import labeled_prefix
-from raftq.jobs.calls.queue_lookup import may_exist
+from raftq.jobs.calls.log_setup import borrow_key, may_exist
+from raftq.jobs.core.app_settings import RESULTS_LOG, Settings
 from raftq.jobs.core.log_access import is_granted
-from raftq.jobs.core.own_quota import has_storage_quota
-from raftq.jobs.core.queues import provide_log
-from raftq.jobs.core.settings import RESULTS_LOG, Settings
+from raftq.jobs.core.task_queues import provide_log
 from raftq.jobs.core.workload import TaskSchedule
 from raftq.worker.jobs import JobEnding
-from raftq.worker.logs import log
 from raftq.worker.schedule_records import mark_removed
+from raftq.worker.worker_log import log
 
 _RETENTION: Final = {"retain_seconds": 7 * 86_400, "retain_bytes": 16 * MIB}
 _FAILURES_MAX: Final = 1_000
@@ -54,6 +52,12 @@ _REFUSAL_PAUSE_SECONDS: Final = 60.0
 _PREFIX_PAUSE_SECONDS: Final = 1.0
 _CLOSE_SECONDS: Final = 2.0
 _START_SECONDS: Final = 5.0
+
+
+async def has_storage_quota(client: BaseClient[Any]) -> bool:
+    """Return whether the client's user has a storage quota. Raises: RaftqError."""
+    caller = await ControlRequests(client).call(ops.WHOAMI())
+    return caller["has_storage_quota"]
 
 
 class _NoteLog:

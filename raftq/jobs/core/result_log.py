@@ -21,19 +21,19 @@ from typing import Any, Final
 
 from raftq import QueueSummary, Receipt
 from raftq.base.backoff import Backoff
+from raftq.base.coalescing import SingleFlight
 from raftq.base.env import ambient
-from raftq.base.single_flight import SingleFlight
-from raftq.base.text.commands import queue_command
 from raftq.base.text.display import escape
+from raftq.base.text.shell_commands import queue_command
 from raftq.client import tracing
-from raftq.client.internal.requests import BaseClient
+from raftq.client.internal.control_requests import BaseClient
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
-from raftq.jobs.calls.borrowed_keys import accept_as_it_is, borrow_key, opened, sealed_for
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
-from raftq.jobs.core.queues import TaskQueues, provide_log
-from raftq.jobs.core.settings import RESULTS_LOG
+from raftq.jobs.calls.log_setup import accept_as_it_is, borrow_key, opened, sealed_for
+from raftq.jobs.core.app_settings import RESULTS_LOG
+from raftq.jobs.core.task_queues import TaskQueues, provide_log
 from raftq.worker.grants import check_may_send
-from raftq.worker.logs import describe, log
+from raftq.worker.worker_log import describe, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=5.0)
 _LOG_EVERY_SECONDS: Final = 60.0

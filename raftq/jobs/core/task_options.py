@@ -16,12 +16,11 @@ from uuid import UUID
 from raftq.base.limits import MAX_DELIVERY_LIMIT, SECOND
 from raftq.base.queue_options import OPTIONS
 from raftq.base.text.parsing import check_names, duration_us, shown, text_bytes
-from raftq.client.internal.sending import check_send
+from raftq.client.internal.own_sends import check_send
 from raftq.errors import InvalidArgument, InvalidCall
 from raftq.jobs.calls.format import Call, scoped_dedup_id
 from raftq.jobs.core.binding import TaskParameters, parameters_of
-from raftq.jobs.core.template_fields import arguments_in, field_values, numbered_values
-from raftq.jobs.core.template_ids import template_id
+from raftq.jobs.core.id_templates import arguments_in, field_values, numbered_values, template_id
 from raftq.jobs.values.templates import numbered_enum
 from raftq.jobs.values.value_free import value_free_text, with_value_free
 

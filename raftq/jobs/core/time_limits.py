@@ -10,7 +10,7 @@ from typing import Final
 
 from raftq.base.text.parsing import parse_duration
 from raftq.errors import InvalidArgument
-from raftq.jobs.core.settings import Settings
+from raftq.jobs.core.app_settings import Settings
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.workload import Workload
 from raftq.worker.soft_limits import SoftLimit, can_interrupt_here

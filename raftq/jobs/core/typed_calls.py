@@ -20,17 +20,24 @@ from raftq.base.text.display import start_of
 from raftq.errors import InvalidCall
 from raftq.jobs.calls.format import Call, argument_names, joint_digest
 from raftq.jobs.core.binding import parameters_of
-from raftq.jobs.values.comparing import check_no_field_dropped, check_same, check_without_annotation
+from raftq.jobs.values.from_json import read, read_unvalidated
 from raftq.jobs.values.hints import ANY, TypeHint
-from raftq.jobs.values.kinds import HINTED, PLAIN, TYPED, kind_of
-from raftq.jobs.values.reading import read, read_unvalidated
-from raftq.jobs.values.refusals import UNDESCRIBED, Misfit, advice_for
-from raftq.jobs.values.sent_shapes import inferred_shape, remote_shape, shape_to_send
-from raftq.jobs.values.shapes import Shape, local_shape, shape_digest, telling_hints
+from raftq.jobs.values.misfits import UNDESCRIBED, Misfit, advice_for
+from raftq.jobs.values.round_trip import check_no_field_dropped, check_same, check_without_annotation
+from raftq.jobs.values.shapes import (
+    Shape,
+    inferred_shape,
+    local_shape,
+    remote_shape,
+    shape_digest,
+    shape_to_send,
+    telling_hints,
+)
 from raftq.jobs.values.templates import format_typed
+from raftq.jobs.values.to_json import write, write_all_fields
 from raftq.jobs.values.translating import is_unchanged, read_changed
 from raftq.jobs.values.value_free import class_names, value_free_text, with_value_free
-from raftq.jobs.values.writing import write, write_all_fields
+from raftq.jobs.values.value_kinds import HINTED, PLAIN, TYPED, kind_of
 
 _Functions = Sequence[Callable[..., Any]]
 """The functions whose annotations apply to a call."""

@@ -28,25 +28,33 @@ from msgspec.structs import replace
 from raftq.base.backoff import Backoff
 from raftq.base.endings import REJECTED
 from raftq.base.text.display import escape
-from raftq.client.internal.deaths import DeathReports
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.waiting import MessageWaits
+from raftq.client.internal.control_requests import BaseClient
+from raftq.client.internal.death_reports import DeathReports
+from raftq.client.internal.message_waits import MessageWaits
 from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
 from raftq.jobs.calls.flows.abort import stop_members, stop_members_in_doubt, unfinished_among
-from raftq.jobs.calls.flows.journal import FlowJournal, now, read_results
+from raftq.jobs.calls.flows.flow_journal import (
+    Blocked,
+    Died,
+    FlowJournal,
+    Reported,
+    Retried,
+    Unrecorded,
+    Waiting,
+    now,
+    read_results,
+)
+from raftq.jobs.calls.flows.flow_plan import FlowPlan
 from raftq.jobs.calls.flows.members import FlowMember, find_in_doubt, record_found
-from raftq.jobs.calls.flows.plan import FlowPlan
-from raftq.jobs.calls.flows.state import Blocked, Died, Reported, Retried, Unrecorded, Waiting
 from raftq.jobs.calls.format import FLOW_TASK
-from raftq.jobs.core.deaths import announce_death
+from raftq.jobs.core.death_watch import announce_death
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.flows.endings import NO_RECORD, describe_failures, without_outcome
-from raftq.jobs.flows.leases import FlowLease, WorkerFull
-from raftq.jobs.flows.requeues import LeaveToOthers
-from raftq.jobs.flows.sending import CannotSend, FlowCalls, InDoubt, SentPart, TargetQueues, Unsent
+from raftq.jobs.flows.flow_deliveries import FlowLease, LeaveToOthers, WorkerFull
+from raftq.jobs.flows.member_outcomes import NO_RECORD, describe_failures, without_outcome
+from raftq.jobs.flows.step_sending import CannotSend, FlowCalls, InDoubt, SentPart, TargetQueues, Unsent
 from raftq.jobs.flows.successes import FlowSuccesses, RemainingMembers
 from raftq.jobs.outcomes import JobOutcome, decode_outcome, without_shape
-from raftq.worker.logs import describe, log
+from raftq.worker.worker_log import describe, log
 
 _RETRY_SECONDS: Final = Backoff(first=0.05, limit=15.0)
 _CANCEL_SECONDS: Final = 30.0

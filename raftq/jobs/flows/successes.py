@@ -1,11 +1,16 @@
 """Finds out how a flow's jobs have ended, and copies the successes to the flow's journal.
 
-A flow is a workflow of jobs, and the journal is the log of its progress. A success must be there before the
-result log drops it, or a retry would run that member again. A running flow's runner does the copying. A dead
-flow has none, but its members can still succeed, so every worker also checks the dead flows.
+A success must be there before the result log drops it, or a retry would run that member again. A running flow's runner
+does the copying. A dead flow has none, but its members can still succeed, so every worker also checks the dead flows.
 
 An ack alone is no success, because a task or middleware can acknowledge a job that still runs, or has raised.
 It counts only for a task that another program runs, which stores no outcome.
+
+The runner needs every result of a step before it begins the next. Those of a step with many jobs are read in one scan
+of the result log, not one read per job.
+1. The scan begins where the log ended before the step was first sent. A later start could
+   miss the record that counts, which need not be a job's last.
+2. The scan only saves work. After an error, or in a log that is busy with other jobs, each key is read.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,29 +19,96 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftq import MessageStatus, QueueSummary
-from raftq.base.limits import MIB
+from raftq.base.limits import KIB, MIB
 from raftq.base.task_groups import together
+from raftq.client.internal.control_requests import BaseClient
+from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.message_walk import MessageWalker
-from raftq.client.internal.requests import BaseClient
 from raftq.errors import MessageTooLarge, RaftqError
-from raftq.jobs.calls.flows.journal import FlowJournal, now
+from raftq.jobs.calls.flows.flow_journal import FailedMember, FlowJournal, Succeeded, now
+from raftq.jobs.calls.flows.flow_plan import FlowPlan, NewerPlan, PlannedCall, decode_plan
 from raftq.jobs.calls.flows.members import FlowMember, members_of, statuses_of
-from raftq.jobs.calls.flows.plan import FlowPlan, NewerPlan, decode_plan
-from raftq.jobs.calls.flows.state import FailedMember, Succeeded
 from raftq.jobs.calls.format import MalformedTask, decode
-from raftq.jobs.calls.ids import JobId
 from raftq.jobs.calls.job_logs import ApplicationInfo
+from raftq.jobs.calls.job_messages import JobId
 from raftq.jobs.calls.job_state import needs_records
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.flows.endings import NO_RECORD, any_success, ending_of
-from raftq.jobs.flows.records import StepRecords
-from raftq.jobs.flows.sending import TargetQueues
+from raftq.jobs.flows.member_outcomes import NO_RECORD, any_success, ending_of
+from raftq.jobs.flows.step_sending import TargetQueues
 from raftq.jobs.on_failure import call_bytes_max
 from raftq.jobs.outcomes import UNFINISHED, JobOutcome
 
+_MEMBERS_MIN: Final = 32
+"""For fewer jobs, the requests of a scan cost more than it saves."""
+
+_BYTES_PER_MEMBER: Final = 4 * KIB
+"""A scan gives up after this many bytes per job. Reading them takes about as long as reading one key."""
+
 _READS_AT_ONCE: Final = 256
 _APPEND_BYTES: Final = 1 * MIB
+
+
+class StepRecords:
+    """The records that one step's jobs have in the log of results."""
+
+    def __init__(self, client: BaseClient[Any], log_name: str) -> None:
+        self._client = client
+        self._log_name = log_name
+        self._found: dict[bytes, list[bytes]] = {}
+        """By key. It is empty unless a scan is under way."""
+        self._next_offset = 0
+        self._log_id = 0
+        self._bytes_left = 0
+
+    async def begin(self, calls: Sequence[PlannedCall]) -> None:
+        """Begin a scan for these calls, none of which may have been sent before."""
+        self.end()
+        if len(calls) < _MEMBERS_MIN:
+            return
+        with suppress(RaftqError):
+            log = await self._client.describe_queue(self._log_name)
+            if len(log.partitions) == 1:
+                self._found = {_key(each.call.id or ""): [] for each in calls}
+                self._next_offset = log.partitions[0].next_offset
+                self._log_id = log.id
+                self._bytes_left = len(calls) * _BYTES_PER_MEMBER
+
+    def end(self) -> None:
+        self._found = {}
+
+    async def catch_up(self) -> None:
+        """Read to the log's end. Call it after learning that jobs have ended, and before `take`."""
+        if not self._found:
+            return
+        reader = self._client.reader(
+            self._log_name, partition=0, start=self._next_offset, follow=False, skip_duplicates=False
+        )
+        try:
+            async for message in reader:
+                if not self._note(message):
+                    self.end()
+                    break
+        except RaftqError:
+            self.end()
+        finally:
+            await reader.close()
+
+    def _note(self, message: BaseMessage) -> bool:
+        """Note a record, and return whether the scan can go on."""
+        self._next_offset = message.offset + 1
+        self._bytes_left -= len(message.body)
+        if (records := self._found.get(message.key or b"")) is not None:
+            records.append(message.body)
+        return self._bytes_left >= 0 and message.source.target.queue_id == self._log_id
+
+    def take(self, token: str) -> list[bytes]:
+        """Return a call's records from the scan, once. If there are none, the caller reads its key."""
+        return self._found.pop(_key(token), [])
+
+
+def _key(token: str) -> bytes:
+    return token.encode(errors="backslashreplace")
 
 
 @dataclass(slots=True)

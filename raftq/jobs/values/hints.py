@@ -16,7 +16,7 @@ from functools import cached_property, lru_cache
 from types import UnionType
 from typing import Any, Final, ForwardRef, TypeVar, Union, get_args, get_origin
 
-from raftq.jobs.values.refusals import SEND_PLAIN, Misfit
+from raftq.jobs.values.misfits import SEND_PLAIN, Misfit
 
 _QUALIFIERS: Final = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
 

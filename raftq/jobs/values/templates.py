@@ -8,8 +8,8 @@ from enum import Enum
 from string import Formatter
 from typing import Any
 
-from raftq.jobs.values.kinds import JSON_SCALARS, TYPED, fields_of, is_record, kind_of
-from raftq.jobs.values.writing import write
+from raftq.jobs.values.to_json import write
+from raftq.jobs.values.value_kinds import JSON_SCALARS, TYPED, fields_of, is_record, kind_of
 
 
 class _Formatter(Formatter):

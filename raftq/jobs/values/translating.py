@@ -5,29 +5,34 @@ The result means the same under the reader's types, or else the value is refused
 
 Rules:
 1. Members of enums, fields and the classes of a union are matched by name, never by number or position.
-2. A part whose type has changed passes only if it keeps its meaning (`retyping.py`), or is a plain value that only
-   the application's own validator can convert. Otherwise bytes would arrive as their base64.
+2. A part whose type has changed passes only if it keeps its meaning (`shape_matching.py`), or is a plain value that
+   only the application's own validator can convert. Otherwise bytes would arrive as their base64.
 3. A field that the reader lacks is refused. A result may lose it, unless it looks renamed.
 4. A sender that only names the task (a remote task) has never seen the annotation, so its types are no promise.
    Rule 2 does not apply.
+
+The JSON of the outermost pydantic model lists the unset fields of all nested models by their paths. A path changes with
+the number of an enum that is a dict key, or with the order of a named tuple, so the list is translated too.
 """
 
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from itertools import chain, repeat
-from typing import Any
+from typing import Any, Final, NamedTuple
 
-from raftq.jobs.values.comparing import check_no_field_dropped
-from raftq.jobs.values.enums import has_namesake, keeps_members, translate_member
+from raftq.jobs.values.from_json import ChosenUnionMember, FieldsByName, ParsedKey, read_translated
 from raftq.jobs.values.hints import ANY, TypeHint
-from raftq.jobs.values.kinds import JSON_SCALARS
-from raftq.jobs.values.markers import ChosenUnionMember, FieldsByName, ParsedKey
-from raftq.jobs.values.matching import PLAIN_KINDS, ShapeMatcher, item_refs
-from raftq.jobs.values.models import UNSET_KEY
-from raftq.jobs.values.positions import MODELS, JsonPosition, UnsetFields
-from raftq.jobs.values.reading import read_translated
-from raftq.jobs.values.refusals import Misfit
-from raftq.jobs.values.retyping import is_plain_value, may_be_coerced, retyped
+from raftq.jobs.values.misfits import Misfit
+from raftq.jobs.values.pydantic_models import UNSET_KEY
+from raftq.jobs.values.round_trip import check_no_field_dropped
+from raftq.jobs.values.shape_matching import (
+    PLAIN_KINDS,
+    ShapeMatcher,
+    is_plain_value,
+    item_refs,
+    may_be_coerced,
+    retyped,
+)
 from raftq.jobs.values.shapes import (
     ARRAYS,
     ENUMS,
@@ -45,7 +50,122 @@ from raftq.jobs.values.shapes import (
     local_shape,
     telling_hints,
 )
-from raftq.jobs.values.writing import key_text, write_all_fields
+from raftq.jobs.values.to_json import key_text, write_all_fields
+from raftq.jobs.values.value_kinds import JSON_SCALARS
+
+MODELS: Final = frozenset({"model", "RootModel"})
+
+
+def translate_member(data: Any, sent: ShapeNode, own: ShapeNode) -> Any:
+    """Return our JSON for the member that the sender has written as `data`. Raises: Misfit."""
+    if sent.kind == own.kind == "flag" and isinstance(data, int):
+        return _flags(data, sent, own)
+    if _names(data, sent):
+        return _by_name(data, sent, own)
+    # A serializer has written it, or `_missing_` has made it up.
+    if isinstance(data, str) and data in sent.members:
+        if data not in own.members:
+            raise Misfit(f"{own.name} has no member {data}")
+    elif not keeps_members(sent, own) or (_names(data, own) and not isinstance(data, str)):
+        raise Misfit(f"the members of {own.name} have changed, and the value names none of them")
+    return data
+
+
+def has_namesake(data: Any, sent: ShapeNode, own: ShapeNode) -> bool:
+    """Whether we have a member with the name of the one that the sender has written as `data`."""
+    return any(name in own.members for name in _names(data, sent))
+
+
+def keeps_members(sent: ShapeNode, own: ShapeNode) -> bool:
+    """Whether each of the sender's members has the same value here."""
+    return all(member in own.members.items() for member in sent.members.items())
+
+
+def _names(data: Any, enum: ShapeNode) -> list[str]:
+    return [name for name, value in enum.members.items() if value == data]
+
+
+def _by_name(data: Any, sent: ShapeNode, own: ShapeNode) -> Any:
+    name, *aliases = _names(data, sent)
+    if name in own.members:
+        return own.members[name]
+    if isinstance(data, str) and _names(data, own):
+        return data
+    for alias in aliases:
+        # One that is an alias here too, such as DEFAULT, may have moved to another member.
+        if alias in own.members and _names(own.members[alias], own)[0] == alias:
+            return own.members[alias]
+    if own.allows_extra and not _names(data, own):
+        return data  # The enum's `_missing_` says what has become of the member.
+    raise Misfit(f"{own.name} has no member {name}")
+
+
+def _flags(bits: int, sent: ShapeNode, own: ShapeNode) -> int:
+    """Translate a `Flag` value. Single flags go first, so that ALL gains no flag that the sender did not know."""
+    translated = 0
+    unnamed = bits
+    for flag in sorted(sent.members.values(), key=int.bit_count):
+        if flag & unnamed and flag & bits == flag and flag > 0:
+            translated |= _by_name(flag, sent, own)
+            unnamed &= ~flag
+    for name, flag in own.members.items():
+        if flag & unnamed and sent.members.get(name) != flag:
+            raise Misfit(f"a bit that had no name is now {own.name}.{name}")
+    return translated | unnamed
+
+
+class UnsetFields:
+    """The sender's unset fields by path, and the path changes that the translation has found so far."""
+
+    def __init__(self, by_path: dict[str, list[str]]) -> None:
+        self._by_path = by_path
+        self.steps = {step for path in by_path for step in path.split("/")}
+        self.moves: dict[str, str] = {}
+        """By the sender's path, the reader's last step to it, where that differs."""
+
+    def translated(self) -> dict[str, list[str]]:
+        return {self._moved(path): names for path, names in self._by_path.items()}
+
+    def _moved(self, path: str) -> str:
+        if not path:
+            return path
+        parent, _, step = path.rpartition("/")
+        return f"{self._moved(parent)}/{self.moves.get(path, step)}"
+
+
+class JsonPosition(NamedTuple):
+    """The location of a part of the JSON. `path` is the sender's, starting at the model that lists `unset`."""
+
+    is_in_sent_model: bool = False
+    is_in_own_model: bool = False
+    unset: UnsetFields | None = None
+    path: str = ""
+
+    def inside(self, sent: ShapeNode, own: ShapeNode) -> "JsonPosition":
+        return self._replace(
+            is_in_sent_model=self.is_in_sent_model or sent.kind in MODELS,
+            is_in_own_model=self.is_in_own_model or own.kind in MODELS,
+        )
+
+    def at(self, step: object, own_step: object = None) -> "JsonPosition":
+        """The position of a field or an item. It notes `own_step` if the reader has the part elsewhere."""
+        if self.unset is None:
+            return self
+        path = f"{self.path}/{step}"
+        if own_step is not None and own_step != step:
+            self.unset.moves[path] = str(own_step)
+        return self._replace(path=path)
+
+    def at_key(self, sent_key: Any, sent: ShapeNode, own_key: Any, own: ShapeNode) -> "JsonPosition":
+        """Return the position of a dict's value. An enum key is in the path by name or by value, as `str` shows it."""
+        own_key = own_key.data if isinstance(own_key, ChosenUnionMember) else own_key
+        if self.unset is not None and (step := _full_name(sent_key, sent)) in self.unset.steps:
+            return self.at(step, _full_name(own_key, own))
+        return self.at(sent_key, own_key)
+
+
+def _full_name(data: Any, enum: ShapeNode) -> str | None:
+    return next((f"{enum.name}.{name}" for name, value in enum.members.items() if value == data), None)
 
 
 class _FieldMisfit(Misfit):

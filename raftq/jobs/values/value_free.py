@@ -17,7 +17,7 @@ from typing import Final, Literal, TypeVar
 
 from raftq.errors import InvalidArgument
 from raftq.jobs.values.hints import TypeHint
-from raftq.jobs.values.refusals import Misfit
+from raftq.jobs.values.misfits import Misfit
 
 Error = TypeVar("Error", bound=BaseException)
 Result = TypeVar("Result")

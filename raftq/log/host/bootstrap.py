@@ -32,12 +32,11 @@ from raftq.base.ids import ClusterId, NodeIncarnation
 from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.observability.logs import logger
 from raftq.base.process_names import further_processes
-from raftq.base.text.commands import raftq_command
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
+from raftq.base.text.shell_commands import raftq_command
 from raftq.base.wire import cbor
 from raftq.errors import ClusterMismatch, ProtocolError
-from raftq.log.host.identity import Identity, Member, advanced, decode_relocation, too_old_for_rolling
-from raftq.log.host.roster import adoption
+from raftq.log.host.identity import Identity, Member, adoption, advanced, decode_relocation, too_old_for_rolling
 
 _log = logger("raftq.host")
 

@@ -7,7 +7,7 @@ The guarantees depend on the order within an iteration:
 and after a completed sync: send the messages that waited for it -> commit -> apply -> respond.
 
 An entry whose responses were computed ahead does not wait for an iteration. The event that commits it also
-writes those responses, and then applies it (`proposals/predicted.py`).
+writes those responses, and then applies it (`host/proposals.py`).
 
 This module knows nothing of sockets or queues. Messages go out through `send`, and replies through
 the proposer's callback.
@@ -23,30 +23,28 @@ from raftq.base.ids import METADATA_GROUP, NEVER, NOBODY, GroupId, Index, Micros
 from raftq.base.limits import DEFERRAL_US, HOLD_BYTES, MAX_ENTRY_BYTES, PENDING_BYTES_MAX, SMALL_WRITE_BYTES
 from raftq.base.observability.logs import logger
 from raftq.errors import Busy, Corrupted, RaftqError, StorageFull
-from raftq.log.host.alarms import full_text
-from raftq.log.host.applier import Applier
-from raftq.log.host.background import BackgroundAllowance
-from raftq.log.host.catch_up import CatchUpBudget, CatchUpShare
-from raftq.log.host.delays.monitor import DelayMonitor
-from raftq.log.host.lag import FollowerLag
-from raftq.log.host.leader.leadership import Leadership
-from raftq.log.host.leader.transfer import LeadershipTransfer
-from raftq.log.host.maintenance import Maintenance
-from raftq.log.host.outgoing import OutgoingMessages
-from raftq.log.host.proposals.acks import APPLIED, Done, LogPosition
-from raftq.log.host.proposals.coalesced import CoalescedProposals
-from raftq.log.host.proposals.pending import Proposal, Proposals, Redirect
-from raftq.log.host.proposals.predicted import Prediction, Predictor
-from raftq.log.host.proposals.window import CommitWindow
+from raftq.log.host.background import BackgroundAllowance, CatchUpBudget, CatchUpShare
+from raftq.log.host.delays import DelayMonitor
+from raftq.log.host.leadership import CommitWindow, Leadership, LeadershipTransfer
+from raftq.log.host.proposals import (
+    APPLIED,
+    CoalescedProposals,
+    Done,
+    LogPosition,
+    Prediction,
+    Predictor,
+    Proposal,
+    Proposals,
+    Redirect,
+)
+from raftq.log.host.ready_steps import Applier, Maintenance, OutgoingMessages
 from raftq.log.host.repair.coordinator import RepairCoordinator
-from raftq.log.host.snapshots.checker import SnapshotChecker
+from raftq.log.host.replica_health import FollowerLag, full_text
 from raftq.log.host.snapshots.kept_files import CopyLock
-from raftq.log.host.snapshots.loader import SnapshotLoader
 from raftq.log.host.snapshots.reclaim import SpaceReclaimer
 from raftq.log.host.snapshots.retention import ReplicaRetention
-from raftq.log.host.snapshots.snapshotter import Snapshotter
-from raftq.log.host.snapshots.stepping import Stepper
-from raftq.log.host.snapshots.transfers import SnapshotTransfers
+from raftq.log.host.snapshots.snapshotter import SnapshotLoader, Snapshotter, Stepper
+from raftq.log.host.snapshots.transfers import SnapshotChecker, SnapshotTransfers
 from raftq.log.host.transport.repair_messages import RepairMessage
 from raftq.log.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.log.machine import Buffer, Machine
@@ -54,8 +52,8 @@ from raftq.log.raft import Entry, HardState, Message, NotLeader, Raft, Ready, Ro
 from raftq.log.raft.entry import Command
 from raftq.log.raft.messages import REPLIES, Append, Heartbeat
 from raftq.log.raft.timing import MeasuredDelays
+from raftq.log.storage.file_reads import is_read_error
 from raftq.log.storage.group_log import GroupLog
-from raftq.log.storage.reading import is_read_error
 
 _log = logger("raftq.host")
 
@@ -343,7 +341,7 @@ class Group:
         `reserve`: it is accepted on a nearly full disk, because it frees space or keeps the group alive.
         `timeout`: it fails at the next iteration after that many microseconds, unless it is in the log.
         `rest`: further commands for the same entry.
-        `when`: the acknowledgement level (`proposals/acks.py`).
+        `when`: the acknowledgement level (`host/proposals.py`).
         """
         if not self.leading or self.quarantined or self.stopped:
             done(self.redirect(), None)

@@ -17,16 +17,13 @@ from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.handshake import DirectoryLineage
 from raftq.errors import ClusterMismatch, ProtocolError, RaftqError, UnsupportedVersion
+from raftq.log.host import copy_guard, delays, generations
 from raftq.log.host import identity as identities
-from raftq.log.host.background import BackgroundAllowance
+from raftq.log.host.background import BackgroundAllowance, CatchUpBudget
 from raftq.log.host.bootstrap import Bootstrap
-from raftq.log.host.catch_up import CatchUpBudget
-from raftq.log.host.copies import rival, tracker
-from raftq.log.host.copies.guard import CopyGuard
-from raftq.log.host.copies.store import GenerationStore
-from raftq.log.host.delays import slowness
-from raftq.log.host.encounters import Encounters
-from raftq.log.host.feature_level import ANNOUNCEMENT, LevelAgreement
+from raftq.log.host.copy_guard import CopyGuard
+from raftq.log.host.feature_level import ANNOUNCEMENT, Encounters, LevelAgreement
+from raftq.log.host.generations import GenerationStore
 from raftq.log.host.group import Effect, Group, GroupHooks, GroupObserver
 from raftq.log.host.identity import Identity
 from raftq.log.host.quiet import QuietGroups
@@ -40,7 +37,7 @@ from raftq.log.machine import Machine
 from raftq.log.raft import Message
 from raftq.log.raft.messages import AppendReply
 from raftq.log.storage.group_log import GroupLog
-from raftq.log.storage.read_guard import UnreadableLogError
+from raftq.log.storage.recovery import UnreadableLogError
 
 Forwarded = Callable[[Link, int, memoryview], None]
 Presence = Callable[[str, memoryview], None]
@@ -122,7 +119,7 @@ class Host:
         self._timer: asyncio.TimerHandle | None = None
         self._opening: asyncio.Task[None] | None = None
         self._stopped = False
-        self._slowness: tuple[int, list[slowness.Slowness]] = (0, [])
+        self._slowness: tuple[int, list[delays.Slowness]] = (0, [])
         """An expiry time and the cached result of `slowness`, which every waiting client requests."""
         self.bootstrap_state = Bootstrap(
             identity,
@@ -135,7 +132,7 @@ class Host:
         )
         # The generation counts writes to the data directory. With it, the guard detects outdated copies.
         store, run = GenerationStore(environment.disk), environment.entropy.bits(64) or 1
-        self._generations = tracker.GenerationTracker(store, self.links, loop, run=run, failed=failed)
+        self._generations = generations.GenerationTracker(store, self.links, loop, run=run, failed=failed)
         self.guard = CopyGuard(store, self.links, environment, run=run, on_refused=failed, has_queues=has_queues)
         # Agrees with the peers on the feature level.
         self.levels = LevelAgreement(
@@ -211,16 +208,16 @@ class Host:
     def warnings(self) -> list[str]:
         """Problems with members that do not keep this node from serving."""
         # A rival is a second cluster that this node has founded by mistake.
-        kept = rival.warnings(self.environment.disk, self.identity.name)
+        kept = copy_guard.rival_warnings(self.environment.disk, self.identity.name)
         return [*self.bootstrap_state.warnings(), *self.guard.warnings(), *self.links.warnings(), *kept]
 
-    def slowness(self) -> list[slowness.Slowness]:
+    def slowness(self) -> list[delays.Slowness]:
         """What this node finds slow at present: its disk, its links or its process."""
         now = self.environment.clock.monotonic()
         if now >= self._slowness[0]:
             logs = (group.log for group in self.groups.values() if group.log.shortage is None)
             sync_age = max((log.sync_age(now) for log in logs), default=0)
-            found = list(slowness.find(self.delays, self.identity.name, sync_age=sync_age))
+            found = list(delays.find_slowness(self.delays, self.identity.name, sync_age=sync_age))
             self._slowness = (now + SLOW_US, found)
         return self._slowness[1]
 
@@ -454,7 +451,7 @@ class Host:
             fields = cbor.decode(body)
             if fields.get("do") == ANNOUNCEMENT:
                 self.levels.received(node, fields)
-            elif fields.get("do") == tracker.ANNOUNCEMENT:
+            elif fields.get("do") == generations.ANNOUNCEMENT:
                 self._generations.received(node, fields)
                 return
             else:

@@ -25,7 +25,7 @@ from raftq.base.limits import (
 from raftq.base.text.parsing import Duration, Size, parse_duration, parse_size
 from raftq.errors import InvalidArgument
 from raftq.log.raft.timing import DEFAULT_TIMING, Timing
-from raftq.log.storage.sizes import DEFAULT_SIZES, Sizes
+from raftq.log.storage.disk_space import DEFAULT_SIZES, Sizes
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from raftq.base.ids import GroupId, Index, ReplicaId
 from raftq.log.host.background import BackgroundAllowance
-from raftq.log.host.delays.monitor import DelayMonitor
+from raftq.log.host.delays import DelayMonitor
 from raftq.log.machine import Machine
 from raftq.log.raft import Raft
 from raftq.log.storage.group_log import GroupLog

@@ -6,18 +6,18 @@ finds stored batches by partition and offset. docs/STORAGE_FORMAT.md lists the f
 
 Modules
 -------
-    entry point   group_log, sizes
-    formats       unit, segment, index_file, patch, patch_index, horizon, snapshots, small_file, recovered
-    writing       log_writer, append, spare (preallocated segments), ballast (emergency space)
-    reading       reading, imported, extent, retained_size; the in-memory indexes are index and batch_index
-    startup       recovery, walk, replay, file_cache, read_guard
-    corruption    damage, scrub, patches; unreadable, for read errors
+    entry point   group_log, disk_space
+    formats       segment, index_file, patch, horizon, snapshot_store, small_file
+    writing       log_writer
+    reading       file_reads, log_lookup, retained_size; the in-memory indexes are entry_index and batch_index
+    startup       recovery, walk, replay
+    corruption    damage, patch_store
     catching up   resets, unconfirmed
-    compaction    compaction, erasure, old_snapshots; kept holds the live batches of truncated entries
-    salvage       salvage, entry_search, entry_copies, entry_flips, batch_flips, bit_flips, for a forced recovery
-    key index     keys
-    background    waiting, for jobs that run in steps
-    offline use   reader, offline, summaries, scan_join; listings keeps files for remote readers
+    compaction    compaction; due_files, for erasure; kept holds the live batches of truncated entries
+    salvage       salvage, entry_search, entry_flips, bit_flips, for a forced recovery
+    key index     key_index
+    background    disk_wait, for jobs that run in steps
+    offline use   offline_reader, parallel_scan, file_access; listings keeps files for remote readers
 
 Two hashes
 ----------
@@ -54,7 +54,7 @@ Rules
     verified: entries by the chain, batches by their checksum.
 10. A range of lost entries is a hole. It is reported, never served and never skipped. Patches
     (`patch.py`) that match the chain at both ends fill it, at startup or later. Every read and the
-    scrub (`scrub.py`) check for corruption, and entries that fail become a hole.
+    scrub (`damage.py`) check for corruption, and entries that fail become a hole.
 11. Compaction (`compaction.py`) removes only entries that a command in the log truncated, and bodies
     of settled messages. It stays at or below the older of the two newest snapshots, so it removes
     nothing that may be applied again. The patches are synced first, then the horizon file, which

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from raftq.base.batch import MAX_ARRIVAL, PUBLISH, STAMP_BYTES
 from raftq.base.ids import Index, Offset, PartitionNumber, QueueId
 from raftq.log.raft.entry import BODY_IS_DIGEST, ENTRY_HEADER_BYTES, HEADER, Buffer, Entry
-from raftq.log.storage.index import PATCH, ByteRange, EntryRun, FileLocation
+from raftq.log.storage.entry_index import PATCH, ByteRange, EntryRun, FileLocation
 
 _STAMP: Final = Struct("<BBHIIIQ8x")
 assert _STAMP.size == STAMP_BYTES

@@ -35,19 +35,18 @@ from raftq.errors import Corrupted
 from raftq.log.raft.entry import Entry, without_bodies
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage import horizon as horizons
-from raftq.log.storage.append import Appender
 from raftq.log.storage.batch_index import BatchIndex, BatchRun, arrival_of, stamped
 from raftq.log.storage.damage import LogDamage
+from raftq.log.storage.entry_index import PATCH, Hole
+from raftq.log.storage.file_reads import LogFiles
 from raftq.log.storage.horizon import Horizon, Packed
-from raftq.log.storage.index import PATCH, Hole
+from raftq.log.storage.index_file import indexed_patch_name
 from raftq.log.storage.patch import Patch, patch_name, range_of
-from raftq.log.storage.patch_index import indexed_patch_name
-from raftq.log.storage.patches import PatchStore
-from raftq.log.storage.reading import LogFiles
+from raftq.log.storage.patch_store import PatchStore
 from raftq.log.storage.replay import LogContents
 from raftq.log.storage.resets import KeepingReset
-from raftq.log.storage.segment import index_name, is_segment, read_segment_header, segment_name, sequence_of
-from raftq.log.storage.snapshots import SnapshotStore
+from raftq.log.storage.segment import Appender, index_name, is_segment, read_segment_header, segment_name, sequence_of
+from raftq.log.storage.snapshot_store import SnapshotStore
 
 READ_BYTES: Final = 512 * KIB
 """The bytes of entries to read, examine and hash in one step: a few milliseconds of work."""

@@ -1,29 +1,227 @@
-"""Records the corruption found in one log, and gives the scrub access to the log's files.
+"""Finds and records the corruption in one log.
 
 Reads and the daily scrub report here what fails to verify. The entries become a *hole*, a range of lost entries,
-and the listener starts a repair from the peers.
+and the listener starts a repair from the peers. The `scrub` is one incremental pass over the log's files, to find
+corruption early.
 
 Rule 1. Only an entry that fails its own hash chain check becomes a hole. An entry that follows from its
         predecessor is kept, even if the write around it is corrupted.
 Rule 2. Each reason is recorded once, and stays after the repair. Of very many, the first and the
         latest are kept.
-Rule 3. Entries that cannot be read become a hole too, but are read again (`unreadable.py`).
+Rule 3. Entries that cannot be read become a hole too, but are read again (`UnreadableEntries`).
 """
 
+from array import array
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from typing import Final
+from itertools import groupby
+from typing import Final, NamedTuple
 
 from raftq.base.env import Disk, File
 from raftq.base.ids import Index
+from raftq.base.limits import KIB, SCRUB_SLICE_BYTES
 from raftq.errors import Corrupted
+from raftq.log.storage import index_file
 from raftq.log.storage import patch as patch_format
-from raftq.log.storage.reading import LogFiles, UnreadableEntry, is_read_error
+from raftq.log.storage.entry_index import PATCH, PatchRun
+from raftq.log.storage.file_reads import LogFiles, UnreadableEntry, is_read_error
+from raftq.log.storage.index_file import index_patch
+from raftq.log.storage.patch import Patch
+from raftq.log.storage.patch_store import PatchStore
 from raftq.log.storage.recovery import RecoveredLog
-from raftq.log.storage.segment import segment_name
-from raftq.log.storage.unreadable import UnreadableEntries
+from raftq.log.storage.replay import LogContents
+from raftq.log.storage.segment import SEGMENT_HEADER_BYTES, UnitScanner, index_name, seed_of, segment_name
+
+_STEP_BYTES: Final = 256 * KIB
+_STEP_ENTRIES: Final = 256
+_GROWTH_ENTRIES_MAX: Final = 16_384
+"""Recording more locations in one step would stall the node."""
 
 REASONS_MAX: Final = 100
+
+
+class _UnreadableRun(NamedTuple):
+    """Consecutive entries of one segment or patch, as they were indexed before the error."""
+
+    entries: PatchRun
+    patch_name: str | None
+    resets: int
+    """How often a snapshot had reset the log by then."""
+    commit_index: Index
+
+
+class UnreadableEntries:
+    """The entries of one log that are in a hole only because they could not be read.
+
+    `read_patch` reads and verifies a patch file. `verify` turns the invalid ones among some entries into a hole.
+
+    A *hole* is a range of lost entries, which repair fetches from the peers. After a read error the bytes may
+    still be intact, and may be the only copy. `log/host/repair/coordinator.py` sets the pace of the attempts.
+
+    Rules:
+
+    1. Entries return only if they verify. Those that read and fail stay in the hole as corrupted.
+    2. A location is forgotten once its entry has left the hole. That index may hold another entry later,
+       which the old bytes must not replace.
+    3. Nothing is written, so a full disk does not prevent it.
+    """
+
+    def __init__(
+        self,
+        contents: LogContents,
+        files: LogFiles,
+        *,
+        read_patch: Callable[[str], Patch],
+        verify: Callable[[Index, Index], None],
+    ) -> None:
+        self._contents = contents
+        self._files = files
+        self._read_patch = read_patch
+        self._verify = verify
+        self._runs: list[_UnreadableRun] = []
+        self.commit_index: Callable[[], Index] = lambda: Index(0)
+        """The log sets this."""
+        self.error = ""
+        """The latest read error."""
+
+    @property
+    def count(self) -> int:
+        """The number of such entries."""
+        self.forget_filled()
+        return sum(len(run.entries.positions) for run in self._runs)
+
+    def lose(self, first: Index, last: Index, error: str) -> None:
+        """Turn the stored entries [first, last] into a hole, and remember their locations."""
+        self.forget_filled()
+        entries = self._contents.entries
+        stored = [(at, entries.location(Index(at))) for at in range(first, last + 1)]
+        located = [(Index(at), location) for at, location in stored if location is not None]
+        assert len(located) == len(stored), "a run of unreadable entries ends before a hole"
+        for file, grouped in groupby(located, lambda row: row[1].segment):
+            rows = list(grouped)
+            run = PatchRun(
+                first_index=rows[0][0],
+                file=file,
+                terms=array("Q", [entries.term(index) or 0 for index, _ in rows]),
+                positions=array("I", [location.position for _, location in rows]),
+                lengths=array("I", [location.length for _, location in rows]),
+            )
+            name = self._files.patch_names.get(file)
+            self._runs.append(_UnreadableRun(run, name, self._contents.resets, self.commit_index()))
+        self._runs.sort(key=lambda run: run.entries.first_index)
+        self._contents.lose(first, last)
+        self.error = error
+
+    def forget_filled(self) -> None:
+        """Forget the entries that were fetched, compacted or discarded (rule 2)."""
+        self._runs = [part for run in self._runs for part in self._still_lost(run)]
+
+    def _still_lost(self, run: _UnreadableRun) -> Iterator[_UnreadableRun]:
+        contents = self._contents
+        first, last = run.entries.first_index, run.entries.last_index
+        if run.resets != contents.resets:
+            # The snapshot may be of another history, which has only the committed entries in common.
+            last = min(last, run.commit_index)
+        for hole in contents.entries.holes:
+            low, high = max(first, hole.first), min(last, hole.last)
+            if low > high:
+                continue
+            is_all = (low, high) == (run.entries.first_index, run.entries.last_index)
+            part = run.entries if is_all else run.entries.cut(low, high)
+            is_in_place = contents.entries.order(high) == (part.file, part.positions[-1])
+            if part.file >= PATCH or is_in_place:
+                yield run._replace(entries=part)
+
+    # --- Reading again ------------------------------------------------------------------------
+
+    def read_again(self) -> Iterator[int]:
+        """Try each run once, and restore what can be read. It yields the number of entries after each step."""
+        next_index = Index(0)
+        while True:
+            self.forget_filled()
+            run = next((run for run in self._runs if run.entries.first_index >= next_index), None)
+            if run is None:
+                return
+            if run.patch_name is None:
+                restored = self._restore_from_segment(run.entries)
+            else:
+                restored = self._restore_from_patch(run, run.patch_name)
+            next_index = Index(run.entries.first_index + (restored or len(run.entries.positions)))
+            yield restored
+
+    def _restore_from_segment(self, run: PatchRun) -> int:
+        """Restore the first entries of a run, as far as they can be read, and return their number."""
+        count = size = 0
+        while count < min(len(run.positions), _STEP_ENTRIES) and size < _STEP_BYTES:
+            if not self._is_readable(run.file, run.positions[count], run.lengths[count]):
+                break
+            size += run.lengths[count]
+            count += 1
+        if count:
+            self._contents.entries.restore(run.first_index, run.lengths[:count])
+            self.forget_filled()
+            # The entry after them could not be verified without its predecessor either.
+            self._verify(run.first_index, Index(run.first_index + count))
+        return count
+
+    def _is_readable(self, file: int, position: int, length: int) -> bool:
+        try:
+            self._files.read(file, position, position + length)
+        except UnreadableEntry as error:
+            self.error = str(error)
+            return False
+        except Corrupted:
+            pass  # The file is gone or too short, which the verification records.
+        return True
+
+    def _restore_from_patch(self, run: _UnreadableRun, name: str) -> int:
+        lost = run.entries
+        try:
+            patch = self._read_patch(name)
+        except UnreadableEntry as error:
+            self.error = str(error)
+            return 0
+        except Corrupted:
+            self._runs.remove(run)
+            return 0
+        up_to_last = Patch(patch.previous_chain, patch.entries[: lost.last_index + 1 - patch.first])
+        self._files.patch_names[lost.file] = name
+        self._contents.add_patch(lost.file, index_patch(up_to_last, lost.first_index))
+        self.forget_filled()
+        return len(lost.positions)
+
+    # --- Growing ------------------------------------------------------------------------------
+
+    def include_following(self) -> None:
+        """Add the unreadable entries that follow a run, as far as the end of their file.
+
+        A peer's entries are accepted only if the entry after the hole vouches for them, so that
+        one must be readable. The search bisects, because a failing read can take seconds.
+        """
+        self.forget_filled()
+        for following in [Index(run.entries.last_index + 1) for run in self._runs]:
+            self._include_from(following)
+
+    def _include_from(self, first: Index) -> None:
+        entries = self._contents.entries
+        start = entries.location(first)
+        if start is None or self._is_readable(*start):
+            return
+        stop = first + 1
+        while stop - first < _GROWTH_ENTRIES_MAX:
+            location = entries.location(Index(stop))
+            if location is None or location.segment != start.segment:
+                break
+            stop += 1
+
+        def is_readable(index: int) -> bool:
+            location = entries.location(Index(index))
+            assert location is not None
+            return self._is_readable(*location)
+
+        unreadable = bisect_left(range(first, stop), True, lo=1, key=is_readable)
+        self.lose(first, Index(first + unreadable - 1), self.error)
 
 
 def _ignore() -> None:
@@ -141,3 +339,122 @@ class LogDamage:
         """Record a problem, and notify the listener, which starts a repair."""
         self.note_harmless(reason)
         self.listener()
+
+
+class _ReadFailedError(Exception):
+    """Reading the bytes before `stop` has failed. It is no OSError, which the scanner would take for zeros."""
+
+    def __init__(self, stop: int) -> None:
+        super().__init__()
+        self.stop = stop
+
+
+class _StrictFile:
+    """A segment whose first read error ends a scan."""
+
+    def __init__(self, file: File) -> None:
+        self._file = file
+
+    def size(self) -> int:
+        return self._file.size()
+
+    def read(self, position: int, length: int) -> bytes:
+        try:
+            return self._file.read(position, length)
+        except OSError as error:
+            raise _ReadFailedError(position + length) from error
+
+
+def scrub(log: LogDamage, patches: PatchStore) -> Iterator[int]:
+    """Yield the bytes read in each step, and record any corruption in `log`.
+
+    Segments are scanned one append (`segment.py`) at a time, as in a recovery without index files. Their indexes,
+    the files of repaired or compacted entries (`patch.py`) and the snapshots are verified too. Corrupted entries
+    are marked as lost, which starts a repair. A corrupted snapshot is no longer served, and a corrupted index is
+    rebuilt at the next start. What cannot be read is read again. Nothing is written or deleted.
+
+    Each step reads and hashes a bounded amount. `log/host/repair/coordinator.py` sets the pace.
+    """
+    for segment, end in log.segments():
+        yield from _SegmentScrub(log, segment, end).steps()
+    for part in patches.in_use():
+        try:
+            yield patches.check(part)
+        except (Corrupted, OSError) as error:
+            if part in patches.in_use():
+                log.lose_unreadable(part.first, part.last, str(error))
+            yield 0
+    yield from log.check_snapshots()
+
+
+class _SegmentScrub:
+    """Verifies one segment up to the position `end`."""
+
+    def __init__(self, log: LogDamage, segment: int, end: int) -> None:
+        self._log = log
+        self._segment = segment
+        self._end = end
+        self._checked_to = SEGMENT_HEADER_BYTES
+        self._is_at_unit = True
+        """False after a read error, from which the scan goes on in the middle of a unit."""
+
+    def steps(self) -> Iterator[int]:
+        while self._checked_to < self._end:
+            try:
+                with closing(self._log.open_segment(self._segment)) as file:
+                    yield from self._scan(file)
+            except FileNotFoundError:
+                self._log.suspect_bytes(self._segment, 0, 1 << 62, "the segment cannot be opened")
+                return
+            except (_ReadFailedError, OSError) as error:
+                # Only one slice is given up in a step, because the error may pass before the next.
+                stop = self._checked_to + SCRUB_SLICE_BYTES
+                if isinstance(error, _ReadFailedError):
+                    stop = error.stop
+                self._suspect_up_to(stop, "a read has failed")
+                self._is_at_unit = False
+                yield SCRUB_SLICE_BYTES
+        _check_index(self._log, self._segment)
+
+    def _scan(self, file: File) -> Iterator[int]:
+        seen = 0
+        for found in UnitScanner(
+            _StrictFile(file),
+            seed_of(self._log.incarnation, self._segment),
+            start=self._checked_to,
+            stop=self._end,
+            partial=True,
+            read_bytes=SCRUB_SLICE_BYTES,
+        ):
+            header = found.header
+            self._skip_to(header.position)
+            self._is_at_unit = True
+            if found.body is None:
+                self._suspect_up_to(header.end, "the unit does not verify")
+            self._checked_to = header.end
+            seen += len(found.body or b"")
+            if seen >= SCRUB_SLICE_BYTES:
+                yield seen
+                seen = 0
+        self._skip_to(self._end)
+        yield seen
+
+    def _skip_to(self, position: int) -> None:
+        """Verify the entries in the bytes before `position`, in which the scan has found no unit."""
+        if position > self._checked_to:
+            reason = "a unit header is invalid" if self._is_at_unit else "a read has failed"
+            self._suspect_up_to(position, reason)
+
+    def _suspect_up_to(self, stop: int, reason: str) -> None:
+        self._log.suspect_bytes(self._segment, self._checked_to, stop, reason)
+        self._checked_to = stop
+
+
+def _check_index(log: LogDamage, segment: int) -> None:
+    data = log.read_file(index_name(segment))
+    if not data:
+        return
+    try:
+        index_file.decode(data, sequence=segment, incarnation=log.incarnation)
+    except Corrupted as error:
+        log.note_harmless(f"{error}; it is rebuilt at the next start")

@@ -1,8 +1,8 @@
 """One group's durable log: stores writes in order, reports syncs, and reads entries and batches.
 
 Each replica (`raftq.log.host.group`) has one. `GroupLog` is a `LogWriter` that also implements the Raft core's
-`LogReader`. `recovery` loads it from a directory, `reading` reads its files, and `snapshots` stores the state
-machine's snapshots. A *hole* is a range of entries lost to corruption, which `patches` fills from peers.
+`LogReader`. `recovery` loads it from a directory, `file_reads` reads its files, and `snapshot_store` has the state
+machine's snapshots. A *hole* is a range of entries lost to corruption, which `patch_store` fills from peers.
 Messages that outlive their entries are in *kept files* (`kept`), which `below` searches.
 
 Rule 1. `on_persisted(seq)` is called on the event loop once a sync has returned that was requested
@@ -25,25 +25,23 @@ from raftq.log.raft.ready import HardState, SnapshotMeta
 from raftq.log.storage import recovery
 from raftq.log.storage.batch_index import FoundRun, highest_arrival, up_to_gap
 from raftq.log.storage.compaction import Compaction
-from raftq.log.storage.damage import LogDamage, UnrecordedDamageError
-from raftq.log.storage.erasure import AgedFiles
-from raftq.log.storage.extent import LogLookup
-from raftq.log.storage.imported import PublishTimes
-from raftq.log.storage.index import Hole
+from raftq.log.storage.damage import LogDamage, UnrecordedDamageError, scrub
+from raftq.log.storage.disk_space import DEFAULT_SIZES, Sizes
+from raftq.log.storage.due_files import AgedFiles
+from raftq.log.storage.entry_index import Hole
+from raftq.log.storage.file_reads import LogFiles, StoredBatch, UnreadableEntry, batches_in
 from raftq.log.storage.kept.copying import KeptBatchCopier, live_batches
-from raftq.log.storage.kept.format import PlacementKey
-from raftq.log.storage.kept.live import LiveOffsets
+from raftq.log.storage.kept.kept_format import PlacementKey
+from raftq.log.storage.kept.kept_store import KeptStore
 from raftq.log.storage.kept.lookup import NO_END, KeptLookup
-from raftq.log.storage.kept.store import KeptStore
+from raftq.log.storage.kept.splitting import LiveOffsets
+from raftq.log.storage.log_lookup import LogLookup, PublishTimes
 from raftq.log.storage.log_writer import LogWriter
 from raftq.log.storage.patch import Patch
-from raftq.log.storage.patches import PatchStore
-from raftq.log.storage.reading import LogFiles, StoredBatch, UnreadableEntry, batches_in
+from raftq.log.storage.patch_store import PatchStore
 from raftq.log.storage.recovery import RecoveredLog
-from raftq.log.storage.scrub import scrub
 from raftq.log.storage.segment import is_segment
-from raftq.log.storage.sizes import DEFAULT_SIZES, Sizes
-from raftq.log.storage.snapshots import SnapshotStore, SnapshotWriter
+from raftq.log.storage.snapshot_store import SnapshotStore, SnapshotWriter
 from raftq.log.storage.unconfirmed import UnconfirmedEntries
 from raftq.log.storage.walk import Condition, SegmentWalk
 

@@ -8,7 +8,7 @@ then deleted. The horizon is a small file (`small_file.py`) with this payload:
 
      0        4         8                16              24
      +--------+---------+----------------+---------------+----------------------------------+
-     | packed | base    | reset_index    | zeros         | base: a reset record (`unit.py`) |
+     | packed | base    | reset_index    | zeros         | base: a reset record             |
      | u32    | bytes   | u64            | u64           |                                  |
      +--------+---------+----------------+---------------+----------------------------------+
      | packed x { sequence u64 | continues_segment u64 | continues_position u64             |
@@ -42,8 +42,7 @@ from raftq.base.ids import Index, Micros
 from raftq.errors import Corrupted
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage import small_file
-from raftq.log.storage.segment import SegmentHeader
-from raftq.log.storage.unit import decode_reset, encode_reset
+from raftq.log.storage.segment import SegmentHeader, decode_reset, encode_reset
 
 HORIZON: Final = "horizon"
 _HEAD: Final = Struct("<IIQ8x")

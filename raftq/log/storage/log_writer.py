@@ -12,7 +12,7 @@ Rules
 1.  At most one sync is in flight. It covers only its own file, and only data written before it was
     requested. So a new segment's first unit waits for the old segment's last sync.
 2.  A failed sync or write is never retried. `on_failure` is called once, and nothing follows it.
-3.  A roll waits for a preallocated file (`spare.py`), so that the event loop does not wait for the disk.
+3.  A roll waits for a preallocated file (`SpareSegment`), so that the event loop does not wait for the disk.
     Only if none could be prepared (a full disk) is an empty file created synchronously.
 4.  Queued writes are already part of the log. `pending` holds their entries, except discarded ones.
 5.  A file is extended with zeros before a unit is written past its end. If the disk has no space for
@@ -21,7 +21,7 @@ Rules
     (`resets.py`). An idle log begins the next segment with two marks, so that packing need not wait for a write.
 7.  If a file cannot be opened or measured, nothing is lost, so writes wait as under rule 5. Otherwise a passing
     read error would stop the node. The log fails once that has lasted for `UNREADABLE_EXIT_US`.
-8.  The durable end is recorded (`durable_end.py`) after a mark, once a second, and at the close. That is done
+8.  The durable end is recorded (`DurableEnd`) after a mark, once a second, and at the close. That is done
     just after a sync has returned, because a stalled disk would block the call.
 9.  A follower that writes fast drops its synced pages from the cache. The kernel then reuses them, where it would
     otherwise spend much of the node's CPU on fresh ones. A leader keeps its pages, because consumers read them.
@@ -30,6 +30,7 @@ Rules
 import errno
 from collections import deque
 from collections.abc import Callable
+from enum import Enum
 from typing import NamedTuple
 
 from raftq.base.env import Clock, Disk, NotOpenedError
@@ -46,16 +47,24 @@ from raftq.base.limits import (
 from raftq.log.raft.entry import Buffer, Entry
 from raftq.log.raft.ready import Write
 from raftq.log.storage import index_file
-from raftq.log.storage.append import AppendedState, state_after
-from raftq.log.storage.durable_end import DurableEnd
+from raftq.log.storage.disk_space import Sizes
+from raftq.log.storage.file_reads import LogFiles, is_read_error
 from raftq.log.storage.index_file import TailDiscard
-from raftq.log.storage.reading import LogFiles, is_read_error
 from raftq.log.storage.recovery import RecoveredLog
 from raftq.log.storage.replay import ResetPlace
-from raftq.log.storage.segment import SEGMENT_HEADER_BYTES, segment_name
-from raftq.log.storage.sizes import Sizes
-from raftq.log.storage.spare import PreparedSegment, SpareSegment
-from raftq.log.storage.unit import MARK, SHUTDOWN, UNIT_HEADER_BYTES, encode_reset, encode_truncate
+from raftq.log.storage.segment import (
+    MARK,
+    SEGMENT_HEADER_BYTES,
+    SHUTDOWN,
+    UNIT_HEADER_BYTES,
+    AppendedState,
+    encode_reset,
+    encode_truncate,
+    segment_name,
+    spare_name,
+    state_after,
+)
+from raftq.log.storage.walk import DurableEnd
 
 SPACE_CHECK_US = 100_000
 """The interval between checks of free space, each one cheap system call."""
@@ -76,6 +85,108 @@ CACHED_TAIL_BYTES = 2 * MIB
 """At least this much stays cached, because a follower's key index reads what has just been committed."""
 
 _SHORTAGES = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
+
+
+class _SpareState(Enum):
+    NONE = 0
+    PREPARING = 1
+    READY = 2
+    FAILED = 3
+
+
+class PreparedSegment(NamedTuple):
+    """A file that may become the next segment."""
+
+    sequence: int
+    segment_bytes: int
+
+
+class SpareSegment:
+    """At most one prepared segment of one group. `settled` is called when a preparation ends.
+
+    `LogWriter` takes that file, the *spare*, when it rolls. A spare's name is durable before it is used. Its
+    rename to a segment need not be, because recovery treats a spare with a valid header as a segment. The running
+    log's segment numbers are assigned here and never reused, even after a failed preparation.
+    """
+
+    def __init__(self, disk: Disk, directory: str, *, last_sequence: int, settled: Callable[[], None]) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._settled = settled
+        self._state = _SpareState.NONE
+        self._sequence = last_sequence
+        self._segment_bytes = 0
+        self._closed = False
+        self.error: OSError | None = None
+        """Why the last preparation failed."""
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether no spare is ready or being prepared."""
+        return self._state is _SpareState.NONE or self._state is _SpareState.FAILED
+
+    @property
+    def has_failed(self) -> bool:
+        return self._state is _SpareState.FAILED
+
+    def prepare(self, segment_bytes: int, *, written: bool) -> None:
+        """Start preparing a spare. `written` is passed on to `Disk.prepare`."""
+        assert self.is_wanted
+        self._state = _SpareState.PREPARING
+        self._sequence += 1
+        self._segment_bytes = segment_bytes
+        path = f"{self._directory}/{spare_name(self._sequence)}"
+        self._disk.prepare(path, segment_bytes, self._prepared, written=written)
+
+    def _prepared(self, error: OSError | None) -> None:
+        if error is None and not self._closed:
+            self._disk.in_background(lambda: self._disk.sync_directory(self._directory), self._named)
+        else:
+            self._named(error)
+
+    def _named(self, error: OSError | None) -> None:
+        if self._closed:
+            return
+        self.error = error
+        self._state = _SpareState.READY if error is None else _SpareState.FAILED
+        self._settled()
+
+    def take(self) -> PreparedSegment | None:
+        """Rename the spare to a segment and return it; None if none is ready."""
+        if self._state is not _SpareState.READY:
+            return None
+        directory, sequence = self._directory, self._sequence
+        self._disk.rename(f"{directory}/{spare_name(sequence)}", f"{directory}/{segment_name(sequence)}")
+        self._state = _SpareState.NONE
+        return PreparedSegment(sequence, self._segment_bytes)
+
+    def discard_above(self, segment_bytes: int) -> None:
+        """Delete the spare if it is larger than `segment_bytes`.
+
+        Raises: OSError.
+        """
+        if self._state is _SpareState.READY and self._segment_bytes > segment_bytes:
+            self._state = _SpareState.NONE
+            self._disk.discard(f"{self._directory}/{spare_name(self._sequence)}")
+
+    def make_now(self, segment_bytes: int) -> PreparedSegment:
+        """Create an empty segment, for when no spare could be prepared. Blocks.
+
+        Raises: OSError.
+        """
+        self._sequence += 1
+        path = f"{self._directory}/{segment_name(self._sequence)}"
+        try:
+            self._disk.open(path, create=True).close()
+        except OSError as error:
+            raise NotOpenedError(error.errno, error.strerror, path) from error
+        self._disk.sync_directory(self._directory)
+        self._state = _SpareState.NONE
+        return PreparedSegment(self._sequence, segment_bytes)
+
+    def close(self) -> None:
+        """Ignore any preparation in progress. The next recovery deletes its file."""
+        self._closed = True
 
 
 class _QueuedWrite(NamedTuple):

@@ -43,9 +43,8 @@ from raftq.base.ids import Index
 from raftq.base.limits import FORMAT_VERSION
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import Buffer, Entry, parse, verify
-from raftq.log.storage.index import PATCH, PatchRun
-from raftq.log.storage.segment import ReadableFile
-from raftq.log.storage.unit import CHECKSUM, body_checksum, seed_of
+from raftq.log.storage.entry_index import PATCH, PatchRun
+from raftq.log.storage.segment import CHECKSUM, ReadableFile, body_checksum, seed_of
 
 _MAGIC: Final = b"rqpa"
 _HEADER: Final = Struct("<4sB3xQQQ16s16sQQ40xQ")

@@ -1,6 +1,6 @@
 """Crash recovery: turns the files in a directory into a durable log that is ready for appends.
 
-`GroupLog.open` runs it. A segment consists of *units*, which are numbered, atomic appends (`unit.py`). Each
+`GroupLog.open` runs it. A segment consists of *units*, which are numbered, atomic appends (`segment.py`). Each
 records the commit index at its time, the *commit mark*. A spare is a preallocated segment. The steps are:
 
  1. List the directory, ignoring temporary files.
@@ -18,14 +18,17 @@ records the commit index at its time, the *commit mark*. A spare is a preallocat
 A crash at any point leaves either the old files untouched or the new segment durable. Only files
 that provably hold no data are deleted: temporary files, blank spares, and segments whose units have
 all been copied. Corruption never deletes a file.
+
+`ReadGuard` keeps a read error from being taken for damage in these steps.
 """
 
-from collections.abc import Callable
-from contextlib import closing
+import errno
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final, NamedTuple, cast
 
-from raftq.base.env import Disk, File
+from raftq.base.env import Buffer, Disk, File
 from raftq.base.ids import NOBODY, Index, WriteSeq
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import ENTRY_HEADER_BYTES, GENESIS, HEADER, parse, verify
@@ -33,16 +36,22 @@ from raftq.log.raft.membership import Membership
 from raftq.log.raft.membership import decode as decode_membership
 from raftq.log.raft.membership import encode as encode_membership
 from raftq.log.raft.ready import HardState, SnapshotMeta
-from raftq.log.storage import durable_end, horizon, index_file, small_file
-from raftq.log.storage.append import EMPTY_STATE, AppendedState, Appender, state_of
-from raftq.log.storage.file_cache import CachedFile, FileCache
+from raftq.log.storage import horizon, index_file, small_file
+from raftq.log.storage import walk as durable_end
+from raftq.log.storage.entry_index import FileLocation
+from raftq.log.storage.file_access import CachedFile, FileCache
 from raftq.log.storage.horizon import Horizon
-from raftq.log.storage.index import FileLocation
 from raftq.log.storage.index_file import SealedIndex, TailDiscard
 from raftq.log.storage.replay import NO_BASE, LogContents, UnitReplay
 from raftq.log.storage.segment import (
     AMNESIAC,
+    BLOCK_BYTES,
+    EMPTY_STATE,
+    AppendedState,
+    Appender,
     Readable,
+    UnitHeader,
+    encode_reset,
     index_name,
     is_blank,
     is_index,
@@ -50,11 +59,11 @@ from raftq.log.storage.segment import (
     is_spare,
     segment_name,
     sequence_of,
+    state_of,
 )
+from raftq.log.storage.segment import HEADER as UNIT_HEADER
 from raftq.log.storage.small_file import TEMPORARY
-from raftq.log.storage.snapshots import SnapshotStore
-from raftq.log.storage.unit import HEADER as UNIT_HEADER
-from raftq.log.storage.unit import UnitHeader, encode_reset
+from raftq.log.storage.snapshot_store import SnapshotStore
 from raftq.log.storage.walk import Condition, LiveSegment, SegmentLayout, SegmentWalk, lay_out
 
 MEMBERS: Final = "members"
@@ -69,6 +78,12 @@ PADDING_SHARE: Final = 8
 Nor is it if the log has this many segments that are less than 1/PADDING_SHARE used. Each opening begins a segment,
 so a node that exits and restarts over and over would fill its disk with zeros.
 """
+
+_TOLERATED_MAX: Final = 20_000
+"""More failed reads than a whole segment has blocks. Beyond that, the disk has failed, and not a file."""
+
+_SHORTAGES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+"""These errors say nothing about the file, however long they last."""
 
 
 @dataclass(slots=True)
@@ -108,7 +123,7 @@ def create(
     names = disk.names(directory)
     if any(is_segment(name) for name in names):
         raise FileExistsError(f"{directory} holds a log already")
-    durable_end.forget(disk, directory, names)
+    durable_end.forget_durable_end(disk, directory, names)
     appender = Appender(incarnation=incarnation, boot=boot)
     meta = NO_BASE._replace(membership=membership)
     # Otherwise the only copy would be in the first unit, which no peer can repair.
@@ -203,7 +218,7 @@ class LogRecovery:
                 self._drop_rewritten(walk)
             self._drop_blank_spares(walk)
             _drop_temporaries(self._disk, self._directory, names)
-            durable_end.forget(self._disk, self._directory, names)
+            durable_end.forget_durable_end(self._disk, self._directory, names)
         state = appender.state
         # `amnesia` lists the signs that durable state, such as a vote, is lost. The replica is then AMNESIAC.
         damage = (*walk.amnesia, *walk.problems, *replay.problems, *self._missing)
@@ -547,3 +562,159 @@ def _drop_temporaries(disk: Disk, directory: str, names: list[str]) -> None:
     for name in names:
         if name.endswith(TEMPORARY):
             disk.remove(f"{directory}/{name}")
+
+
+class FailedRead(NamedTuple):
+    """A read that has failed. One of no bytes stands for opening the file."""
+
+    path: str
+    position: int
+    length: int
+    error: OSError
+
+    def fails_again(self, disk: Disk) -> bool:
+        try:
+            with suppress(FileNotFoundError), closing(disk.open(self.path)) as file:
+                file.read(self.position, self.length)
+        except OSError:
+            return True
+        return False
+
+
+class UnreadableLogError(OSError):
+    """A log was not opened, because of this read error."""
+
+    def __init__(self, read: FailedRead) -> None:
+        super().__init__(read.error.errno, f"{read.path} cannot be read: {read.error.strerror}")
+        self.read = read
+
+
+class _RecoveryAbortedError(Exception):
+    """Unwinds a recovery. It is no OSError, which the readers of files would handle."""
+
+
+class ReadGuard:
+    """Watches the reads through `disk` during a `with` block, which may raise UnreadableLogError.
+
+    Recovery treats what it cannot read like corrupted bytes. At the end of a log, those mean a torn write or lost
+    durable state, and it would cut off acknowledged entries or never vote again because of a passing error.
+    So a node opens its logs through a `ReadGuard`, which has two modes:
+
+        strict     The first read error ends the recovery, as a crash at that point would.
+        tolerant   Unreadable blocks count as corruption, which peers can repair. This is for errors that have lasted.
+                   The recovery still ends before it writes, if such a block may hold the end of the log.
+    """
+
+    def __init__(self, disk: Disk, *, is_tolerant: bool) -> None:
+        self._disk = disk
+        self._is_tolerant = is_tolerant
+        self._is_watching = True
+        self._opened: list[File] = []
+        self.failures: list[FailedRead] = []
+        self.disk = cast("Disk", _GuardedDisk(disk, self._open))
+
+    def __enter__(self) -> "ReadGuard":
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        self._is_watching = False
+        opened, self._opened = self._opened, []
+        if isinstance(error, _RecoveryAbortedError):
+            for file in opened:
+                file.close()
+            raise UnreadableLogError(self.failures[-1]) from None
+
+    def _open(self, path: str, create: bool) -> File:
+        if not self._is_watching:
+            return self._disk.open(path, create=create)
+        try:
+            file = self._disk.open(path, create=create)
+        except OSError as error:
+            if not create and not isinstance(error, FileNotFoundError):
+                self._failed(FailedRead(path, 0, 0, error))
+            raise
+        self._opened.append(file)
+        return _GuardedFile(file, self._failed)
+
+    def _failed(self, read: FailedRead) -> None:
+        if not self._is_watching:
+            return
+        self.failures.append(read)
+        may_be_damage = read.error.errno not in _SHORTAGES and len(self.failures) <= _TOLERATED_MAX
+        if not (self._is_tolerant and may_be_damage):
+            raise _RecoveryAbortedError
+
+    def check_end(self, walk: SegmentWalk) -> None:
+        """End the recovery if a failed read may have hidden the log's last writes.
+
+        Recovery continues the log from the last unit that it knows to be synced, which supersedes all
+        after that for good. A segment's header says which data it has superseded, and is needed too.
+        """
+        if not self.failures:
+            return
+        if walk.amnesia or walk.durable is None:
+            raise _RecoveryAbortedError
+        sequence, last = walk.durable
+        for read in self.failures:
+            name = read.path.rpartition("/")[2]
+            # The scanner repeats a longer read in blocks, which tell where the error is.
+            is_in_log = (is_segment(name) or is_spare(name)) and read.length <= BLOCK_BYTES
+            stop = (sequence_of(name) or 0, read.position + read.length)
+            if is_in_log and (read.position == 0 or stop > (sequence, last.end)):
+                self.failures.append(read)  # The last one is reported.
+                raise _RecoveryAbortedError
+
+
+class _GuardedDisk:
+    """A disk whose files are opened by a guard."""
+
+    def __init__(self, disk: Disk, open_file: Callable[[str, bool], File]) -> None:
+        self._disk = disk
+        self._open_file = open_file
+
+    def open(self, path: str, *, create: bool = False) -> File:
+        return self._open_file(path, create)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._disk, name)
+
+
+class _GuardedFile:
+    """A file that reports its read errors before it raises them."""
+
+    def __init__(self, file: File, failed: Callable[[FailedRead], None]) -> None:
+        self._file = file
+        self._failed = failed
+
+    @property
+    def path(self) -> str:
+        return self._file.path
+
+    def read(self, position: int, length: int) -> bytes:
+        try:
+            return self._file.read(position, length)
+        except OSError as error:
+            self._failed(FailedRead(self.path, position, length, error))
+            raise
+
+    def size(self) -> int:
+        try:
+            return self._file.size()
+        except OSError as error:
+            self._failed(FailedRead(self.path, 0, 0, error))
+            raise
+
+    def write(self, position: int, vectors: Sequence[Buffer]) -> None:
+        self._file.write(position, vectors)
+
+    def sync(self, done: Callable[[OSError | None], None]) -> None:
+        self._file.sync(done)
+
+    def sync_now(self) -> None:
+        self._file.sync_now()
+
+    def drop_cache(self, stop: int) -> None:
+        self._file.drop_cache(stop)
+
+    def close(self) -> None:
+        self._file.close()

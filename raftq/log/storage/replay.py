@@ -1,6 +1,6 @@
 """Rebuilds a log's in-memory state from its files: the entry and batch indexes, its start and commit index.
 
-A segment consists of *units*, which are atomic appends (`unit.py`). Recovery feeds them to `UnitReplay` in
+A segment consists of *units*, which are atomic appends (`segment.py`). Recovery feeds them to `UnitReplay` in
 order, which checks the log end in each header against the unit's records. The running log then keeps the
 resulting `LogContents` up to date.
 
@@ -18,17 +18,16 @@ from raftq.log.raft.entry import ENTRY_HEADER_BYTES, GENESIS, HEADER
 from raftq.log.raft.membership import Membership
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.batch_index import BatchIndex
+from raftq.log.storage.entry_index import FILE_END, NO_SEGMENT, PATCH, EntryIndex, FileLocation
 from raftq.log.storage.horizon import Horizon, Packed
-from raftq.log.storage.index import FILE_END, NO_SEGMENT, PATCH, EntryIndex, FileLocation
-from raftq.log.storage.index_file import SealedIndex, TailDiscard
+from raftq.log.storage.index_file import IndexedPatch, SealedIndex, TailDiscard, index_patch
 from raftq.log.storage.patch import Patch
-from raftq.log.storage.patch_index import IndexedPatch, index_patch
 from raftq.log.storage.resets import KeepingReset
-from raftq.log.storage.segment import SegmentHeader
-from raftq.log.storage.unit import (
+from raftq.log.storage.segment import (
     RESET,
     TRUNCATE,
     UNIT_HEADER_BYTES,
+    SegmentHeader,
     UnitHeader,
     UnitRecord,
     decode_reset,

@@ -23,7 +23,7 @@ Rules:
 from dataclasses import dataclass
 
 from raftq.base.ids import Index
-from raftq.log.storage.index import FileLocation
+from raftq.log.storage.entry_index import FileLocation
 
 
 @dataclass(slots=True)

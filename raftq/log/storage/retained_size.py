@@ -3,11 +3,11 @@
 The stored size can mislead. Messages that were superseded or deleted by key (*removed*) stay for a while, and
 splitting a batch into one-message batches (*singles*) can make it many times larger. Neither may count against
 the limit. The state machine knows only the average size of a batch's messages, before compression. So the
-leader reads the batches (`log/host/snapshots/expiry.py`), and caches a total for each *stretch* of offsets.
+leader reads the batches (`log/host/snapshots/log_queue_expiry.py`), and caches a total for each *stretch* of offsets.
 
 Rules:
 
-1. A batch counts as if only its retained messages had been sent (`base/batch/measuring.py`), whether this replica
+1. A batch counts as if only its retained messages had been sent (`base/batch/singles.py`), whether this replica
    has split it or not. Otherwise a change of leader would expire messages.
 2. For each message that has gone since a stretch was read, the size of its largest message is subtracted.
    Subtracting too little would expire messages early.
@@ -30,8 +30,8 @@ from raftq.base.batch import BatchRemainder, Header, blobs_start, largest_single
 from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.base.limits import KIB
 from raftq.errors import ProtocolError
+from raftq.log.storage.file_reads import StoredBatch
 from raftq.log.storage.group_log import GroupLog
-from raftq.log.storage.reading import StoredBatch
 
 _READ_BYTES: Final = 64 * KIB
 _ITEM_COST_BYTES: Final = 4 * KIB

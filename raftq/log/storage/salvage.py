@@ -13,33 +13,40 @@ offsets of the real ones. So an entry is used only if it is *confirmed* by one o
    entries. This rule reaches across a gap.
 4. It is after the snapshot, and is the log's last entry, or of the replica's last term. Nothing has replaced
    such an entry, although it may not be committed.
+
+`encode_recovered` encodes the log entry that `raftq cluster recover` then writes.
+It is a membership entry with a second command, which names the surviving replica and the group's
+former members. The entry is part of the log's hash chain, so it cannot be removed unnoticed.
 """
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
+
+import cbor2
 
 from raftq.base.env import Disk
 from raftq.base.ids import Index, Micros, Term
 from raftq.errors import Corrupted
 from raftq.log.raft import membership as memberships
-from raftq.log.raft.entry import GENESIS, Entry, commands
+from raftq.log.raft.entry import GENESIS, MEMBERSHIP, Command, Entry, commands
 from raftq.log.raft.membership import Membership
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage import small_file
-from raftq.log.storage.entry_copies import ChosenCopies, EntryCopy
-from raftq.log.storage.entry_search import EntrySearch
-from raftq.log.storage.offline import OfflineFile
-from raftq.log.storage.reader import read_replica
+from raftq.log.storage.entry_search import ChosenCopies, EntryCopy, EntrySearch
+from raftq.log.storage.file_access import OfflineFile
+from raftq.log.storage.offline_reader import read_replica
 from raftq.log.storage.recovery import MEMBERS
 from raftq.log.storage.segment import is_index, is_segment, segment_name, sequence_of, spare_name
-from raftq.log.storage.snapshots import body_slices, index_of, read_header, snapshot_name
+from raftq.log.storage.snapshot_store import body_slices, index_of, read_header, snapshot_name
 from raftq.log.storage.walk import Condition
 
 _NO_END: Final = Index(1 << 63)
 
 _Result = TypeVar("_Result")
+
+_RECOVERED: Final = "recovered"
 
 
 class _WatchedFile:
@@ -293,3 +300,19 @@ def _confirmed_among(
 def _quality(copy: EntryCopy) -> tuple[bool, bool, int]:
     """Of copies that differ in their compacted bodies, the largest has the most."""
     return copy.is_intact, copy.previous_chain is not None, copy.size
+
+
+def encode_recovered(fields: dict[str, Any]) -> Command:
+    """The command that records a forced recovery."""
+    return Command(cbor2.dumps({"do": _RECOVERED, **fields}))
+
+
+def recovered_in(entry: Entry) -> dict[str, Any] | None:
+    """The fields of a forced recovery's entry; None for any other entry."""
+    if entry.kind != MEMBERSHIP:
+        return None
+    items = commands(entry)
+    if len(items) < 2:
+        return None
+    fields = cbor2.loads(items[1].header)
+    return fields if isinstance(fields, dict) and fields.get("do") == _RECOVERED else None

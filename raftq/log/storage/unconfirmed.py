@@ -11,9 +11,9 @@ from typing import Final
 from raftq.base.ids import Index
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import Entry, parse, verify
-from raftq.log.storage.index import FileLocation
+from raftq.log.storage.entry_index import FileLocation
+from raftq.log.storage.file_reads import LogFiles
 from raftq.log.storage.patch import Patch
-from raftq.log.storage.reading import LogFiles
 from raftq.log.storage.replay import LogContents
 
 STUCK_ROUNDS_MAX: Final = 12

@@ -12,53 +12,153 @@ and `moves` show to be the same.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final, Literal
 
-from raftq.base import endings
-from raftq.base.batch import PUBLISH, Buffer, read_header, read_stamp
+from raftq.base import endings, levels
+from raftq.base.batch import DEDUP, HEADERS, PUBLISH, Batch, Buffer, column, decode_headers, read_header, read_stamp
+from raftq.base.endings import FILTERED, FOREIGN, LATE, REPEATED
 from raftq.base.ids import GENERATION_OFFSETS
-from raftq.broker.queue.commands import layout, leases, move
+from raftq.broker.queue.commands import layout, lease_commands, move_commands
 from raftq.broker.queue.commands.core import Configure
-from raftq.broker.queue.commands.reader import decode
-from raftq.broker.queue.commands.restart import RestartPartition
-from raftq.broker.queue.journal import WAITING, MessageChange
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.recovery_commands import RestartPartition
+from raftq.broker.queue.effects import WAITING, MessageChange
 from raftq.broker.queue.replies import Committed, PartlySettled, Published, Settled
-from raftq.errors import RaftqError
+from raftq.broker.queue.structures.ranges import RangeSet, union
+from raftq.errors import ProtocolError, RaftqError
 from raftq.log.log_replay import AppliedCommand
-from raftq.past.accounting import (
-    administration,
-    blame,
-    chosen,
-    deadlines,
-    deliveries,
-    publishing,
-    reasons,
-    receives,
-    reconcile,
-    seeks,
-    sessions,
+from raftq.past.accounting import admin_commands, delivery_checks, ending_checks, reconcile, seek_checks
+from raftq.past.accounting.books import (
+    EXPIRED_ALREADY,
+    UNEXPLAINED,
+    Account,
+    Broker,
+    GroupBooks,
+    PartitionBooks,
+    Sessions,
+    sized_runs,
+    sizes_in,
+    uses_keys,
+    uses_sizes,
 )
-from raftq.past.accounting.books import EXPIRED_ALREADY, UNEXPLAINED, Account, Broker, GroupBooks, PartitionBooks
-from raftq.past.accounting.flights import Sessions
-from raftq.past.accounting.step import BALANCE, DELIVERIES, RULES, SETTLED, CaughtUp, Step, Violation
-from raftq.past.accounting.stored_matches import WANTED, Verdicts
+from raftq.past.accounting.checked_command import BALANCE, DELIVERIES, RULES, SETTLED, CaughtUp, Duty, Step, Violation
+from raftq.past.accounting.queue_rules import NEVER, NO_KEY, StoredBatch, addressees, wants
+from raftq.past.accounting.seek_checks import WANTED, Verdicts
 from raftq.past.accounting.stretches import History, Stretch
-from raftq.past.accounting.times import StoredBatch
+
+_IF_THEY_WAIT = {
+    REPEATED: "are duplicates by their dedup id, but were not discarded",
+    FILTERED: "do not match the filter, but were not discarded",
+    FOREIGN: "have returned to another subscription, but were not discarded",
+    LATE: "missed the reorder window, but did not become dead letters",
+}
 
 _MOVED_AWAY: Final = "moved"
 """The reason of the messages that were unfinished when their partition left for another cluster."""
 _CHECKS: Final[dict[str, Callable[[Step, PartitionBooks, Account, MessageChange], None]]] = {
-    "acked": reasons.acknowledge,
-    "dead": reasons.end,
-    "discarded": reasons.end,
-    "redriven": reasons.redrive,
-    **dict.fromkeys(blame.ATTEMPT_ENDS, deliveries.end_attempt),
+    "acked": ending_checks.acknowledge,
+    "dead": ending_checks.end,
+    "discarded": ending_checks.end,
+    "redriven": ending_checks.redrive,
+    **dict.fromkeys(delivery_checks.ATTEMPT_ENDS, delivery_checks.end_attempt),
 }
-_LEAVES_DELIVERY: Final = frozenset(("acked", *blame.ATTEMPT_ENDS))
+_LEAVES_DELIVERY: Final = frozenset(("acked", *delivery_checks.ATTEMPT_ENDS))
 _WITHOUT_FIELDS: Final = frozenset((PUBLISH, layout.TICK))
 """The frequent commands whose checks need no decoding."""
+
+
+def publish(step: Step, books: PartitionBooks, batch: StoredBatch, level: int, *, has_markers: bool) -> None:
+    """Enters a stored batch into the books, and works out which of its messages must end at once.
+
+    Deduplication comes first, then filters and markers, then lateness and expiry. A batch's keys and headers are read
+    only if a rule needs them.
+    """
+    config = books.config
+    base = books.next_offset
+    end = books.next_offset = base + batch.header.count
+    _add_facts(books, batch, base, level)
+    for account in books.accounts.values():
+        books.enqueue(account, base, end)
+    late = batch.late(config)
+    repeated: Mapping[int, int] = {}
+    if batch.header.flags & DEDUP:
+        repeated = books.dedup.publish(batch, base, window=config.dedup_window_us, level=level)
+    has_filters = any(account.filter for account in books.accounts.values())
+    by_headers = _positions_by_headers(batch) if has_filters else {}
+    groups = [(_decoded_headers(encoded), positions) for encoded, positions in by_headers.items()]
+    returned = addressees(Batch(batch.body, batch.header), books.accounts) if has_markers else {}
+    for name, account in books.accounts.items():
+        if foreign := [position for position, addressee in returned.items() if addressee != name]:
+            _must_end(step, books, account, FOREIGN, _offsets(base, foreign))
+        if repeated:
+            _must_end(step, books, account, REPEATED, _offsets(base, repeated))
+        if late and levels.OVERTAKEN_ONLY.at(level):  # The books do not follow the order of deliveries.
+            step.permitted[account, LATE] = _offsets(base, late)
+        elif late:
+            _must_end(step, books, account, LATE, _offsets(base, late))
+        if account.filter:
+            unwanted = [
+                position
+                for headers, positions in groups
+                if not wants(account.filter, headers)
+                for position in positions
+            ]
+            if unwanted:
+                _must_end(step, books, account, FILTERED, _offsets(base, unwanted))
+
+
+def _add_facts(books: PartitionBooks, batch: StoredBatch, base: int, level: int) -> None:
+    config = books.config
+    facts = books.facts
+    for start, stop, due in batch.dues(config):
+        if due > batch.now:
+            facts.dues.put(base + start, base + stop, due)
+    for start, stop, expiry in batch.expiries(config):
+        if expiry <= batch.now and levels.EXPIRY_ON_ARRIVAL.at(level):
+            facts.expiries.put(base + start, base + stop, EXPIRED_ALREADY)
+        elif expiry < NEVER:
+            facts.expiries.put(base + start, base + stop, expiry)
+            if expiry <= batch.now:  # At the old level, a receive may come before the next tick.
+                facts.spared.add(base + start, base + stop)
+    if uses_sizes(config):
+        books.sizes.add(sized_runs(sizes_in(batch), base))
+    if uses_keys(config):
+        keys = column(batch.body, batch.header, "key_hash") or [NO_KEY] * batch.header.count
+        facts.keys.update(enumerate(keys, base))
+
+
+def _must_end(step: Step, books: PartitionBooks, account: Account, reason: str, offsets: RangeSet) -> None:
+    step.permitted[account, reason] = offsets
+    step.duties.append(Duty(BALANCE, books, account, offsets, _IF_THEY_WAIT[reason]))
+
+
+def _offsets(base: int, positions: Iterable[int]) -> RangeSet:
+    return union((base + position, base + position + 1) for position in positions)
+
+
+def _positions_by_headers(batch: StoredBatch) -> dict[bytes, list[int]]:
+    """Group the messages by their encoded headers, so that equal ones are matched once."""
+    without_headers = {b"": list(range(batch.header.count))}
+    if not batch.header.flags & HEADERS:
+        return without_headers
+    try:
+        all_encoded = Batch(batch.body, batch.header).encoded_headers()
+    except ProtocolError:
+        return without_headers
+    positions: dict[bytes, list[int]] = {}
+    for position, encoded in enumerate(all_encoded):
+        positions.setdefault(encoded, []).append(position)
+    return positions
+
+
+def _decoded_headers(encoded: bytes) -> Mapping[str, object]:
+    """Headers that cannot be read count as none, because a stored batch is never refused."""
+    try:
+        return decode_headers(encoded)
+    except ProtocolError:
+        return {}
 
 
 class Bookkeeper:
@@ -90,7 +190,7 @@ class Bookkeeper:
         """Check the next command, which the state machine has just applied."""
         meta, header = applied.meta, applied.header
         kind = header[0] if header else 0
-        command = None if kind in _WITHOUT_FIELDS else _decoded(header)
+        command = None if kind in _WITHOUT_FIELDS else _decoded_command(header)
         step = Step(
             meta.index,
             meta.log_time,
@@ -108,25 +208,25 @@ class Bookkeeper:
         elif kind == layout.TICK:
             self._tick(step, broker)
         elif not header:
-            deadlines.enter_new_leader(step, self._partitions, broker, applied.gap)
+            delivery_checks.enter_new_leader(step, self._partitions, broker, applied.gap)
         elif command is not None:
             addressed = self._enter(step, broker)
         # The changes of a move belong to the partition that arrives, whose books are opened afterwards.
         for change, books, account in self._partitions.accounts(changes) if changes and kind != layout.MOVE else ():
             self._check(step, books, account, change, broker)
         if step.retimed or step.lease_timeouts:
-            deadlines.check_retimed(step, broker)
+            delivery_checks.check_retimed(step, broker)
         if step.ahead_of_tick:
-            deliveries.check_timers(step, broker)
+            delivery_checks.check_timers(step, broker)
         for audit, books, account, ranges, text in step.duties:
             for part in (part for each in ranges for part in account.waiting.covered(*each)):
                 step.report(audit, books, account, *part, text)
         if step.coming_again or step.coming_if_wanted:
-            seeks.check_coming_again(step)
+            seek_checks.check_coming_again(step)
         if step.skipped:
-            chosen.check_skipped(step)
+            seek_checks.check_skipped(step)
         if step.nacked:
-            deliveries.check_successors(step)
+            delivery_checks.check_successors(step)
         self._conclude(step, addressed, broker)
         if step.verdicts:
             self._note_verdicts(step, broker)
@@ -158,7 +258,7 @@ class Bookkeeper:
         books = self._partitions.serving((header.queue, header.partition))
         if books is not None:
             batch = StoredBatch(header, body, step.now, self._lead)
-            publishing.publish(step, books, batch, step.level, has_markers=read_stamp(stamp).has_markers)
+            publish(step, books, batch, step.level, has_markers=read_stamp(stamp).has_markers)
             self.checked[BALANCE] += header.count * len(books.accounts)
 
     def _tick(self, step: Step, broker: Broker) -> None:
@@ -173,10 +273,10 @@ class Bookkeeper:
     def _enter(self, step: Step, broker: Broker) -> PartitionBooks | None:
         """Enter a decoded command. Returns the books of the partition that it addresses, if it is one."""
         command = step.command
-        if step.kind in administration.ON_ONE_PARTITION:
+        if step.kind in admin_commands.ON_ONE_PARTITION:
             books = self._partitions.serving((command.queue, command.partition))
             if books is not None:
-                administration.ON_ONE_PARTITION[step.kind](step, books, broker)
+                admin_commands.ON_ONE_PARTITION[step.kind](step, books, broker)
                 if isinstance(command, Configure):
                     books.configured_at_tick = self._ticks
             return books
@@ -191,8 +291,8 @@ class Bookkeeper:
             self._jump(command.floor)
         elif step.kind == layout.RENEW_SUBSCRIPTION:
             self._renew(command.queue, command.subscription, broker)
-        elif step.kind in administration.ON_ROWS:
-            rows_of, enter = administration.ON_ROWS[step.kind]
+        elif step.kind in admin_commands.ON_ROWS:
+            rows_of, enter = admin_commands.ON_ROWS[step.kind]
             for queue, row in rows_of(command):
                 if (books := self._partitions.serving((queue, row.partition))) is not None:
                     enter(step, books, row, broker)
@@ -201,17 +301,17 @@ class Bookkeeper:
     def _enter_consumption(self, step: Step) -> None:
         """Enter what a command that was not refused says about deliveries."""
         if step.kind == layout.DELIVER:
-            receives.enter_deliver(step, self._partitions)
+            delivery_checks.enter_deliver(step, self._partitions)
         elif isinstance(step.reply, (Settled, PartlySettled)):
-            sessions.enter_items(step, self._partitions)
+            delivery_checks.enter_items(step, self._partitions)
         elif step.kind == layout.LEASE:
-            receives.enter_lease(step, self._partitions)
+            delivery_checks.enter_lease(step, self._partitions)
         elif step.kind == layout.SETTLE_LEASES:
-            deadlines.enter_lease_changes(step, self._partitions)
+            delivery_checks.enter_lease_changes(step, self._partitions)
         elif step.kind == layout.RELEASE:
-            sessions.enter_release(step)
+            delivery_checks.enter_release(step)
         elif step.kind in {layout.ATTACH, layout.OPEN_GUEST}:
-            sessions.enter_attachment(step, step.reply.session)
+            delivery_checks.enter_attachment(step, step.reply.session)
 
     def _jump(self, floor: int) -> None:
         if floor == self._jump_floor:
@@ -232,28 +332,28 @@ class Bookkeeper:
         self, step: Step, books: PartitionBooks, account: Account, change: MessageChange, broker: Broker
     ) -> None:
         if change.kind in _LEAVES_DELIVERY:
-            sessions.check_holder(step, books, account, change)
+            delivery_checks.check_holder(step, books, account, change)
             self.checked[SETTLED] += change.stop - change.start
         if change.kind == "delivered":
             account.is_asked_for = True
             # A tick in the partition's former group says nothing about its timers here.
             has_had_tick = self._ticks > books.opened_at_tick
-            deliveries.deliver(step, books, account, change, self._ticked if has_had_tick else EXPIRED_ALREADY)
+            delivery_checks.deliver(step, books, account, change, self._ticked if has_had_tick else EXPIRED_ALREADY)
             self.checked[DELIVERIES] += change.stop - change.start
             self.checked[RULES] += change.stop - change.start
         elif change.kind == "redriven" and change.reason:
-            seeks.reopen(step, books, account, change, broker)
-        elif change.kind == "discarded" and administration.pass_over(account, change):
+            seek_checks.reopen(step, books, account, change, broker)
+        elif change.kind == "discarded" and admin_commands.pass_over(account, change):
             step.verdicts.append((books, account, change.reason, change.start, change.stop))
         elif change.kind == "discarded" and change.reason == endings.FILTERED and step.kind != PUBLISH:
-            seeks.drop_unwanted(step, books, account, change)
-            reasons.end(step, books, account, change)
+            seek_checks.drop_unwanted(step, books, account, change)
+            ending_checks.end(step, books, account, change)
         elif change.kind in _CHECKS:
             _CHECKS[change.kind](step, books, account, change)
         elif change.kind == WAITING:
             if account.unjoined is not None and account.unjoined.overlaps(change.start, change.stop):
                 step.verdicts.append((books, account, WANTED, change.start, change.stop))
-            administration.begin_waiting(step, books, account, change, broker)
+            admin_commands.begin_waiting(step, books, account, change, broker)
         elif change.kind == "unsubscribed":
             self._unsubscribe(step, books, account)
         if change.kind in {"redriven", WAITING}:
@@ -287,12 +387,12 @@ class Bookkeeper:
         command = step.command
         if isinstance(step.reply, (Settled, Committed)):
             if step.kind in {layout.ACK, layout.COMMIT, layout.NACK}:
-                sessions.check_settled(step, self._partitions)
+                delivery_checks.check_settled(step, self._partitions)
             return
         if isinstance(step.reply, RaftqError) and addressed is None:
             return
         if step.kind == layout.DELIVER:
-            receives.check_received(step, self._partitions)
+            delivery_checks.check_received(step, self._partitions)
         elif step.kind == layout.SETTLE_LEASES:
             self._check_leases_settled(step)
         elif step.kind == layout.MOVE:
@@ -304,11 +404,11 @@ class Bookkeeper:
         elif isinstance(command, Configure):
             self._create(command, 0, broker)
         elif addressed is not None:
-            administration.conclude(step, addressed)
+            admin_commands.conclude(step, addressed)
             self._watch(addressed)
         if self._sweeping and (step.kind == layout.TICK or addressed is not None):
             for account, books in list(self._sweeping.items()):
-                if not administration.follow_sweeps(step, books, account, broker):
+                if not admin_commands.follow_sweeps(step, books, account, broker):
                     del self._sweeping[account]
 
     def _check_leases_settled(self, step: Step) -> None:
@@ -316,7 +416,7 @@ class Bookkeeper:
         for change, result in zip(command.changes, step.reply.results, strict=False):
             books = self._partitions.serving((command.queue, change.partition))
             account = books.accounts.get(command.subscription) if books else None
-            is_confirmed = change.action == leases.ACK and result in {"ok", endings.ACKED_LATE}
+            is_confirmed = change.action == lease_commands.ACK and result in {"ok", endings.ACKED_LATE}
             if books is not None and account is not None and is_confirmed:
                 for part in account.waiting.covered(change.offset, change.offset + 1):
                     step.report(BALANCE, books, account, *part, "were acknowledged, but still wait")
@@ -386,7 +486,7 @@ class Bookkeeper:
                 stretches = _reconciled(books, None, broker, step.now, found) if is_here or was_used else []
                 prefix = f"entry {step.index}: "
                 step.violations += [each._replace(text=prefix + each.text) for each in found]
-            elif command.action == move.DEPART and command.destination:
+            elif command.action == move_commands.DEPART and command.destination:
                 stretches = [_deleted(books, each, _MOVED_AWAY) for each in books.accounts.values()]
             else:
                 stretches = _stretches(books, "interrupted")
@@ -396,7 +496,7 @@ class Bookkeeper:
             self._sessions.update(broker.sessions(guests_of=key))
 
 
-def _decoded(header: bytes) -> object:
+def _decoded_command(header: bytes) -> object:
     """The command; None for a no-op, and for bytes that the state machine refuses too."""
     try:
         return decode(header) if header else None

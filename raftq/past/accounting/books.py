@@ -1,29 +1,41 @@
-"""The books of one partition: what the checks know about its unfinished messages and dead letters.
+"""The books of one partition: what the checks know about its unfinished messages, deliveries and dead letters.
 
 They hold nothing about a message that every subscription has finished. `Broker` reads the same records from a
 state machine, to open the books in the middle of a log and to compare them with its state.
+
+They also keep the sessions that hold deliveries, and the sizes of the messages that count against `max_bytes`.
 """
 
 import json
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from itertools import groupby
 from typing import Any, Final, NamedTuple, Protocol
 
+from raftq.base.batch import column
 from raftq.base.ids import GENERATION_OFFSETS
 from raftq.base.jumps import NO_JUMPS, Jump, Jumps, stop_after
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
-from raftq.broker.queue.commands.forward import DeadLetterShipment
-from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, QueueConfig
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment
+from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.log.machine import ClockLead
-from raftq.past.accounting.duplicates import DedupWindow
-from raftq.past.accounting.filters import ValuesByHeader
-from raftq.past.accounting.flights import Flight, Session
-from raftq.past.accounting.key_order import KeyQueues
-from raftq.past.accounting.limits import NO_KEY, InFlightLimits
+from raftq.past.accounting.queue_rules import (
+    NO_KEY,
+    DedupWindow,
+    InFlightLimits,
+    KeyQueues,
+    StoredBatch,
+    ValuesByHeader,
+)
 from raftq.past.accounting.range_map import RangeMap
-from raftq.past.accounting.sizes import BacklogSizes, SizedRun, uses_sizes
+
+CLOSED: Final = 1 << 32
+"""The attachment of a session that has said goodbye. No command has one so high."""
+
+SizedRun = tuple[int, int, int]
+"""The offsets [start, stop), and the size of each of their messages."""
 
 EXPIRED_ALREADY: Final = 1
 """The expiry time of a message whose timer has fired, or that was given up."""
@@ -33,6 +45,146 @@ UNEXPLAINED: Final = "unexplained"
 
 PartitionKey = tuple[int, int]
 """A queue's id and a partition's number."""
+
+
+@dataclass(slots=True, eq=False)
+class Flight:
+    """One delivery. A lease has the session 0."""
+
+    delivery: int
+    session: int
+    deadline: int
+    visibility: int
+    """The timeout that last set the deadline."""
+    started: RangeSet | None = None
+    """If it is prefetched, the messages that a START has named."""
+    request: bytes = b""
+    """The id of the request that took a lease."""
+    offsets: RangeSet = field(default_factory=RangeSet)
+    """The messages that it still holds."""
+    is_postponed: bool = False
+    """Whether a new leader has moved its deadline."""
+    is_exact: bool = True
+    """If not, the state machine may have a later deadline, because it postpones a compressed delivery lazily."""
+    has_timed_out: bool = False
+    """A large delivery is then requeued in steps."""
+    has_blamed: bool = False
+    """Whether its oldest message has been counted as failed."""
+
+    def allows(self, deadline: int) -> bool:
+        """Whether the state machine may have this deadline."""
+        return deadline == self.deadline if self.is_exact else deadline >= self.deadline
+
+
+class Terms(NamedTuple):
+    """What a command asks of a new delivery, and the deadline that its reply tells the consumer."""
+
+    session: int
+    visibility: int | None
+    """None is the subscription's."""
+    told: int
+    is_prefetched: bool = False
+    request: bytes = b""
+
+
+@dataclass(slots=True, eq=False)
+class Session:
+    """A client's session."""
+
+    attachment: int = 0
+    """The number of its connection."""
+    newest: int = 0
+    """Its last delivery."""
+    released_below: int = 0
+    """A RELEASE has ended its deliveries below this id."""
+    has_said_goodbye: bool = False
+    numbers: set[int] = field(default_factory=set)
+    """The numbers of its acks, nacks, extensions and starts that a retry may still repeat."""
+
+
+class Sessions(dict[int, Session]):
+    """A group's sessions, by id."""
+
+    def __missing__(self, number: int) -> Session:
+        session = self[number] = Session()
+        return session
+
+    def is_released(self, flight: Flight) -> bool:
+        return flight.session in self and flight.delivery < self[flight.session].released_below
+
+    def is_ending(self, flight: Flight) -> bool:
+        """Whether it is too late for its consumer to settle or extend it."""
+        return flight.has_timed_out or self.is_released(flight)
+
+
+def uses_sizes(config: QueueConfig) -> bool:
+    """Whether a rule depends on the messages' sizes."""
+    return config.max_bytes > 0 and config.overflow != REJECT
+
+
+def sized_runs(sizes: Iterable[int], start: int) -> Iterator[SizedRun]:
+    """Group the sizes of the messages from the offset `start` on."""
+    for size, equal in groupby(sizes):
+        stop = start + len(list(equal))
+        yield start, stop, size
+        start = stop
+
+
+def sizes_in(batch: StoredBatch) -> Iterable[int]:
+    """The size of each message: its body, its key and its headers."""
+    names = ("body_length", "key_length", "header_length")
+    columns = (column(batch.body, batch.header, name) for name in names)
+    return map(sum, zip(*(lengths for lengths in columns if lengths is not None), strict=True))
+
+
+@dataclass(slots=True, eq=False)
+class BacklogSizes:
+    """The sizes of the messages that wait in any subscription."""
+
+    by_offset: RangeMap[int] = field(default_factory=RangeMap)
+    total: int = 0
+
+    def add(self, runs: Iterable[SizedRun]) -> None:
+        """Enter the sizes that are not yet known."""
+        for start, stop, size in runs:
+            for low, high, known in self.by_offset.pieces(start, stop, -1):
+                if known < 0:
+                    self.by_offset.put(low, high, size)
+                    self.total += (high - low) * size
+
+    def remove(self, start: int, stop: int) -> None:
+        self.total -= _bytes(self.by_offset.take(start, stop))
+
+    def between(self, start: int, stop: int) -> int:
+        return _bytes(self.by_offset.within(start, stop))
+
+
+@dataclass(slots=True, eq=False)
+class Eviction:
+    """What one command evicts from a full partition, in all subscriptions."""
+
+    excess_messages: int
+    excess_bytes: int
+    """How far the partition was over each limit before the first eviction."""
+    _offsets: RangeSet = field(default_factory=RangeSet)
+    _bytes: int = 0
+    _newest_bytes: int = 0
+
+    def include(self, start: int, stop: int, sizes: BacklogSizes) -> None:
+        if stop > self._offsets.end:
+            self._newest_bytes = sizes.between(stop - 1, stop)
+        self._bytes += sum(sizes.between(*part) for part in self._offsets.missing(start, stop))
+        self._offsets.include(start, stop)
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether the partition would still be over a limit if it had kept the newest of the messages."""
+        has_too_many = self._offsets.count() <= self.excess_messages
+        return has_too_many or self._bytes - self._newest_bytes < self.excess_bytes
+
+
+def _bytes(runs: Iterable[SizedRun]) -> int:
+    return sum((stop - start) * size for start, stop, size in runs)
 
 
 class Death(NamedTuple):

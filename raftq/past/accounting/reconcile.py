@@ -8,11 +8,10 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 from raftq.broker.queue.structures.ranges import RangeSet, union
-from raftq.past.accounting.books import Account, Death, PartitionBooks
-from raftq.past.accounting.flights import Flight, Sessions
+from raftq.past.accounting.books import Account, Death, Flight, PartitionBooks, Sessions
+from raftq.past.accounting.checked_command import BALANCE, RULES, Violation
+from raftq.past.accounting.queue_rules import NEVER
 from raftq.past.accounting.range_map import RangeMap
-from raftq.past.accounting.step import BALANCE, RULES, Violation
-from raftq.past.accounting.times import NEVER
 
 _Value = TypeVar("_Value")
 _Ranges = Iterable[tuple[int, int]]

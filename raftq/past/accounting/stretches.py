@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
 from raftq.base.endings import COUNTED_AS_ACKED, FORMER_DEAD_LETTERS, SETTLED_BEFORE
-from raftq.broker.queue.journal import AGAIN
+from raftq.broker.queue.effects import AGAIN
 from raftq.past.accounting.balance import Balance, totals
 from raftq.past.accounting.books import ACKNOWLEDGED, UNEXPLAINED
 

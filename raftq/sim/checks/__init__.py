@@ -1,23 +1,20 @@
 """The simulator's checkers: observers that raise `ViolationError` when a run breaks a guarantee.
 
-The main ones:
+    replicated_log.py          Raft's safety properties, durability before acknowledgement, and log time
+    redundancy.py              needed messages stay on a majority of disks
+    stored_messages.py         every replica stores the needed messages, also after a truncation
+    message_ledger.py          messages and availability, as clients see them
+    call_bounds.py             the time that calls may take during faults
+    buffer_rules.py            the memory of a node's connections, against its budget for buffers
+    prefetch_limit.py          the messages in flight to one consumer
+    name_linearizability.py    linearizability of queue creation and deletion
+    append_linearizability.py  linearizability of conditional appends and reads by key
+    key_logs.py                removals by key
+    status_checks.py           the statuses of messages, and the requests that wait for them
+    copied_queue.py            a restored, promoted or recovered queue, against its `committed_history.py`
+    feature_coverage.py        which combinations of features a series of runs has tested
+    queue_model.py             the reference model of the queue state machine
 
-replication.py      Raft's safety properties, and durability before acknowledgement
-redundancy.py       needed messages stay on a majority of disks, which disk_image.py reads
-last_copy.py        whether a fault would leave a copy of everything
-log_time.py         log time (the timestamps of Raft entries) under clock jumps
-ledger.py           messages and availability, as clients see them
-majority.py         the time that calls may take during faults
-buffers.py          the memory of a node's connections, against its budget for buffers
-prefetch.py         the messages in flight to one consumer
-register.py         linearizability of queue creation and deletion
-appends.py          linearizability of conditional appends and reads by key
-status_calls.py     linearizability of `message_status`
-waits.py            no node keeps a request waiting for a message that has finished
-copies.py           a restored, promoted or recovered queue, against a committed prefix of its original
-plain_results.py    what programs with default options have processed
-queue_model.py      the reference model of the queue state machine, which uses
-                    partition_model.py, key_order.py, time_order.py, lateness.py and delivery_limits.py
-chosen.py           skips and redeliveries, for that model
-allowances.py       a partition's share of the delivery limits, and a check of rates
+The queue model keeps its state in `partition_model.py` and `partition_locations.py`. Some of its rules are in
+`delivery_progress.py`, `limit_model.py`, `filter_checks.py` and `redelivery_model.py`.
 """

@@ -1,8 +1,8 @@
-"""Checks that a simulated Raft group delivers what it can, and the highest priorities first.
+"""Checks that a simulated Raft group delivers what it can, soon after it is due, and the highest priorities first.
 
-A *free* message is one that is certainly deliverable now, as `free_messages.py` determines.
-
-The checker knows none of the state machine's internal bounds.
+A *free* message is one that is certainly deliverable now. It is ready and, with order by key, is the next of a key
+that has nothing in flight or waiting for a retry. Where the queue model is in doubt about a message, it is not free,
+and it blocks its key. The checker knows none of the state machine's internal bounds.
 
 Rules
 
@@ -12,19 +12,22 @@ Rules
 4. A group may break these rules while it works off timers, as when it indexes a bulk send. But it may not
    neglect the same message for `GRACE_US` of working time.
 
-`delivery_limits.py` checks progress under pauses and limits. Timestamp order and SQS semantics are not checked.
+`limit_model.py` checks progress under pauses and limits. Timestamp order and SQS semantics are not checked.
 """
 
 from collections.abc import Mapping, Sequence
+from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
+from raftq.base.ids import Offset
 from raftq.base.limits import SECOND
-from raftq.broker.queue.config import BY_TIME, QueueConfig
+from raftq.broker.queue.administration.queries import DELAYED
+from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.log.machine import Meta
-from raftq.sim.checks.free_messages import free_offsets
-from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
-from raftq.sim.checks.replication import ViolationError
+from raftq.past.accounting.queue_rules import NEVER
+from raftq.sim.checks.partition_model import PartitionKey, PartitionModel, SubscriptionModel
+from raftq.sim.checks.replicated_log import ViolationError
 
 GRACE_US: Final = 4 * SECOND
 _GAP_US_MAX: Final = SECOND // 10
@@ -32,6 +35,75 @@ _GAP_US_MAX: Final = SECOND // 10
 _SCAN_US: Final = SECOND // 5
 """How often rule 1 is checked. It visits every waiting message, which costs too much after each entry."""
 _HIGHER_PER_LOWER: Final = 9
+
+LATE_US: Final = 500_000
+SLOW_US: Final = 100_000
+"""An entry whose latency exceeds the term's lowest by this much indicates a slow network or disk."""
+
+
+def free_offsets(partition: PartitionModel, subscription: SubscriptionModel, now: int) -> list[int]:
+    """Return the offsets of the free messages, ascending. Limits and pauses are not considered."""
+    if subscription.unverified:  # It waits for its leader to match them, and no tick is due meanwhile.
+        return []
+    offsets = range(subscription.first_unsettled(), partition.next_offset)
+    candidates = [each for each in offsets if not _has_ended(partition, subscription, each)]
+    if partition.config.ordering == BY_KEY:
+        candidates = _heads(partition, subscription, candidates)
+    return [each for each in candidates if _is_ready(partition, subscription, each, now)]
+
+
+def _heads(partition: PartitionModel, subscription: SubscriptionModel, offsets: list[int]) -> list[int]:
+    """Return the first offset of each key that has no outstanding message."""
+    first_of: dict[int, int] = {}
+    blocked: set[int] = set()
+    for offset in offsets:
+        key = partition.keys[offset]
+        first_of.setdefault(key, offset)
+        if _may_be_outstanding(partition, subscription, offset):
+            blocked.add(key)
+    return [offset for key, offset in first_of.items() if key not in blocked]
+
+
+def _has_ended(partition: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
+    """Whether the message certainly holds up no other."""
+    message = subscription.messages.get(offset)
+    if message is not None:
+        return bool(message.ended)
+    return (
+        offset in subscription.withheld or offset in partition.undeliverable or partition.has_certainly_expired(offset)
+    )
+
+
+def _may_be_outstanding(partition: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
+    """Whether the message may be in flight, or waiting for a retry."""
+    message = subscription.messages.get(offset)
+    if message is None:
+        return False
+    has_backoff = bool(partition.config.backoff_us) or subscription.had_own_backoff
+    return message.is_unacked or has_backoff or not partition.has_fired(message.due)
+
+
+def _is_ready(partition: PartitionModel, subscription: SubscriptionModel, offset: int, now: int) -> bool:
+    """Whether the message is certainly in the subscription, and due."""
+    return (
+        offset >= partition.trimmed
+        and has_certainly_got(partition, subscription, offset)
+        and partition.is_certainly_ready(offset, now)
+        and not _may_be_outstanding(partition, subscription, offset)
+        and not partition.may_end_unsettled(subscription, offset)
+    )
+
+
+def has_certainly_got(partition: PartitionModel, subscription: SubscriptionModel, offset: int) -> bool:
+    """Whether the message is newer than the subscription, or the default one has yet to finish it."""
+    if offset < subscription.seek_target:
+        return False
+    if offset >= subscription.inherited_end:
+        return True
+    default = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    if default is None or default.inherited_end or offset in partition.redriven:
+        return False
+    return not (_has_ended(partition, default, offset) or partition.may_end_unsettled(default, offset))
 
 
 class _PartitionSubscription(NamedTuple):
@@ -168,3 +240,75 @@ def _is_limited(config: QueueConfig) -> bool:
         or config.delivery_rate
         or config.delivery_rate_per_key
     )
+
+
+class LatenessCheck:
+    """The due times of one group's delayed messages.
+
+    When a message is due, the leader proposes a tick, the command that fires timers. Only one tick is in flight
+    at a time, and it may queue behind commands that each wait for another to be applied. So a message is late
+    only if, within one term, entries were appended and applied without delay for `LATE_US` after it was due
+    and the last tick was applied. Log time (the entries' timestamps) alone is not enough: with wrong clocks, it
+    may jump ahead across entries that a stalled group applies all at once.
+    """
+
+    def __init__(self) -> None:
+        self._dues: list[tuple[int, PartitionKey, int]] = []
+        self._new: list[tuple[int, PartitionKey, int]] = []
+        """Due times set by the current entry. The leader learns of them only when it applies it."""
+        self._overdue_since: tuple[int, int] | None = None
+        """The append and apply times of the first entry that could have been a tick."""
+        self._free_since = 0
+        """When the last tick was applied."""
+        self._latency_min = NEVER
+        """The lowest append-to-apply latency in this term, in microseconds."""
+        self._term = 0
+
+    def add(self, due: int, where: PartitionKey, offset: int) -> None:
+        """Record that the current entry delays a message until `due`."""
+        self._new.append((due, where, offset))
+
+    def forget(self, where: PartitionKey) -> None:
+        """Drop the due times of a partition that is out of service while it moves to another group."""
+        self._dues = sorted(each for each in self._dues if each[1] != where)
+        self._new = [each for each in self._new if each[1] != where]
+        self._overdue_since = None
+
+    def ticked(self, now: int) -> None:
+        """Record a tick, which handles everything that was due by `now`."""
+        self._overdue_since = None
+        while self._dues and self._dues[0][0] <= now:
+            heappop(self._dues)
+
+    def after_entry(self, machine: QueueMachine, meta: Meta, *, ticked: int, applied_at: int) -> None:
+        """Check an entry that was applied at true time `applied_at`.
+
+        `ticked` is the log time of the last tick. Raises: ViolationError.
+        """
+        for due, where, offset in self._new:
+            heappush(self._dues, (max(due, applied_at), where, offset))
+        self._new.clear()
+        if meta.term != self._term:
+            self._term, self._overdue_since, self._latency_min = meta.term, None, NEVER
+        if ticked == meta.log_time:
+            self._free_since = applied_at
+        latency = applied_at - meta.log_time
+        self._latency_min = min(self._latency_min, latency)
+        if latency - self._latency_min > SLOW_US:
+            self._overdue_since = None
+        elif self._dues and max(self._dues[0][0], self._free_since) <= meta.log_time:
+            self._overdue_since = self._overdue_since or (meta.log_time, applied_at)
+            appended, applied = self._overdue_since
+            if min(meta.log_time - appended, applied_at - applied) > LATE_US:
+                self._check(machine, meta.log_time)
+                self._overdue_since = None
+
+    def _check(self, machine: QueueMachine, now: int) -> None:
+        """Check that the earliest due message, which no tick has handled, is no longer delayed."""
+        due, where, offset = heappop(self._dues)
+        standings = machine.standings(*where, Offset(offset), Offset(offset + 1))
+        for name, found in standings.items():
+            if any(each.state == DELAYED and each.until <= due for each in found):
+                raise ViolationError(
+                    f"{where}: offset {offset} has been due for {now - due} us, but is still delayed in {name}"
+                )

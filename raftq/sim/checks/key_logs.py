@@ -13,33 +13,35 @@ Rules
 4. A key is forgotten only with `forget_keys`, and only if it has no message.
 5. A conditional append is stored only where its key has the expected version, which is None once forgotten.
 6. Dead letters are purged by offset only for a `delete_key` with `dead_letters`, and only below its bound.
-7. A log loses its oldest messages only to a trim, or once its retained ones exceed `retain_bytes` (`log_size.py`).
+7. A log loses its oldest messages only to a trim, or once its retained ones exceed `retain_bytes` (`LogSize`).
 """
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from raftq.base.batch import PUBLISH, Batch, key_hash
+from raftq.base.batch import HEADER_BYTES, PUBLISH, Batch, column, columns_bytes, key_hash, read_header
 from raftq.base.endings import KEY_DELETED
 from raftq.base.ids import PartitionNumber
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.reader import decode
-from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
-from raftq.broker.queue.commands.retention import AgeOut, Expire
-from raftq.broker.queue.commands.sweep import PURGE_DEAD, Sweep
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.retention_commands import AgeOut, Expire, ForgetKeys, RemoveMessages
+from raftq.broker.queue.commands.subscription_commands import PURGE_DEAD, Sweep
 from raftq.broker.queue.config import QueueConfig
 from raftq.errors import RaftqError
 from raftq.log.raft.entry import Entry
 from raftq.log.raft.entry import commands as commands_of
-from raftq.past.accounting.times import NEVER
-from raftq.sim.checks import coverage
-from raftq.sim.checks.history import CommittedPublish, publish_of
-from raftq.sim.checks.log_size import LogSize
-from raftq.sim.checks.replication import ViolationError
+from raftq.past.accounting.queue_rules import NEVER
+from raftq.sim.checks import feature_coverage
+from raftq.sim.checks.append_linearizability import KeyRead
+from raftq.sim.checks.committed_history import CommittedPublish, publish_of
+from raftq.sim.checks.replicated_log import ViolationError
+
+_TOLERANCE: Final = 1.125
+"""For a codec that does worse with fewer messages, and for a leader that errs towards keeping."""
 
 MARK_HEADER: Final = "mark"
 """The header by which a workload recognizes its messages. Unlike a body, it is never encrypted."""
@@ -53,6 +55,53 @@ _KINDS: Final = (
     layout.FORGET_KEYS,
     layout.SWEEP,
 )
+
+
+class LogSize:
+    """The committed batches of one partition.
+
+    It goes by the batches as they were sent, and knows nothing of what replicas store or measure.
+    A batch that has lost messages has no exact size, so the model has a bound on each side.
+    """
+
+    def __init__(self, is_retained: Callable[[int], bool]) -> None:
+        self._is_retained = is_retained
+        self._publishes: list[CommittedPublish] = []
+
+    def add(self, publish: CommittedPublish) -> None:
+        self._publishes.append(publish)
+
+    def floor(self, limit: int) -> int:
+        """Return the offset from which the retained messages certainly fit in `limit` bytes."""
+        remaining = limit
+        for publish in reversed(self._publishes):
+            remaining -= self._size_max(publish)
+            if remaining < 0:
+                return publish.offsets.stop
+        return 0
+
+    def clearly_exceeds(self, limit: int) -> bool:
+        """Whether the intact batches alone are too large. A batch of one message may look like part of a split one."""
+        intact = [
+            publish.data
+            for publish in self._publishes
+            if len(publish.offsets) > 1 and all(map(self._is_retained, publish.offsets))
+        ]
+        return sum(map(len, intact)) > limit * _TOLERANCE
+
+    def _size_max(self, publish: CommittedPublish) -> int:
+        data = publish.data
+        positions = [at for at, offset in enumerate(publish.offsets) if self._is_retained(offset)]
+        if not positions:
+            return 0
+        if len(positions) == len(publish.offsets):
+            return len(data)
+        header = read_header(data)
+        uncompressed = HEADER_BYTES + columns_bytes(header.flags, len(positions))
+        for name in ("body_length", "key_length", "header_length"):
+            if lengths := column(data, header, name):
+                uncompressed += sum(lengths[at] for at in positions)
+        return min(uncompressed, int(len(data) * _TOLERANCE))
 
 
 class WrittenMessage(NamedTuple):
@@ -106,7 +155,7 @@ class KeyLog:
         self.conditions: dict[object, int | None] = {}
         """By mark, the version that a conditional append expects of its key."""
         self.effects: set[str] = set()
-        """Those of `coverage.EFFECTS` that its commands have had."""
+        """Those of `feature_coverage.EFFECTS` that its commands have had."""
         self._states: defaultdict[bytes, list[KeyState]] = defaultdict(lambda: [KeyState()])
         self._keys_by_hash: dict[int, bytes] = {}
 
@@ -207,7 +256,7 @@ class KeyLog:
                 raise ViolationError(f"{self.where} has removed offsets {offsets} of {key!r} before older ones: {left}")
             self._change(key, left, state.version)
             is_deletion = command.reason == KEY_DELETED
-            self.effects.add(coverage.DELETION if is_deletion else coverage.SUPERSEDING)
+            self.effects.add(feature_coverage.DELETION if is_deletion else feature_coverage.SUPERSEDING)
 
     def _check_removal(self, offset: int, reason: str) -> bytes:
         """Return the message's key, if the reason applies to it."""
@@ -244,7 +293,7 @@ class KeyLog:
                     f"{self.where} has forgotten {key!r}, which has the offsets {state.offsets}, "
                     f"with forget_keys={self.config.forget_keys}"
                 )
-            self.effects.add(coverage.FORGETTING)
+            self.effects.add(feature_coverage.FORGETTING)
             self._change(key, (), None)
 
 
@@ -287,3 +336,98 @@ class KeyLogs:
                     log.check_purge(command)
             case ForgetKeys() if (command.queue, command.partition) in self.logs:
                 self.logs[command.queue, command.partition].forget(command)
+
+
+class KeyCall:
+    """Checks one call to one partition. Create it just before the call begins.
+
+    Every method raises ViolationError.
+
+    The committed log orders all writes, removals, trims and forgotten keys, so `KeyLog` knows each state that a
+    key has had. No search for an order is needed.
+
+    Rules
+
+    1. A key read, and the version in a conflict, show the key as it was at one instant during the call.
+    2. When `delete_key` returns, the key has nothing left below the bound. It counts no more than it has removed.
+    3. A reader from the start gets every message that is retained all the while it reads, in order, and none
+       that was removed before.
+    4. Such a reader also gets some message of each key that is never without one, unless the log is trimmed.
+    """
+
+    def __init__(self, log: KeyLog) -> None:
+        self._log = log
+        self._step = log.step
+        self._end = len(log.messages)
+        self._trimmed = log.trimmed
+
+    @property
+    def has_met_trim(self) -> bool:
+        return self._log.trimmed > self._trimmed
+
+    def read_key(self, read: KeyRead, offsets: Sequence[int], version: int | None) -> None:
+        self._check_not_removed(offsets, f"a read of {read.key!r}")
+        states = self._log.states_since(read.key, self._step)
+        if not any(each.version == version and _select(read, each) == offsets for each in states):
+            raise ViolationError(
+                f"wrong read: {read} returned offsets {offsets} and version {version}; "
+                f"during the call the key had {states}"
+            )
+
+    def conflict(self, key: bytes, *, expected: int | None, reported: int | None) -> None:
+        versions = [state.version for state in self._log.states_since(key, self._step)]
+        if reported == expected or reported not in versions:
+            raise ViolationError(
+                f"false conflict: {key!r} of {self._log.where} was expected at version {expected} "
+                f"and reported at {reported}; during the call it had {versions}"
+            )
+
+    def deleted(self, deletion: Deletion, count: int) -> None:
+        log = self._log
+        least_bound = min(deletion.bound, self._end)
+        # A request that was delayed beyond the end of its call must not delete what is written later.
+        deletion.bound = min(deletion.bound, len(log.messages))
+        left = [offset for offset in log.retained_of(deletion.key) if offset < least_bound]
+        if left:
+            raise ViolationError(f"{deletion} has returned, but {log.where} still has {left}")
+        removed = [
+            offset
+            for offset, step in log.removed_in.items()
+            if step > self._step and log.messages[offset].key == deletion.key
+        ]
+        if count > len(removed):
+            raise ViolationError(f"{deletion} counts {count} messages, but has removed {removed}")
+
+    def read_from_start(self, offsets: Sequence[int]) -> None:
+        log = self._log
+        self._check_not_removed(offsets, "a reader")
+        if offsets != sorted(set(offsets)):
+            raise ViolationError(f"a reader of {log.where} got {offsets}, which is out of order")
+        retained = filter(log.is_retained, range(self._end))
+        if lacking := sorted(set(retained).difference(offsets)):
+            raise ViolationError(f"a reader of {log.where} has skipped the live offsets {lacking}")
+        if self.has_met_trim:
+            return
+        messages = [log.messages[offset] for offset in offsets]
+        keys_read = {message.key for message in messages if not message.is_duplicate}
+        for key in log.keys:
+            states = log.states_since(key, self._step)
+            if key not in keys_read and all(state.offsets for state in states):
+                raise ViolationError(f"a reader of {log.where} has missed {key!r}: {states}")
+
+    def _check_not_removed(self, offsets: Sequence[int], what: str) -> None:
+        removed_in = self._log.removed_in
+        for offset in offsets:
+            if offset in removed_in and removed_in[offset] <= self._step:
+                raise ViolationError(f"a removed message has returned: {what} got offset {offset} of {self._log.where}")
+
+
+def _select(read: KeyRead, state: KeyState) -> list[int]:
+    offsets = list(state.offsets)
+    if read.after is not None and read.reverse:
+        offsets = [offset for offset in offsets if offset < read.after]
+    elif read.after is not None:
+        offsets = [offset for offset in offsets if offset > read.after]
+    if read.reverse:
+        offsets.reverse()
+    return offsets[: read.limit]

@@ -4,12 +4,12 @@ The simulator has one queue model for each group, and they share the partitions'
 A guest is the session that stands in for a client's session in the group that a partition has moved to.
 """
 
-from raftq.broker.queue.commands.move import Move
+from raftq.broker.queue.commands.move_commands import Move
 from raftq.broker.queue.moving.guests import guest_id
-from raftq.sim.checks.delivery_limits import LimitModel
+from raftq.sim.checks.limit_model import LimitModel
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.checks.statuses import StatusCheck
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.checks.status_checks import StatusCheck
 
 
 class PartitionLocations:

@@ -8,11 +8,13 @@ the bugs of the optimized state machine. The rules for filters, times and duplic
 Unless they are called virtual, times are log time: the timestamps of Raft entries. A tick is the command
 that fires timers. One tick does a bounded amount of work, so the model often knows only that something may
 have happened, or that it certainly has.
+
+The names that the workloads and checkers of subscription filters share are defined here too.
 """
 
 import json
-from collections import deque
-from collections.abc import Iterator
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from raftq.base import levels
@@ -22,19 +24,150 @@ from raftq.base.ids import PartitionNumber, QueueId
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
 from raftq.base.subscription_policy import own_options
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
-from raftq.past.accounting.duplicates import DedupWindow
-from raftq.past.accounting.filters import ValuesByHeader, addressees, wants
-from raftq.past.accounting.limits import is_exhausted
-from raftq.past.accounting.times import NEVER, StoredBatch, each_time
-from raftq.sim.checks.cancellations import UncertainCancellations
-from raftq.sim.checks.filter_model import FILTERED_PREFIX, is_foreign
-from raftq.sim.checks.key_order import KeyOrder
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.checks.time_order import TimestampOrder
+from raftq.past.accounting.queue_rules import (
+    NEVER,
+    DedupWindow,
+    StoredBatch,
+    ValuesByHeader,
+    addressees,
+    blocker,
+    each_time,
+    is_exhausted,
+    wants,
+)
+from raftq.sim.checks.replicated_log import ViolationError
+
+FILTERED_PREFIX: Final = "matching-"
+"""A subscription whose name begins with this must never exist without a filter."""
+LASTING: Final = (f"{FILTERED_PREFIX}billing", f"{FILTERED_PREFIX}shipping")
+"""No workload deletes these subscriptions, so every later copy must have them."""
+WANTED_BY_ALL: Final = {"type": "all", "region": "all"}
+"""These headers match every filter that a workload draws."""
+FAILED_IN: Final = "failed-in"
+"""In this header of a redriven dead letter, the workload notes the only subscription that may get it."""
 
 PartitionKey = tuple[QueueId, PartitionNumber]
 NEVER_HAD: Final = "passed over"
 """How a message has ended that lies between a redelivered one and its subscription's former start."""
+
+
+class KeyOrder:
+    """The delivery order of one partition's keys, which are identified by their hashes.
+
+    The rules are those of `raftq.past.accounting.queue_rules`. This model cannot always know whether an earlier message
+    still waits. So it checks rule 2 when the earlier message is delivered: no later one may have been delivered since
+    it became available.
+    """
+
+    def __init__(self, is_live: Callable[[int], bool]) -> None:
+        self._is_live = is_live
+        """Whether a delivery has not expired yet."""
+        self._unacked: defaultdict[int, dict[int, int]] = defaultdict(dict)
+        """By key: the unacknowledged offsets, and the delivery of each."""
+        self._delivered: defaultdict[int, list[tuple[int, int]]] = defaultdict(list)
+        """By key: (delivery, highest offset), offsets descending. Other deliveries add nothing."""
+
+    def deliver(
+        self, key: int, offset: int, delivery: int, *, before: int, first: int = 0, is_sqs: bool = False
+    ) -> None:
+        """Check the delivery of a message. `before` is its previous delivery, or 0.
+
+        Leases taken together count as one delivery, and `first` is the lowest of their numbers.
+
+        Raises: ViolationError.
+        """
+        unacked, first = self._unacked[key], first or delivery
+        for other, holder in list(unacked.items()):
+            if not self._is_live(holder):
+                del unacked[other]
+        receives = {other: first if first <= holder <= delivery else holder for other, holder in unacked.items()}
+        if (blocking := blocker(receives, offset, first, is_sqs=is_sqs)) is not None:
+            raise ViolationError(
+                f"offset {offset} was delivered in delivery {delivery}, while offset {blocking} of its "
+                f"key is in delivery {unacked[blocking]}"
+            )
+        delivered = self._delivered[key]
+        for number, highest in reversed(delivered):
+            if highest > offset:
+                if number > before:
+                    raise ViolationError(
+                        f"offset {offset} was delivered in delivery {delivery}, after offset {highest} "
+                        f"of its key, which was in delivery {number}"
+                    )
+                break
+        while delivered and delivered[-1][1] <= offset:
+            delivered.pop()
+        delivered.append((first, offset))
+        unacked[offset] = delivery
+
+    def forget_delivered(self) -> None:
+        """Let every key begin anew. Those in flight stay blocked."""
+        self._delivered.clear()
+
+    def end(self, key: int, offset: int) -> None:
+        """Record that the message is no longer in flight."""
+        self._unacked[key].pop(offset, None)
+
+    def later_offsets(self, key: int, offset: int, delivery: int) -> list[int]:
+        """The delivery's later offsets of the same key, which are requeued together with `offset`."""
+        return [other for other, holder in self._unacked[key].items() if holder == delivery and other > offset]
+
+
+class TimestampOrder:
+    """A message is late if it has missed the reorder window, and a later one may have been delivered."""
+
+    def __init__(self, start: int) -> None:
+        self._start = start
+        self._delivered: int | None = None
+        """The latest timestamp that may have been delivered. None if the subscription does not know."""
+
+    def late(self, stored: StoredBatch, config: QueueConfig, *, base: int, level: int) -> list[int]:
+        """Return the positions of a new batch's late messages."""
+        late = stored.late(config)
+        if config.ordering != BY_TIME or not levels.OVERTAKEN_ONLY.at(level):
+            return late
+        if self._delivered is None:
+            self._delivered = 0 if base == self._start else stored.now - config.reorder_window_us
+        timestamps = stored.timestamps()
+        return [position for position in late if timestamps[position] < self._delivered]
+
+    def delivered(self, timestamp: int) -> None:
+        if self._delivered is not None:
+            self._delivered = max(self._delivered, timestamp)
+
+    def shift(self, micros: int) -> None:
+        if self._delivered:
+            self._delivered += micros
+
+
+class UncertainCancellations:
+    """The cancellations of due messages in one partition.
+
+    The state machine's timer (its tick) does a bounded amount of work, so a message that is due may be ready or
+    still scheduled. A cancellation's reply says only how many messages it cancelled. That many must never be
+    delivered.
+    """
+
+    def __init__(self) -> None:
+        self._cancels: list[tuple[set[int], int]] = []
+        """For each command, the offsets that it may have cancelled, and how many of them at least."""
+
+    def __contains__(self, offset: int) -> bool:
+        return any(offset in offsets for offsets, _ in self._cancels)
+
+    def add(self, offsets: Iterable[int], at_least: int) -> None:
+        self._cancels.append((set(offsets), at_least))
+
+    def deliver(self, offset: int) -> bool:
+        """Record that the message was not cancelled. Returns False if it must have been."""
+        for offsets, _ in self._cancels:
+            offsets.discard(offset)
+        return all(len(offsets) >= at_least for offsets, at_least in self._cancels)
+
+
+def is_foreign(subscription: str, headers: Mapping[str, object]) -> bool:
+    """Whether the message is a dead letter that was redriven for another subscription."""
+    return headers.get(FAILED_IN, subscription) != subscription
 
 
 class Removal(NamedTuple):
@@ -77,7 +210,7 @@ class MessageState:
         """The latest delivery of the message."""
         self.is_unacked = False
         self.is_overtaken = False
-        """Whether a seek has come since its latest delivery began (`seeks.py`)."""
+        """Whether a seek has come since its latest delivery began (`redelivery_model.py`)."""
         self.ended = ""
         """"settled", "rejected", "late" (for timestamp ordering), `NEVER_HAD`, or ""."""
         self.ended_at = 0
@@ -138,7 +271,8 @@ class SubscriptionModel:
         self.redriven: set[int] = set()
         """Its own redriven dead letters, which no earlier expiry or removal ends."""
         self.marks: dict[int, str] = {}
-        """The messages that were skipped or redelivered in flight, until their delivery ends (`chosen.py`)."""
+        """The messages that were skipped or redelivered in flight, until their delivery ends (`redelivery_model.py`).
+        """
         self.requests: dict[int, tuple[str, ...]] = {}
         """The outcomes of each skip and redelivery."""
         self.most_unsettled = 0

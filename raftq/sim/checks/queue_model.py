@@ -10,21 +10,21 @@ Rules
 1. A message is in flight in at most one delivery, and only that can settle it. A tick (the command that
    fires timers) ends deliveries whose deadline has passed.
 2. No message is delivered before it is due or woken, after a tick has expired it, or after it has ended.
-   Each delivery increments its delivery count. `key_order.py` checks per-key order.
+   Each delivery increments its delivery count. `KeyOrder` checks per-key order.
 3. Within the deduplication window, only the first message with a dedup id is delivered.
 4. A queue never exceeds its message limit, and a cursor never moves back.
-5. A delayed message becomes ready soon after it is due (`lateness.py`).
+5. A delayed message becomes ready soon after it is due (`delivery_progress.py`).
 6. In the end, every message was settled or has a valid reason to have ended otherwise.
 7. In an SQS queue, retention follows the current setting and also ends leases. In a standard one,
    every handle of a message works on it unless it is in flight to a session.
 8. All of this also applies after a partition has moved to another group (`partition_locations.py`).
-9. Deliveries respect pauses, limits and fairness (`delivery_limits.py`).
-10. A message's reported status agrees with its state in the model (`statuses.py`).
+9. Deliveries respect pauses, limits and fairness (`limit_model.py`).
+10. A message's reported status agrees with its state in the model (`status_checks.py`).
 11. What `keep_last` or `delete_key` has removed is not delivered again, unless it is redriven (`key_logs.py`
     checks the removal itself).
-12. A filtered subscription gets and counts only the messages that match (`filtered.py`).
+12. A filtered subscription gets and counts only the messages that match (`filter_checks.py`).
 13. Deliverable messages are delivered at any depth, the highest priorities first (`delivery_progress.py`).
-14. After a seek, the messages from its target on are new to the subscription (`seeks.py`).
+14. After a seek, the messages from its target on are new to the subscription (`redelivery_model.py`).
 """
 
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -36,33 +36,25 @@ from raftq.base.endings import ACKED_LATE, KEY_DELETED
 from raftq.base.ids import PartitionNumber, QueueId
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration.queries import PartitionStats
-from raftq.broker.queue.commands import leases, move, sweep
-from raftq.broker.queue.commands.activate import ActivateLevel
-from raftq.broker.queue.commands.chosen import Redeliver, Skip
-from raftq.broker.queue.commands.commit import Commit
-from raftq.broker.queue.commands.lead import SetLead
-from raftq.broker.queue.commands.offsets import Cancel, SetCursor
-from raftq.broker.queue.commands.reader import decode
-from raftq.broker.queue.commands.removal import RemoveMessages
-from raftq.broker.queue.commands.retention import AgeOut, DiscardUnasked, Expire
-from raftq.broker.queue.commands.seek import Seek
-from raftq.broker.queue.commands.set_filter import SetFilter
-from raftq.broker.queue.commands.set_policy import SetPolicy
-from raftq.broker.queue.commands.wake import Wake
+from raftq.broker.queue.commands import lease_commands, move_commands, subscription_commands
+from raftq.broker.queue.commands.core import ActivateLevel, Commit, SetLead
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.offset_commands import Cancel, Redeliver, SetCursor, Skip, Wake
+from raftq.broker.queue.commands.retention_commands import AgeOut, DiscardUnasked, Expire, RemoveMessages
+from raftq.broker.queue.commands.subscription_commands import Seek, SetFilter, SetPolicy
 from raftq.broker.queue.config import BY_KEY, DEFAULT_SUBSCRIPTION, REJECT
 from raftq.broker.queue.consuming.leases import OK
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Delivery, DropWaits, Published, Range, Settled, SweepStep
-from raftq.broker.queue.state.expiry_slack import expiry_slack_us
+from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import expiry_slack_us
 from raftq.broker.queue.state.transit import FENCED, OPEN, VERIFIED
 from raftq.errors import Busy, RaftqError
 from raftq.log.machine import NO_LEAD, Meta
-from raftq.past.accounting.times import NEVER, StoredBatch
-from raftq.sim.checks import chosen, seeks
-from raftq.sim.checks.delivery_progress import DeliveryProgress
-from raftq.sim.checks.filtered import check_filtered, check_stored
-from raftq.sim.checks.lateness import LatenessCheck
-from raftq.sim.checks.offset_bounds import check_offset_bounds
+from raftq.past.accounting.queue_rules import NEVER, StoredBatch
+from raftq.sim.checks import redelivery_model
+from raftq.sim.checks.delivery_progress import DeliveryProgress, LatenessCheck
+from raftq.sim.checks.filter_checks import check_filtered, check_stored
 from raftq.sim.checks.partition_locations import PartitionLocations
 from raftq.sim.checks.partition_model import (
     DeliveryState,
@@ -71,13 +63,30 @@ from raftq.sim.checks.partition_model import (
     PartitionModel,
     SubscriptionModel,
 )
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.checks.wakes import apply_wake
+from raftq.sim.checks.redelivery_model import apply_wake
+from raftq.sim.checks.replicated_log import ViolationError
 
 DeliveredOffset = tuple[int, int]
 """Delivery and offset."""
 
-_CONSUMING = (commands.Deliver, commands.Ack, commands.Nack, leases.TakeLeases)
+_CONSUMING = (commands.Deliver, commands.Ack, commands.Nack, lease_commands.TakeLeases)
+
+
+def check_offset_bounds(partition: PartitionState) -> None:
+    """Check the bounds by themselves, and against the options and subscriptions. Raises: ViolationError.
+
+    Those bounds say which offsets are still stored and needed. The check only reads, so traces do not depend on it.
+    """
+    line = partition.bounds
+    broken = list(line.broken_invariants())
+    if line.is_log != partition.config.is_log:
+        broken.append("log_start disagrees with the option retain")
+    for name, subscription in partition.subscriptions.items():
+        if subscription.lowest_needed() < line.needed_from:
+            broken.append(f"subscription {name!r} needs a message below needed_from")
+    if broken:
+        where = f"queue {partition.queue}, partition {partition.number}"
+        raise ViolationError(f"{where}: {'; '.join(broken)}")
 
 
 class _AffectedOffsets(NamedTuple):
@@ -132,9 +141,9 @@ class QueueModel:
             commands.Redrive: self._redrive,
             commands.Purge: self._purge,
             commands.PurgeDead: self._purge_dead,
-            sweep.Sweep: self._sweep,
-            leases.TakeLeases: self._lease,
-            leases.SettleLeases: self._settle_leases,
+            subscription_commands.Sweep: self._sweep,
+            lease_commands.TakeLeases: self._lease,
+            lease_commands.SettleLeases: self._settle_leases,
             Cancel: self._cancel,
             Wake: self._wake,
             Skip: self._change_chosen,
@@ -150,8 +159,8 @@ class QueueModel:
             commands.core.RenewSubscription: self._renew,
             RemoveMessages: self._remove,
             ActivateLevel: self._activate,
-            move.Move: self._move,
-            move.OpenGuest: self._open_guest,
+            move_commands.Move: self._move,
+            move_commands.OpenGuest: self._open_guest,
         }
 
     def command(self, meta: Meta, header: bytes, body: Buffer, reply: object) -> None:
@@ -172,7 +181,7 @@ class QueueModel:
         handler = self._handlers.get(type(command))
         if handler is None:
             return
-        if isinstance(command, (commands.Deliver, leases.TakeLeases)):
+        if isinstance(command, (commands.Deliver, lease_commands.TakeLeases)):
             for partition in self.partitions.values():
                 partition.note_receive(meta.log_time)
         by = getattr(command, "by", None)  # The sender's session and command number.
@@ -272,7 +281,7 @@ class QueueModel:
     def _seek(self, _: Meta, command: Seek, _reply: object) -> None:
         partition = self.partitions[command.queue, command.partition]
         subscription = partition.subscriptions[command.subscription]
-        seeks.apply_seek(partition, subscription, revision=command.revision, target=command.target)
+        redelivery_model.apply_seek(partition, subscription, revision=command.revision, target=command.target)
         self._locations.limits[command.queue, command.partition].sought(command.subscription)
 
     def _unsubscribe(self, meta: Meta, command: commands.Unsubscribe, _reply: object) -> None:
@@ -309,7 +318,7 @@ class QueueModel:
             if not taker.partitions or number in taker.partitions:
                 self._progress.note_empty_receive((queue, number), taker.subscription, now)
 
-    def _lease(self, meta: Meta, command: leases.TakeLeases, reply: Any) -> None:
+    def _lease(self, meta: Meta, command: lease_commands.TakeLeases, reply: Any) -> None:
         queue, name = command.queue, command.subscription
         taker = commands.DeliverRequest(commands.NO_SESSION, 0, 0, 0, queue, name, command.max_messages)
         taken: dict[PartitionKey, list[int]] = {}
@@ -330,7 +339,7 @@ class QueueModel:
             partition = self.partitions[queue, lease.partition]
             self._end_delivery(partition, partition.subscriptions[name], lease.offset)
 
-    def _settle_leases(self, meta: Meta, command: leases.SettleLeases, reply: Any) -> None:
+    def _settle_leases(self, meta: Meta, command: lease_commands.SettleLeases, reply: Any) -> None:
         for change, result in zip(command.changes, reply.results, strict=True):
             partition = self.partitions.get((command.queue, PartitionNumber(change.partition)))
             if partition is None:
@@ -354,7 +363,9 @@ class QueueModel:
                 if message.is_unacked:
                     self._end_delivery(partition, subscription, change.offset)
                 message.due = 0
-                if change.action == leases.ACK and not seeks.comes_again(subscription, change.offset):
+                if change.action == lease_commands.ACK and not redelivery_model.comes_again(
+                    subscription, change.offset
+                ):
                     message.ended, message.ended_at = "settled", self.now
                     subscription.settled += result == OK
 
@@ -362,8 +373,8 @@ class QueueModel:
         self,
         partition: PartitionModel,
         subscription: SubscriptionModel,
-        command: leases.SettleLeases,
-        change: leases.LeaseChange,
+        command: lease_commands.SettleLeases,
+        change: lease_commands.LeaseChange,
     ) -> None:
         """Record a lease that an old SQS handle has begun. No reply names it, so it gets a negative number."""
         message = subscription.messages[change.offset]
@@ -385,13 +396,13 @@ class QueueModel:
         state = partition.deliveries[number] = DeliveryState((where, name), taker.session, deadline)
         for start, stop, count in ranges:
             for offset in range(start, stop):
-                chosen.end_mark(partition, subscription, offset, self.now)
+                redelivery_model.end_mark(partition, subscription, offset, self.now)
                 problem = partition.problem(subscription, offset, now=now)
                 message = subscription.messages.setdefault(offset, MessageState(0))
                 if message.is_unacked and partition.is_live(message.delivery):
                     problem = f"while delivery {message.delivery} holds it"
                 if message.is_overtaken:
-                    seeks.renew(message)
+                    redelivery_model.renew(message)
                 if message.may_count_anew and count == 1:
                     message.count = 0
                 message.may_count_anew = False
@@ -467,7 +478,7 @@ class QueueModel:
         for partition, subscription, _state, offsets in self._affected(command.items, reply):
             for offset in offsets:
                 message = self._end_delivery(partition, subscription, offset)
-                if not seeks.comes_again(subscription, offset):
+                if not redelivery_model.comes_again(subscription, offset):
                     message.ended, message.ended_at = "settled", self.now
                     subscription.settled += 1
 
@@ -543,10 +554,14 @@ class QueueModel:
         if not command.dry_run:
             self._revive(SweepStep(command.queue, command.partition, command.subscription, reply.ranges))
 
-    def _sweep(self, meta: Meta, command: sweep.Sweep, reply: Any) -> None:
+    def _sweep(self, meta: Meta, command: subscription_commands.Sweep, reply: Any) -> None:
         partition = self.partitions[command.queue, command.partition]
         purges, partition.was_swept = partition.purges, True
-        if command.phase in sweep.STARTS and command.action == sweep.PURGE and command.request not in purges:
+        if (
+            command.phase in subscription_commands.STARTS
+            and command.action == subscription_commands.PURGE
+            and command.request not in purges
+        ):
             purges.add(command.request)
             self._purge(meta, command, reply)
         for step in reply.redriven:
@@ -571,7 +586,7 @@ class QueueModel:
                 if not levels.SPARED_REDRIVES.at(self._level):
                     partition.reinstated.add(offset)
 
-    def _purge(self, _: Meta, command: commands.Purge | sweep.Sweep, _reply: object) -> None:
+    def _purge(self, _: Meta, command: commands.Purge | subscription_commands.Sweep, _reply: object) -> None:
         partition = self.partitions[command.queue, command.partition]
         config = partition.config
         partition.was_swept = partition.was_purged = True
@@ -612,7 +627,7 @@ class QueueModel:
 
     def _change_chosen(self, _: Meta, command: Skip | Redeliver, reply: Any) -> None:
         partition = self.partitions[command.queue, command.partition]
-        chosen.apply_chosen(partition, command, reply, self._end_delivery, self.now)
+        redelivery_model.apply_chosen(partition, command, reply, self._end_delivery, self.now)
 
     def _expire(self, _: Meta, command: Expire | AgeOut | DiscardUnasked, _reply: object) -> None:
         for queue, number, offset in command.bounds:
@@ -642,10 +657,10 @@ class QueueModel:
 
     # --- Moves of partitions between groups ---------------------------------------------------
 
-    def _move(self, meta: Meta, command: move.Move, reply: Any) -> None:
+    def _move(self, meta: Meta, command: move_commands.Move, reply: Any) -> None:
         where = (command.queue, command.partition)
         # A fence takes the partition out of service in its old group.
-        if command.action == move.FENCE and reply.phase == FENCED and where in self.partitions:
+        if command.action == move_commands.FENCE and reply.phase == FENCED and where in self.partitions:
             self._locations.fenced(command)
             self._moved.pop(where, None)
             self._lateness.forget(where)
@@ -654,14 +669,14 @@ class QueueModel:
                     state.session = self._locations.guest(command.origin, state.session, where)
         elif reply.phase == OPEN and where not in self.partitions:
             partition = self.partitions[where] = self._locations.opened(command)
-            if command.action == move.ACTIVATE:
+            if command.action == move_commands.ACTIVATE:
                 partition.shift(self._shifts[where], meta.log_time)
                 self._locations.limits[where].shift(self._shifts[where])
             self._moved[where] = True
             for due, offset in partition.waiting():
                 self._lateness.add(due, where, offset)
 
-    def _open_guest(self, _: Meta, command: move.OpenGuest, _reply: object) -> None:
+    def _open_guest(self, _: Meta, command: move_commands.OpenGuest, _reply: object) -> None:
         self._locations.guest(command.origin, command.session, (command.queue, command.partition))
 
     # --- Time and state checks ----------------------------------------------------------------
@@ -701,13 +716,13 @@ class QueueModel:
             if (state := machine.partition_state(*where)) is not None:
                 check_offset_bounds(state)
                 partition.expires_jointly = expiry_slack_us(machine.level, state) > 0
-                chosen.end_marks(partition, state, self._end_delivery, self.now)
+                redelivery_model.end_marks(partition, state, self._end_delivery, self.now)
             partition.note_next_timer(deadline)
             self._locations.limits[where].after_entry(machine, meta.log_time, next_timer=deadline)
             if partition.config.max_messages:
                 self._check_limits(where, machine.describe(*where), meta.log_time)
             check_stored(machine, where, partition)
-            seeks.check_settled(machine, where, partition)
+            redelivery_model.check_settled(machine, where, partition)
             if where in self._filtered_from:
                 check_filtered(machine, where, partition, first_new=self._filtered_from.pop(where))
         for key, transit in machine.transits.items():

@@ -5,7 +5,7 @@ model still needs, must be readable on a majority of its group's disks.
 
 Rules
 
-1. Only durable bytes count, as a start would read them (`disk_image.py`). What a running replica believes
+1. Only durable bytes count, as a start would read them. What a running replica believes
    to have may be gone after a power loss, or be on no disk at all.
 2. A disk that a fault has damaged or destroyed still counts for what it had just before. It excuses
    no message that it never had.
@@ -14,39 +14,188 @@ Rules
 4. A reset, a cut tail, a recovery and a dropped replica are checked at once, before a repair can hide the
    loss. The steps of a compaction within `delay_us` are checked together, because there are many.
 5. The check draws no randomness and schedules no callback, so a run is the same without it.
+
+A `ReplicaImage` is what a node would find on a copy of its disk. The copy is opened by the real crash recovery, and
+shares nothing with the running node. Every message that it returns is compared with the acknowledged one.
+
+Data that is corrupted on all replicas cannot be repaired, and a group stops without a majority of its disks. So the
+simulator asks `leaves_copy` before it destroys something, and injects whatever stays short of that. A replica must be
+`amnesiac` (it has lost durable state) when a fault has made it so, and only then.
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
-from itertools import filterfalse
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from itertools import chain, filterfalse
 from typing import Final, NamedTuple
 
-from raftq.base.batch import IMPORTED, PUBLISH, read_stamp
+from raftq.base.batch import IMPORTED, PUBLISH, Batch, Buffer, read_stamp
 from raftq.base.env import Clock
-from raftq.base.ids import GroupId, Index, Offset, QueueId, ReplicaId
+from raftq.base.ids import METADATA_GROUP, NOBODY, GroupId, Index, Offset, QueueId, ReplicaId
+from raftq.base.limits import KIB, MIB
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.errors import RaftqError
+from raftq.broker.server.replicas import replica_manifest
+from raftq.errors import Corrupted, RaftqError
+from raftq.log.host import Group, identity
 from raftq.log.host.identity import group_directory
 from raftq.log.machine import Retaining
-from raftq.log.raft import Entry, Membership
-from raftq.log.raft.entry import commands
+from raftq.log.raft import Entry, Membership, Ready, Role
+from raftq.log.raft.entry import COMMANDS, commands
+from raftq.log.raft.messages import VoteReply, VoteRequest
+from raftq.log.storage.group_log import Condition, GroupLog, Sizes, StoredBatch
 from raftq.log.storage.horizon import HORIZON
-from raftq.log.storage.kept.format import MANIFEST, number_of
+from raftq.log.storage.kept.kept_format import MANIFEST, number_of
 from raftq.log.storage.patch import range_of
 from raftq.log.storage.segment import is_segment
-from raftq.past.accounting.times import NEVER
-from raftq.sim.checks.disk_image import AcknowledgedBatch, Messages, ReplicaImage
+from raftq.past.accounting.queue_rules import NEVER
 from raftq.sim.checks.partition_model import PartitionKey, PartitionModel
 from raftq.sim.checks.queue_model import QueueModel
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.environment.disk import SimDisk
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.environment.sim_disk import SimDisk
+
+_BOOT: Final = 0
+"""No machine has this boot id, so recovery does not count on the page cache."""
+_SIZES: Final = Sizes(segment_bytes_first=4 * KIB)
+_READ_BYTES: Final = 64 * MIB
 
 CHECKS: Final = "redundancy checks"
 INSTALLS: Final = "snapshots installed"
 """The counter of snapshots that replicas of queue groups have got from their leaders."""
 COMPACTION_DELAY_US: Final = 1_000_000
 _REPLICA_MANIFEST: Final = "replicas"
+
+ENDS_LOST: Final = "log ends lost"
+
+
+class AcknowledgedBatch(NamedTuple):
+    """A publish as its group committed it."""
+
+    group: GroupId
+    entry: Index
+    base_offset: int
+    data: bytes
+
+
+Messages = Mapping[int, AcknowledgedBatch]
+"""Some messages of one partition: the batch of each, by offset."""
+
+
+class ReplicaImage:
+    """One group's files on one disk, at one instant. They are opened when they are first needed.
+
+    With `scans`, the index files are left out. Recovery then meets all corruption at once, which a running
+    node would find only by and by.
+    """
+
+    def __init__(self, disk: SimDisk, group: GroupId, clock: Clock, *, scans: bool = False) -> None:
+        directory = group_directory(group)
+
+        def is_wanted(path: str) -> bool:
+            parent, _, name = path.rpartition("/")
+            return parent in {"", directory} and not (scans and _is_index(name))
+
+        # Index files are never synced. They only save time, because each read is verified.
+        self._disk = disk.copy(is_wanted=is_wanted, keeps_unsynced=_is_index)
+        self._group = group
+        self._clock = clock
+
+    @cached_property
+    def _owner(self) -> tuple[ReplicaId, int]:
+        """The replica that a start would run from these files, and its incarnation."""
+        node = identity.stored(self._disk, boot=_BOOT)
+        if node is None or node.state != "active":
+            return NOBODY, 0
+        entry = replica_manifest.load(self._disk).get(self._group, replica_manifest.NOTHING)
+        incarnation = entry.incarnation or node.incarnation
+        if self._group == METADATA_GROUP:
+            return node.metadata_replica(), incarnation
+        return (entry.replica if entry.is_finished else NOBODY), incarnation
+
+    @property
+    def replica(self) -> ReplicaId:
+        """`NOBODY` if the disk has none, or has given it up."""
+        return self._owner[0]
+
+    @cached_property
+    def log(self) -> GroupLog | None:
+        replica, incarnation = self._owner
+        directory = group_directory(self._group)
+        if replica == NOBODY or not GroupLog.exists(self._disk, directory):
+            return None
+        return GroupLog.open(
+            self._disk,
+            self._clock,
+            directory,
+            incarnation=incarnation,
+            boot=_BOOT,
+            sizes=_SIZES,
+            keeps_history=self._group != METADATA_GROUP,
+        )
+
+    def lacking(self, where: PartitionKey, messages: Messages) -> set[int]:
+        """The offsets of those messages that cannot be read, or that differ from the acknowledged ones."""
+        lacking = set(messages)
+        if self.log is None or not lacking:
+            return lacking
+        stored = _stored(self.log, where, sorted(lacking))
+        for base_offset, count, data in chain(stored, _unconfirmed(self.log, where)):
+            lacking.difference_update(_equal_offsets(messages, base_offset, count, data))
+        return lacking
+
+
+def _is_index(path: str) -> bool:
+    return path.endswith(".index")
+
+
+def _stored(log: GroupLog, where: PartitionKey, offsets: list[int]) -> Iterator[tuple[int, int, Buffer]]:
+    """Yield the first offset, the count and the data of the readable batches that may have these offsets."""
+    stop = Offset(offsets[-1] + 1)
+    read_to = 0
+    is_damaged = False
+    for offset in map(Offset, offsets):
+        if offset < read_to:
+            continue
+        batches = None if is_damaged else _read(log, where, offset, stop)
+        if batches is None:
+            # One bad batch or one hole fails a whole read, so the others are read singly.
+            is_damaged = True
+            batches = _read(log, where, offset, Offset(offset + 1)) or []
+        elif not batches:
+            return
+        for batch in batches:
+            yield batch.base_offset, batch.count, batch.data
+            read_to = batch.base_offset + batch.count
+
+
+def _unconfirmed(log: GroupLog, where: PartitionKey) -> Iterator[tuple[int, int, Buffer]]:
+    """Like `_stored`, for the entries that a snapshot has set aside. Repair can use those."""
+    for entry in log.unconfirmed_entries():
+        with suppress(Corrupted):
+            for header, body in commands(entry) if entry.kind == COMMANDS else ():
+                if header[0] == PUBLISH and (stamp := read_stamp(header))[:2] == where:
+                    yield stamp.base_offset, stamp.count, body
+
+
+def _read(log: GroupLog, where: PartitionKey, start: Offset, stop: Offset) -> list[StoredBatch] | None:
+    try:
+        return log.batches(*where, start, stop, _READ_BYTES)
+    except Corrupted:
+        return None
+
+
+def _equal_offsets(messages: Messages, base_offset: int, count: int, data: Buffer) -> Iterable[int]:
+    """The offsets at which a stored batch has the acknowledged message. A replica may have split the batch."""
+    offsets = range(base_offset, base_offset + count)
+    acknowledged = next(filter(None, map(messages.get, offsets)), None)
+    if acknowledged is None:
+        return ()
+    stored = bytes(data)
+    if (acknowledged.base_offset, acknowledged.data) == (base_offset, stored):
+        return offsets
+    position = base_offset - acknowledged.base_offset
+    is_single = count == 1 and Batch(acknowledged.data).single(position) == stored
+    return offsets if is_single else ()
 
 
 class _Change(NamedTuple):
@@ -296,3 +445,78 @@ def _is_majority(replicas: set[ReplicaId], membership: Membership) -> bool:
     return any(
         2 * len(replicas.intersection(voters)) > len(voters) for voters in (membership.voters, membership.outgoing)
     )
+
+
+def leaves_copy(redundancy: Redundancy, node: str, damaged: SimDisk, groups: Iterable[GroupId]) -> bool:
+    """Whether these groups could repair themselves if the node had the disk `damaged`."""
+    disks = redundancy.disks | {node: damaged}
+    return all(_can_repair(redundancy, group, disks.values()) for group in groups)
+
+
+def _can_repair(redundancy: Redundancy, group: GroupId, disks: Iterable[SimDisk]) -> bool:
+    membership = redundancy.memberships.get(group)
+    if membership is None:
+        return False
+    images = [ReplicaImage(disk, group, redundancy.clock, scans=True) for disk in disks]
+    voters = [image for image in images if membership.is_voter(image.replica)]
+    uncut = [image for image in voters if (group, image.replica) not in redundancy.lost_ends]
+    logs = {each.replica: each.log for each in uncut if each.log and not each.log.is_amnesiac}
+    committed = max((log.state.commit_index for log in logs.values()), default=Index(0))
+    # An entry that is not known to be committed may be on no other disk.
+    repairable = {replica: all(hole.last <= committed for hole in log.holes) for replica, log in logs.items()}
+    if not membership.has_quorum(repairable):
+        return False
+    if not _have_entries(list(logs.values()), redundancy.truncated.get(group), committed):
+        return False
+    for where, messages in redundancy.indispensable(group):
+        lacking = messages
+        for image in voters:
+            lacking = {offset: lacking[offset] for offset in image.lacking(where, lacking)}
+        if lacking:
+            return False
+    return True
+
+
+def _have_entries(logs: list[GroupLog], truncated: Index | None, committed: Index) -> bool:
+    """Whether the logs together have a snapshot, and each committed entry that the group has not given up."""
+    bases = [log.compaction.base.index for log in logs if not log.needs_snapshot]
+    if not bases:
+        return False
+    # A new replica's log begins at a snapshot, but it has yet to fetch the entries after the truncation point.
+    unneeded_through = max(bases) if truncated is None else min(max(bases), truncated)
+    lacking = set(range(unneeded_through + 1, committed + 1))
+    for log in logs:
+        stored = set(range(log.compaction.base.index + 1, log.state.commit_index + 1))
+        lacking -= stored.difference(*(range(hole.first, hole.last + 1) for hole in log.holes))
+    return not lacking
+
+
+class AmnesiaRules:
+    """Knows from the fault, not from the replica, whose log has lost its end."""
+
+    def __init__(self, redundancy: Redundancy) -> None:
+        self.knows_all_damage = False
+        """Whether `Redundancy` sees every way in which the run changes a node's files."""
+        self._was_damaged = redundancy.was_damaged
+        self._lost = redundancy.lost_ends
+
+    def counters(self) -> dict[str, int]:
+        return {ENDS_LOST: len(self._lost)} if self._lost else {}
+
+    def restored(self, name: str, group: Group) -> None:
+        """The cluster replaces an amnesiac replica by itself, so no other check would notice a false alarm."""
+        if group.log.condition is not Condition.AMNESIAC:
+            if (group.group, group.replica) in self._lost:
+                raise ViolationError(f"group {group.group}: {name} has lost the end of its log, and starts as if whole")
+        elif self.knows_all_damage and not self._was_damaged(group.nodes[group.replica], group.group):
+            raise ViolationError(f"group {group.group}: {name} is amnesiac on a sound disk: {group.log.damage[0]}")
+
+    def ready(self, name: str, group: Group, ready: Ready) -> None:
+        if (group.group, group.replica) not in self._lost:
+            return
+        votes = any(
+            isinstance(message, VoteRequest) or (isinstance(message, VoteReply) and message.granted)
+            for message in (*ready.send_now, *ready.send_after)
+        )
+        if votes or group.raft.role is Role.LEADER:
+            raise ViolationError(f"group {group.group}: {name} has lost the end of its log, and votes or leads")

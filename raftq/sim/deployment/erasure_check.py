@@ -19,13 +19,12 @@ from raftq.base.batch import Batch
 from raftq.base.ids import GroupId
 from raftq.log.host.identity import group_directory
 from raftq.log.raft.entry import Entry
-from raftq.sim.checks.history import publishes
+from raftq.sim.checks.committed_history import publishes
 from raftq.sim.checks.key_logs import MARK_HEADER, MARK_PATTERN
 from raftq.sim.checks.partition_model import PartitionKey
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.environment.clock import EPOCH
-from raftq.sim.environment.hardware import WALL_ERROR_US_MAX
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.environment.hardware import EPOCH, WALL_ERROR_US_MAX
 
 _MARGIN_US: Final = 2 * WALL_ERROR_US_MAX
 """The clocks of two nodes can differ by this much without any fault."""

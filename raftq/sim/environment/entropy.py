@@ -2,11 +2,17 @@
 
 A generator depends only on the seed and its name. One node's draws therefore do not affect
 another's, and adding a generator leaves the draws of existing ones unchanged.
+
+Python draws its own seed for hashes at startup, so `fix_hashes` restarts the interpreter with a fixed one.
 """
 
+import os
 import random
+import sys
 
 import xxhash
+
+HASH_SEED = "0"
 
 
 def derived_seed(seed: int, *names: str) -> int:
@@ -34,3 +40,24 @@ class SimEntropy:
     def bits(self, count: int) -> int:
         assert count > 0, "count must be positive"
         return self._random.randrange(1, 1 << count)
+
+
+def has_fixed_hashes() -> bool:
+    """Whether hash randomization is off in this process."""
+    return not sys.flags.hash_randomization
+
+
+def fix_hashes() -> None:
+    """If hashes are randomized, re-execute the current command with a fixed hash seed.
+
+    The iteration order of a set of str or bytes depends on a seed that Python draws at startup. State
+    machines must not depend on that order at all. The simulator fixes the seed so that code that does
+    (a library, a test) also repeats in another process.
+    """
+    if has_fixed_hashes():
+        return
+    environment = os.environ | {"PYTHONHASHSEED": HASH_SEED}
+    sys.stdout.flush()
+    sys.stderr.flush()
+    command = [sys.executable, *sys.orig_argv[1:]]
+    os.execve(sys.executable, command, environment)  # noqa: S606 - our own command line again.

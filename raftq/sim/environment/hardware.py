@@ -7,16 +7,23 @@ Rules
 2. One machine's random draws do not affect another's.
 """
 
+import contextvars
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftq.base.env import Environment, FileSystem, ThreadTimes, ambient
 from raftq.base.ids import Micros
-from raftq.sim.environment.clock import RATE_ONE, SimClock
-from raftq.sim.environment.disk import SimDisk
 from raftq.sim.environment.entropy import SimEntropy, generator
-from raftq.sim.environment.loop import MICROS, SimLoop
-from raftq.sim.environment.network import Fabric
-from raftq.sim.environment.process import Process
+from raftq.sim.environment.sim_disk import SimDisk
+from raftq.sim.environment.sim_network import Fabric
+from raftq.sim.environment.sim_process import Process
+from raftq.sim.environment.virtual_loop import MICROS, SimLoop
+
+RATE_ONE = 1_000_000
+
+NO_OFFSET = Micros(0)
+EPOCH = Micros(1_800_000_000 * RATE_ONE)
+"""The wall time at which every simulation starts, in January 2027."""
 
 UPTIME_US_MAX = 3_600 * MICROS
 WALL_ERROR_US_MAX = 50_000
@@ -26,6 +33,49 @@ SYNC_US_MAX = 2_000
 """Each machine draws its own clock errors and sync latency from these ranges."""
 
 _DISK = FileSystem("simulated", is_volatile=False)
+
+
+class SimClock:
+    """The `Clock` of one machine. It outlives the machine's processes.
+
+    `monotonic` never goes back, even when the rate changes. The rate is in parts per million (500,000
+    is half speed) and affects only clock readings: the loop's timers still run on virtual time, as a
+    real machine's timers stay close to real time.
+    """
+
+    def __init__(
+        self, loop: SimLoop, *, offset: Micros = NO_OFFSET, wall_offset: Micros = NO_OFFSET, rate: int = RATE_ONE
+    ) -> None:
+        assert offset >= 0, "a monotonic clock does not begin below zero"
+        assert rate > 0, "the rate must be positive"
+        self._loop = loop
+        self._base = offset
+        self._base_now = loop.now
+        self.rate = rate
+        self._read_at, self._reading = loop.now, offset
+        """The last reading. A node reads its clock many times in one instant."""
+        self._wall_offset = EPOCH + wall_offset - offset
+
+    def monotonic(self) -> Micros:
+        now = self._loop.now
+        if now != self._read_at:
+            self._read_at = now
+            self._reading = Micros(self._base + (now - self._base_now) * self.rate // RATE_ONE)
+        return self._reading
+
+    def wall(self) -> Micros:
+        return Micros(self.monotonic() + self._wall_offset)
+
+    def set_rate(self, rate: int) -> None:
+        """From now on the clocks run at `rate` millionths of true speed."""
+        assert rate > 0, "the rate must be positive"
+        self._base = self.monotonic()
+        self._base_now = self._loop.now
+        self.rate = rate
+
+    def jump_wall(self, by: Micros) -> None:
+        """Set the wall clock forward, or back if `by` is negative."""
+        self._wall_offset += by
 
 
 class Hardware:
@@ -141,3 +191,53 @@ class SimProcessInfo:
 
     def thread_times(self) -> ThreadTimes:
         return ThreadTimes(0, 0)
+
+
+class CpuThrottle:
+    """Pauses whichever process runs on the machine.
+
+    The simulator's runs on slow hardware (`progress/`) use it.
+
+    Rules
+
+    1. Callbacks take no virtual time, so a blocking call pauses the process after its callback.
+    2. While a throttle is in use, nothing else pauses or resumes the machine's process.
+    """
+
+    def __init__(self, loop: SimLoop, machine: Hardware) -> None:
+        self._loop = loop
+        self._machine = machine
+        self._blocked_until = 0
+        self._is_between_bursts = False
+        self._burst_us = self._gap_us = 0
+
+    def block(self, micros: int) -> None:
+        """Pause the process for this long, after any block that has not ended."""
+        self._blocked_until = max(self._blocked_until, self._loop.now) + micros
+        self._update()
+        self._at(self._blocked_until, self._update)
+
+    def start_bursts(self, *, burst_us: int, gap_us: int, after_us: int) -> None:
+        """Alternately pause the process for a gap and let it run for a burst."""
+        self._burst_us, self._gap_us = burst_us, gap_us
+        self._at(self._loop.now + after_us, self._switch)
+
+    def end_bursts(self) -> None:
+        self._gap_us = 0
+
+    def _switch(self) -> None:
+        self._is_between_bursts = bool(self._gap_us) and not self._is_between_bursts
+        self._update()
+        if self._gap_us:
+            micros = self._gap_us if self._is_between_bursts else self._burst_us
+            self._at(self._loop.now + micros, self._switch)
+
+    def _update(self) -> None:
+        process = self._machine.process
+        must_pause = self._is_between_bursts or self._loop.now < self._blocked_until
+        if process is not None and process.is_paused != must_pause:
+            (process.pause if must_pause else process.resume)()
+
+    def _at(self, when: int, callback: Callable[[], None]) -> None:
+        # In no process's context, or the callback would wait for the process that it resumes.
+        self._loop.call_at_us(Micros(when), callback, context=contextvars.Context())

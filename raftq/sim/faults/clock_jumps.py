@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from raftq.base.ids import Micros
-from raftq.sim.checks.log_time import BRIEF_US_MAX
-from raftq.sim.environment.loop import MICROS, SimLoop
+from raftq.sim.checks.replicated_log import BRIEF_US_MAX
+from raftq.sim.environment.virtual_loop import MICROS, SimLoop
 
 CONFIRM_US: Final = 8 * MICROS
 """How long a jump must last to take effect. It fits within a run, and exceeds `BRIEF_US_MAX`

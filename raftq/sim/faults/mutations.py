@@ -18,63 +18,67 @@ from raftq.base.batch.conditions import decode_conditions
 from raftq.base.env.pauses import OwnPauses, Pauses
 from raftq.base.ids import Index
 from raftq.base.security.permissions import GrantPattern
-from raftq.base.wire.reading import LATEST
-from raftq.broker.metadata.records import PartitionMove
+from raftq.base.wire.read_requests import LATEST
+from raftq.broker.metadata.table_rows import PartitionMove
 from raftq.broker.partition_copy import PartitionCopy
-from raftq.broker.queue.administration import retention, tick
-from raftq.broker.queue.commands.move import UNFENCE, Move, encode_move
-from raftq.broker.queue.consuming import overtaken
-from raftq.broker.queue.moving import loading, promotion
+from raftq.broker.queue.administration import tick, truncation
+from raftq.broker.queue.commands.move_commands import UNFENCE, Move, encode_move
+from raftq.broker.queue.consuming import requeueing
+from raftq.broker.queue.moving import loading, standby_steps
 from raftq.broker.queue.ordering import per_key
 from raftq.broker.queue.ordering.fair import FairQueue
-from raftq.broker.queue.ordering.key_backlog import KeyBacklog
+from raftq.broker.queue.ordering.fair_state import KeyBacklog
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.broker.queue.ordering.traits import MessageTraits
-from raftq.broker.queue.producing import foreign as discarding_foreign
+from raftq.broker.queue.producing import filtering as discarding_foreign
 from raftq.broker.queue.producing.admit import QueueAdmission
 from raftq.broker.queue.producing.conditions import ConditionChecker
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.server.access.guard import ConnectionGuard
-from raftq.broker.server.buffers.reserve import MemoryReserve
-from raftq.broker.server.buffers.responses import Reservation, ResponseMemory, ResponseRecipient
 from raftq.broker.server.controller.partition_moves import PartitionMover
 from raftq.broker.server.handlers import receive as receive_handler
 from raftq.broker.server.handlers import transaction
-from raftq.broker.server.handlers.dispatch import ReceiveDispatcher
 from raftq.broker.server.handlers.read import ReadHandler
-from raftq.broker.server.keys.read import ReadKeyOperation
-from raftq.broker.server.keys.superseded import WindowSearch
+from raftq.broker.server.handlers.receive_dispatch import ReceiveDispatcher
+from raftq.broker.server.keys.key_search import WindowSearch
+from raftq.broker.server.keys.read_key import ReadKeyOperation
 from raftq.broker.server.listener import ClientConnection
 from raftq.broker.server.metadata_view import MetadataView
-from raftq.broker.server.standby.skipped import SkippedOffsets
-from raftq.broker.server.subscriptions import coordinator, copies, plan, seeks, stored_matches
-from raftq.broker.server.subscriptions.upkeep import SubscriptionUpkeep
-from raftq.client.consuming import foreign, scheduler
+from raftq.broker.server.response_memory import MemoryReserve, Reservation, ResponseMemory, ResponseRecipient
+from raftq.broker.server.standby_partitions import SkippedOffsets
+from raftq.broker.server.subscriptions import (
+    change_plan,
+    coordinator,
+    seek_operations,
+    stored_matches,
+    subscription_copies,
+)
+from raftq.broker.server.subscriptions.subscription_upkeep import SubscriptionUpkeep
+from raftq.client.consuming import foreign_messages, scheduler
 from raftq.client.consuming.feed import ConsumerFeed
-from raftq.client.consuming.reader import Reader
-from raftq.client.reading.duplicates import ReaderDuplicates
-from raftq.client.reading.partition import PartitionReader
-from raftq.client.reading.requests import QueueReads
-from raftq.client.transactions import committer
-from raftq.client.transport.sweeper import CacheSweeper
-from raftq.client.transport.timeouts import AdaptiveTimeouts
-from raftq.client.transport.watchdog import Stopwatch, Watchdog
-from raftq.copies.backup import locks, prune, restore
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.client.reading.duplicate_records import ReaderDuplicates
+from raftq.client.reading.partition_reader import PartitionReader
+from raftq.client.reading.queue_reads import QueueReads
+from raftq.client.reading.reader import Reader
+from raftq.client.transactions import shared_commits
+from raftq.client.transport.adaptive_timeouts import AdaptiveTimeouts, Stopwatch, Watchdog
+from raftq.client.transport.router_cache import CacheSweeper
+from raftq.copies.backup import repository, restore, store
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.cut import ConsistentCut
 from raftq.errors import Conflict, ProtocolError, SessionExpired, TransactionAborted
-from raftq.log.host.delays.monitor import DelayMonitor
-from raftq.log.host.erasure.eraser import Eraser
+from raftq.log.host import leadership
+from raftq.log.host.delays import DelayMonitor
+from raftq.log.host.erasure import Eraser
 from raftq.log.host.group import Group
-from raftq.log.host.leader import transfer
-from raftq.log.host.proposals.predicted import PredictableEntry, Predictor
+from raftq.log.host.proposals import PredictableEntry, Predictor
 from raftq.log.host.quiet import QuietGroups
 from raftq.log.host.repair.coordinator import RepairCoordinator
-from raftq.log.host.snapshots import passing
-from raftq.log.host.snapshots.expiry import LogQueueExpiry
+from raftq.log.host.snapshots import truncation as passing
+from raftq.log.host.snapshots.log_queue_expiry import LogQueueExpiry
 from raftq.log.host.snapshots.truncation import Truncator
 from raftq.log.host.transport.tunnels import Tunnels
 from raftq.log.machine import DuplicateOf, Meta
@@ -83,12 +87,12 @@ from raftq.log.raft.membership import Membership
 from raftq.log.raft.messages import Append, AppendReply, Heartbeat
 from raftq.log.raft.persistence import DurabilityTracker
 from raftq.log.raft.replica import Replica
-from raftq.log.storage import durable_end, recovery
+from raftq.log.storage import recovery, walk
 from raftq.log.storage.kept import writer as kept_writer
+from raftq.log.storage.kept.kept_store import KeptStore
 from raftq.log.storage.kept.lookup import KeptLookup
-from raftq.log.storage.kept.store import KeptStore
 from raftq.log.storage.log_writer import LogWriter
-from raftq.log.storage.patches import PatchStore
+from raftq.log.storage.patch_store import PatchStore
 from raftq.log.storage.replay import LogContents
 from raftq.sim.checks.redundancy import Redundancy
 from raftq.worker.pool import ProcessPool
@@ -294,7 +298,7 @@ async def _denies(*_args: object) -> bool:
     return False
 
 
-def _confirm_with_space(original: Function, lock: locks.StoreLock) -> bool:
+def _confirm_with_space(original: Function, lock: store.StoreLock) -> bool:
     lock.renew()
     return bool(original(lock))
 
@@ -335,7 +339,7 @@ def _second_longest(recurring: Function, pauses: Pauses, now: int) -> int:
 
 
 def _create_in_one_partition(
-    next_step: Function, copies: list[plan.SubscriptionCopy], *rest: Any, is_idle: bool
+    next_step: Function, copies: list[change_plan.SubscriptionCopy], *rest: Any, is_idle: bool
 ) -> Any:
     held = [each for each in copies if each.state != "absent"]
     missing = [each for each in copies if each.state == "absent"]
@@ -371,7 +375,7 @@ def _abort_all_members(after_refusal: Function, members: object, error: Exceptio
     return after_refusal(members, error)
 
 
-def _ignore_acks_taken(take: Function, room: committer._CommitCapacity, member: object) -> object:
+def _ignore_acks_taken(take: Function, room: shared_commits._CommitCapacity, member: object) -> object:
     room._acked.clear()
     return take(room, member)
 
@@ -497,9 +501,9 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
         Wrap(Watchdog, "_advanced", _returns(None)),
     ],
     # Prune keeps only the newest backups, whatever they lack.
-    "last_copy_pruned": [Wrap(prune, "_still_needed", _returns(frozenset()))],
+    "last_copy_pruned": [Wrap(repository, "_still_needed", _returns(frozenset()))],
     # Prune fails if it cannot write its lock.
-    "prune_needs_space": [Wrap(locks.StoreLock, "confirm", _confirm_with_space)],
+    "prune_needs_space": [Wrap(store.StoreLock, "confirm", _confirm_with_space)],
     # A backup must capture all partitions again (take a new cut) if a queue is created or deleted meanwhile.
     "churn_fails_backup": [
         Wrap(ConsistentCut, "_whole", _needs_all(of_standby=False)),
@@ -516,7 +520,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "restore_takes_sends": [Wrap(MetadataView, "refresh", _open_unfinished)],
     # A leader with a slow sync transfers its leadership, even if no follower is faster.
     "transfer_without_evidence": [
-        Wrap(transfer, "_faster_followers", lambda _original, raft, *_, **__: set(raft.progress))
+        Wrap(leadership, "_faster_followers", lambda _original, raft, *_, **__: set(raft.progress))
     ],
     # Election timeouts ignore the measured delays.
     "fixed_election_timeout": [Wrap(DelayMonitor, "update", _returns(None))],
@@ -580,7 +584,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A reader takes duplicates for new messages.
     "duplicates_unmarked": [Wrap(ReaderDuplicates, "among", _returns(()))],
     # A new subscription is created in only one partition.
-    "subscribed_in_part": [Wrap(plan, "next_step", _create_in_one_partition)],
+    "subscribed_in_part": [Wrap(change_plan, "next_step", _create_in_one_partition)],
     # Only a delivery counts as use of a subscription.
     "polls_are_no_use": [
         Wrap(SubscriptionUpkeep, "_note_poll", _returns(False)),
@@ -595,9 +599,9 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A leader serves a key without confirming that it still leads.
     "key_read_not_confirmed": [Wrap(Group, "read_with_early_acks", lambda _, __, done: done(None, None))],
     # One stale ack aborts all transactions that share its commit.
-    "member_fails_with_group": [Wrap(committer, "_after_refusal", _abort_all_members)],
+    "member_fails_with_group": [Wrap(shared_commits, "_after_refusal", _abort_all_members)],
     # Two transactions that acknowledge the same message share a commit, and both succeed.
-    "member_commits_with_group": [Wrap(committer._CommitCapacity, "take", _ignore_acks_taken)],
+    "member_commits_with_group": [Wrap(shared_commits._CommitCapacity, "take", _ignore_acks_taken)],
     # `keep_last=N` keeps only N - 1 messages of a key.
     "removes_live_message": [Wrap(WindowSearch, "_read_window", _keep_one_too_few)],
     # `read_key` returns deleted messages for as long as the index and the files have them.
@@ -608,7 +612,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     "erasure_skips_kept_files": [Wrap(Eraser, "_rewrite_kept_files", _returns(()))],
     # A promotion skips the batches after its checkpoint without a jump, and readers and `read_key` get them.
     "skipped_batches_visible": [
-        Wrap(promotion, "_promote", lambda promote, *arguments, **_: promote(*arguments, floor=0)),
+        Wrap(standby_steps, "_promote", lambda promote, *arguments, **_: promote(*arguments, floor=0)),
         Wrap(SkippedOffsets, "of", lambda *_: RangeSet()),
     ],
     # The log is never truncated beyond a message that is still needed.
@@ -624,7 +628,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A segment is deleted before the kept file, to which its live messages are copied, is synced.
     "kept_file_unsynced": [Wrap(kept_writer, "wait_for", _returns(())), _WITHOUT_DISK_CHECK],
     # Recovery ignores the record of how far the log was synced.
-    "durable_end_ignored": [Wrap(durable_end, "synced_through", _returns(0))],
+    "durable_end_ignored": [Wrap(walk, "synced_through", _returns(0))],
     # Missing kept files do not count as damage in elections.
     "incomplete_leads": [Wrap(RepairCoordinator, "report_damage", lambda mark, it: it.fetcher.is_open and mark(it))],
     # The messages of a lost kept file are mistaken for settled ones.
@@ -658,7 +662,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
         Wrap(stored_matches.FoundMatches, "part", lambda part, found, start, stop: part(found, start + 1, stop))
     ],
     # A new partition gets the queue's subscriptions without their filters.
-    "growth_drops_filter": [Wrap(copies, "confirmed", _without_filters)],
+    "growth_drops_filter": [Wrap(subscription_copies, "confirmed", _without_filters)],
     # A receive creates a subscription again that has had a filter.
     "receive_recreates_unfiltered": [
         Wrap(receive_handler, "_asks_to_create", _returns(True)),
@@ -666,7 +670,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     ],
     # A receiver does not notice that a redriven dead letter is for another subscription.
     "letter_returns_to_all": [
-        Wrap(foreign, "may_have_markers", _returns(False)),
+        Wrap(foreign_messages, "may_have_markers", _returns(False)),
         Wrap(discarding_foreign, "may_have_foreign", _returns(False)),
     ],
     # A grant on one subscription covers all of its queue.
@@ -686,9 +690,11 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # The ordinary messages that directly follow an urgent one of their key are delivered with it.
     "priority_covers_run": [Wrap(PerKeyQueue, "_deliverable_part", _ignore_change_of_priority)],
     # An ack from before a seek settles a message that was to come again.
-    "old_ack_settles": [Wrap(overtaken, "coming_again", _returns([]))],
+    "old_ack_settles": [Wrap(requeueing, "coming_again", _returns([]))],
     # A seek moves only the first partition.
-    "seek_misses_partitions": [Wrap(seeks, "encode_seek", lambda encode, it: encode(it._replace(partition=0)))],
+    "seek_misses_partitions": [
+        Wrap(seek_operations, "encode_seek", lambda encode, it: encode(it._replace(partition=0)))
+    ],
     # Log truncation also drops messages that are still needed.
-    "truncation_unchecked": [Wrap(retention, "_refused", _returns(None))],
+    "truncation_unchecked": [Wrap(truncation, "_refused", _returns(None))],
 }

@@ -12,16 +12,28 @@ Rules
 3. Random draws depend only on the seed and the order of events.
 """
 
+import collections
 import itertools
 import random
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
+from typing import Protocol
 
 from raftq.base.ids import GroupId, Micros
-from raftq.sim.environment.loop import MICROS, SimLoop
+from raftq.sim.environment.sim_network import Fabric, Latency
+from raftq.sim.environment.virtual_loop import MICROS, SimLoop
 from raftq.sim.faults.clock_jumps import jump_all_clocks
-from raftq.sim.faults.links import LinkFaults
-from raftq.sim.faults.plan import SCALING_KINDS, SINGLE_NODE_KINDS, Fault
-from raftq.sim.faults.target import FaultTarget
+from raftq.sim.faults.fault_plan import SCALING_KINDS, SINGLE_NODE_KINDS, Fault
+from raftq.sim.faults.log_damage import LogEnd
+
+FLAP_US_MIN = 50_000
+FLAP_US_MAX = 500_000
+
+SLOW_NETWORKS = {
+    "far": Latency(micros_min=20_000, micros_max=60_000),
+    "lossy": Latency(spike_one_in=8, spike_us=400_000),
+    "narrow": Latency(bytes_per_micro=1),
+}
+"""Packet loss appears as retransmission delay, because TCP keeps the order."""
 
 JUMP_US_MAX = 365 * 24 * 3_600 * MICROS
 RATES = ((800_000, 1_200_000), (500_000, 2_000_000))
@@ -60,6 +72,273 @@ Ending = Callable[[], None]
 
 LEADER_ONE_IN = 2
 """One fault in this many targets the leader; the others target a random node."""
+
+
+class FaultTarget(Protocol):
+    """The operations through which the nemesis injects faults."""
+
+    @property
+    def nodes(self) -> Sequence[str]:
+        """The servers, up or down."""
+
+    @property
+    def clients(self) -> Sequence[str]:
+        """The client hosts. The nemesis cuts them off and freezes them, but never kills them."""
+
+    @property
+    def fabric(self) -> Fabric: ...
+
+    def leader(self) -> str | None:
+        """The leader of some group, if there is one."""
+
+    def kill(self, node: str) -> None:
+        """Kill the node's process, as SIGKILL does. The page cache survives, and the kernel closes its connections."""
+
+    def stop(self, node: str) -> None:
+        """Begin a graceful shutdown, which ends the node's process."""
+
+    def is_up(self, node: str) -> bool: ...
+
+    def power_loss(self, node: str) -> None:
+        """Stop the machine. Its peers are not notified, and unsynced data may be lost."""
+
+    def restart(self, node: str) -> None: ...
+
+    def pause(self, node: str) -> None: ...
+
+    def resume(self, node: str) -> None: ...
+
+    def freeze_client(self, host: str) -> Callable[[], None] | None:
+        """Pause the host's process, if one is running, and return the function that resumes it."""
+
+    def stall_syncs(self, node: str, duration: Micros) -> None:
+        """Delay the next sync of the node's disk by `duration`."""
+
+    def stall_repair(self, node: str, duration: Micros) -> None:
+        """Delay the next sync of a patch and of a kept file, which hold what a replica fetches."""
+
+    def fail_syncs(self, node: str) -> None:
+        """Fail all syncs with EIO from now on. The node stops at the first failure."""
+
+    def fail_next_sync(self, node: str) -> None:
+        """Fail only the next sync with EIO, which stops the node."""
+
+    def heal_syncs(self, node: str) -> None:
+        """Let syncs succeed again, and restart the node if it has stopped."""
+
+    def fill_disk(self, node: str) -> None: ...
+
+    def empty_disk(self, node: str) -> None: ...
+
+    def replace_disk(self, node: str) -> None:
+        """Restart the node with an empty disk, and request its replacement under the same name.
+
+        Nothing happens if earlier faults have left the last copy of something on that disk.
+        """
+
+    def queue_groups(self) -> Sequence[GroupId]: ...
+
+    def hosts_of(self, group: GroupId) -> Sequence[str]: ...
+
+    def watch_compaction(self, node: str, group: GroupId) -> Callable[[], bool]:
+        """Return a function that tells whether the node would need a snapshot, had it stopped now."""
+
+    def corrupt(self, node: str, choose: random.Random) -> str:
+        """Corrupt a file of the node, running or not. Return a description for the trace."""
+
+    def corrupt_state(self, node: str, choose: random.Random) -> str:
+        """Like `corrupt`, for the snapshots and the small files of a replica."""
+
+    def watch_end(self, node: str, choose: random.Random) -> LogEnd | None:
+        """Begin to watch the log of one of the node's running replicas of queue groups, if it has any."""
+
+    def is_running(self, node: str, end: LogEnd) -> bool:
+        """Whether the watched replica runs, on a disk that has room and can be read."""
+
+    def lose_end(self, node: str, end: LogEnd, choose: random.Random) -> str:
+        """Cut the log of a node that is down, if its group can do without it. Return a description for the trace."""
+
+    def fail_reads(self, node: str, part: str) -> None:
+        """Fail reads with EIO in the files whose paths contain `part`."""
+
+    def heal_reads(self, node: str) -> None: ...
+
+    def jump_wall(self, node: str, by: Micros) -> None: ...
+
+    def set_clock_rate(self, node: str, rate: int) -> None:
+        """Set the node's clock rate, in parts per million of true speed."""
+
+
+class LinkFaults:
+    """Injects network faults into one cluster.
+
+    Rules
+
+    1. Blocks are counted per link. Partitions may overlap, and a link opens when the last one ends.
+    2. Each public method is named after a fault kind. It begins the fault and returns the function that
+       ends it.
+    """
+
+    def __init__(self, loop: SimLoop, cluster: FaultTarget, choose: random.Random) -> None:
+        self._loop = loop
+        self._cluster = cluster
+        self._choose = choose
+        self._blocks: collections.Counter[tuple[str, str]] = collections.Counter()
+        self._packet_limits: collections.Counter[tuple[str, str]] = collections.Counter()
+        self._slow = 0
+
+    @property
+    def are_healed(self) -> bool:
+        return not +self._blocks and not +self._packet_limits
+
+    def _cut(self, pairs: Iterable[tuple[str, str]], text: str) -> Callable[[], None]:
+        cut = tuple(pairs)
+        self._loop.record(text)
+        for pair in cut:
+            self._blocks[pair] += 1
+            if self._blocks[pair] == 1:
+                self._cluster.fabric.block(*pair)
+
+        def end() -> None:
+            self._loop.record(f"healed: {text}")
+            for pair in cut:
+                self._blocks[pair] -= 1
+                if self._blocks[pair] == 0:
+                    self._cluster.fabric.unblock(*pair)
+
+        return end
+
+    def _sides(self, one: Sequence[str], other: Sequence[str], text: str) -> Callable[[], None]:
+        """Partition the nodes into two sides. Each client joins one side or reaches both."""
+        one, other = list(one), list(other)
+        for client in self._cluster.clients:
+            side = self._choose.randrange(3)
+            if side < 2:
+                (one, other)[side].append(client)
+        forth = [(a, b) for a in one for b in other]
+        back = [(b, a) for a, b in forth]
+        return self._cut([*forth, *back], f"{text} {'+'.join(one)} | {'+'.join(other)}")
+
+    def _shuffled(self) -> list[str]:
+        nodes = list(self._cluster.nodes)
+        self._choose.shuffle(nodes)
+        return nodes
+
+    def partition(self, _fault: Fault) -> Callable[[], None]:
+        nodes = self._shuffled()
+        size = self._choose.randint(1, max(1, (len(nodes) - 1) // 2))
+        return self._sides(nodes[:size], nodes[size:], "partition")
+
+    def isolate_leader(self, _fault: Fault) -> Callable[[], None]:
+        nodes = self._shuffled()
+        leader = self._cluster.leader() or nodes[0]
+        others = [node for node in nodes if node != leader]
+        return self._sides([leader], others, "isolate leader")
+
+    def one_way(self, _fault: Fault) -> Callable[[], None]:
+        """Block one node's inbound or outbound links to some or all other nodes."""
+        nodes = self._shuffled()
+        others = nodes[1 : 1 + self._choose.randint(1, len(nodes) - 1)]
+        if self._choose.randrange(2):
+            return self._cut([(nodes[0], other) for other in others], f"{nodes[0]} is not heard")
+        return self._cut([(other, nodes[0]) for other in others], f"{nodes[0]} does not hear")
+
+    def bridge(self, _fault: Fault) -> Callable[[], None]:
+        """Split the nodes into two halves that only one node connects."""
+        nodes = self._shuffled()
+        bridge, rest = nodes[0], nodes[1:]
+        half = len(rest) // 2
+        pairs = [(a, b) for a in rest[:half] for b in rest[half:]]
+        return self._cut([*pairs, *[(b, a) for a, b in pairs]], f"bridge {bridge}")
+
+    def _leaders_link(self) -> list[str]:
+        """The ends of one of the leader's links, in either order. A link between followers is idle."""
+        leader = self._cluster.leader()
+        return self._choose.sample(sorted(self._shuffled(), key=lambda node: node != leader)[:2], 2)
+
+    def cut_link(self, _fault: Fault) -> Callable[[], None]:
+        one, other = self._leaders_link()
+        return self._cut([(one, other), (other, one)], f"cut {one} from {other}")
+
+    def cut_one_way(self, _fault: Fault) -> Callable[[], None]:
+        source, target = self._leaders_link()
+        return self._cut([(source, target)], f"{target} does not hear {source}")
+
+    def small_packets(self, _fault: Fault) -> Callable[[], None]:
+        """One of the leader's links drops large packets, in one direction or both."""
+        source, target = self._leaders_link()
+        pairs = [(source, target)]
+        text = f"only small packets from {source} to {target}"
+        if self._choose.randrange(2):
+            pairs.append((target, source))
+            text += " and back"
+        self._loop.record(text)
+        for pair in pairs:
+            self._packet_limits[pair] += 1
+            self._cluster.fabric.limit_packets(*pair)
+
+        def end() -> None:
+            self._loop.record(f"healed: {text}")
+            for pair in pairs:
+                self._packet_limits[pair] -= 1
+                if self._packet_limits[pair] == 0:
+                    self._cluster.fabric.lift_packet_limit(*pair)
+
+        return end
+
+    def flap(self, fault: Fault) -> Callable[[], None]:
+        """Block and unblock the link between two nodes at random intervals."""
+        one, other = self._shuffled()[:2]
+        until = self._loop.now + fault.duration
+        ending: list[Callable[[], None]] = []
+
+        def toggle() -> None:
+            if ending:
+                ending.pop()()
+            elif self._loop.now < until:
+                ending.append(self._cut([(one, other), (other, one)], f"flap {one} {other}"))
+            if self._loop.now < until:
+                pause = self._choose.randint(FLAP_US_MIN, FLAP_US_MAX)
+                self._loop.call_after(pause, toggle)
+
+        def end() -> None:
+            nonlocal until
+            until = self._loop.now
+            if ending:
+                ending.pop()()
+
+        toggle()
+        return end
+
+    def cut_client(self, fault: Fault) -> Callable[[], None] | None:
+        """Cut one client off from one node, the leader if there is one."""
+        if not self._cluster.clients:
+            self.reset(fault)
+            return None
+        client = self._choose.choice(self._cluster.clients)
+        node = self._cluster.leader() or self._choose.choice(self._cluster.nodes)
+        return self._cut([(client, node), (node, client)], f"cut {client} from {node}")
+
+    def reset(self, _fault: Fault) -> None:
+        one = self._choose.choice(self._cluster.nodes)
+        others = [host for host in (*self._cluster.nodes, *self._cluster.clients) if host != one]
+        other = self._choose.choice(others)
+        self._loop.record(f"reset {one} {other}")
+        self._cluster.fabric.reset_connections(one, other)
+
+    def slow_network(self, _fault: Fault) -> Callable[[], None]:
+        kind = self._choose.choice(tuple(SLOW_NETWORKS))
+        self._loop.record(f"{kind} network")
+        self._slow += 1
+        self._cluster.fabric.set_latency(SLOW_NETWORKS[kind])
+
+        def end() -> None:
+            self._slow -= 1
+            if not self._slow:
+                self._loop.record("network as usual")
+                self._cluster.fabric.set_latency(None)
+
+        return end
 
 
 class _NoFreeNodeError(Exception):

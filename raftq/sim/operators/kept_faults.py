@@ -14,9 +14,9 @@ from typing import Final
 
 from raftq.log.host import Group
 from raftq.log.host.identity import group_directory
-from raftq.log.storage.kept.format import MANIFEST, file_name
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.environment.disk import SimDisk
+from raftq.log.storage.kept.kept_format import MANIFEST, file_name
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.environment.sim_disk import SimDisk
 
 DAMAGE: Final = ("flip", "flip", "zeros", "truncation", "removal", "removal of all")
 FAULTS_MAX: Final = 3

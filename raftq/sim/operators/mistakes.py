@@ -2,26 +2,46 @@
 
 Each begins and ends with a stable cluster, and runs under load. No message may be lost whenever a
 surviving member is able to detect the mistake.
+
+A `MistakeRun` runs one seed of them, on a cluster of 1 to 5 nodes. Its workload sends messages throughout, and checks
+in the end that every acknowledged one can be delivered.
 """
 
 import asyncio
 import itertools
 import random
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from raftq.base.env import Environment
+from raftq.base.ids import METADATA_GROUP, Micros
 from raftq.broker.server.replicas.relocation import relocate
 from raftq.client.client import AsyncClient
+from raftq.errors import RaftqError
 from raftq.log.host import Member
-from raftq.sim.checks.log_time import BRIEF_US_MAX
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import PEER_PORT
-from raftq.sim.environment.loop import MICROS
+from raftq.log.host.identity import group_directory
+from raftq.sim.checks.replicated_log import BRIEF_US_MAX, ViolationError
+from raftq.sim.deployment.cluster_setup import create_users, draw_setup
+from raftq.sim.deployment.sim_cluster import PEER_PORT, has_small_budgets, tuning_of
+from raftq.sim.environment.entropy import generator
+from raftq.sim.environment.virtual_loop import MICROS, SimLoop
 from raftq.sim.faults import clock_jumps
-from raftq.sim.operators.recovering import offline, recover_cluster, recover_groups, report
+from raftq.sim.faults.fault_plan import ALL_KINDS, count_faults
+from raftq.sim.operators.recovery_runbooks import offline, recover_cluster, recover_groups, report
 from raftq.sim.operators.site import Files, SimSite
-from raftq.sim.operators.site_load import QUEUE, SiteLoad
+
+__all__ = ["MISTAKES", "MistakeRun", "is_mistake_run"]
+
+PRODUCER: Final = "producer"
+QUEUE: Final = "orders"
+EXPIRING: Final = "expiring"
+TIMERS: Final = "timers"
+WAITING: Final = b"waits to expire"
+TTL_SECONDS: Final = 3_600
+PAUSE_SECONDS: Final = 0.05
+SENDS_PER_CLIENT: Final = 40
+TIMER_SECONDS_MAX: Final = 10
 
 MISTAKES: Final = ("clone", "roll_back", "wipe", "recover", "jump_all")
 
@@ -32,6 +52,100 @@ RUNBOOK_SECONDS: Final = 200
 
 ANNOUNCE_SECONDS: Final = 0.5
 """The time within which peers learn of a write."""
+
+NODES: Final = (1, 2, 3, 3, 3, 4, 5, 5)
+SECONDS_PER_MISTAKE_MAX: Final = 600
+
+
+class SiteLoad:
+    """Sends to a cluster, and consumes nothing before the end of the run, so that every loss is detected."""
+
+    def __init__(self, site: SimSite) -> None:
+        self.acknowledged: list[bytes] = []
+        self.excused: set[bytes] = set()
+        """Messages that a restore or a recovery was allowed to lose."""
+        self.may_have_expired = False
+        self._site = site
+        self._partitions: dict[bytes, int] = {}
+        self._numbers = itertools.count()
+
+    async def create(self, partitions: int) -> None:
+        async def create(client: AsyncClient) -> None:
+            if self._site.setup.has_users:
+                await create_users(client, {PRODUCER: {QUEUE: "send"}})
+            await client.create_queue(QUEUE, partitions=partitions)
+            await client.create_queue(TIMERS)
+            await client.create_queue(EXPIRING, message_ttl=TTL_SECONDS)
+            self._partitions[WAITING] = (await client.send(EXPIRING, WAITING)).partition
+
+        await self._site.call("the queues", create)
+
+    def start(self) -> None:
+        process, environment = self._site.machine(PRODUCER).start()
+        process.spawn(self._produce(environment))
+
+    def stop(self) -> None:
+        self._site.machine(PRODUCER).kill()
+
+    async def _produce(self, environment: Environment) -> None:
+        """Send through short-lived clients, as during deploys. Each discovers the cluster afresh."""
+        while True:
+            url = self._site.url_of((), PRODUCER)
+            with suppress(RaftqError):
+                async with AsyncClient(url, timeout=2, outside=environment) as client:
+                    for number in itertools.islice(self._numbers, SENDS_PER_CLIENT):
+                        body = b"order %06d" % number
+                        receipt = await client.send(QUEUE, body, key=body)
+                        self._partitions[body] = receipt.partition
+                        self.acknowledged.append(body)
+                        await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def progress(self, count: int = 10) -> None:
+        """Wait until `count` more messages are acknowledged."""
+        wanted = len(self.acknowledged) + count
+        await self._site.until("acknowledged sends", lambda: len(self.acknowledged) >= wanted)
+
+    def excuse_all_except_on(self, survivors: Sequence[str]) -> None:
+        """Allow the loss of every message that is on none of the survivors' disks.
+
+        What a moved partition has left behind in its old group does not count as a copy.
+        """
+        servers = self._site.servers.values()
+        view = max(servers, key=lambda each: each.host.groups[METADATA_GROUP].applied_index).metadata
+        files = [each for host in survivors for each in self._site.copy(host).items()]
+        for body, partition in self._partitions.items():
+            group = view.queue(EXPIRING if body == WAITING else QUEUE).groups[partition]
+            directory = f"{group_directory(group)}/"
+            if not any(path.startswith(directory) and body in data for path, data in files):
+                self.excused.add(body)
+
+    async def check_timers(self) -> None:
+        """Check that a short delay ends in time. Raises: ViolationError."""
+
+        async def fire(client: AsyncClient) -> bool:
+            await client.send(TIMERS, b"soon", delay=1)
+            messages = await client.receive(TIMERS, max_messages=100, wait=TIMER_SECONDS_MAX)
+            await client.ack(messages)
+            return bool(messages)
+
+        if not await self._site.call("a delayed message", fire):
+            raise ViolationError(f"a delay of 1 s did not end in {TIMER_SECONDS_MAX} s")
+
+    async def check(self, expected: list[bytes], hosts: tuple[str, ...] = ()) -> None:
+        """Drain a cluster. Raises: ViolationError if an expected message is not delivered."""
+        received: set[bytes] = set()
+
+        async def drain(client: AsyncClient) -> None:
+            for queue in (QUEUE, EXPIRING):
+                while messages := await client.receive(queue, max_messages=1_000, wait=3):
+                    received.update(bytes(message.body) for message in messages)
+                    await client.ack(messages)
+
+        await self._site.call("the backlog", drain, hosts)
+        expected = expected if self.may_have_expired else [*expected, WAITING]
+        if lost := [body for body in expected if body not in received and body not in self.excused]:
+            raise ViolationError(f"{len(lost)} acknowledged messages are lost, first {lost[0]!r}")
 
 
 class OperatorMistakes:
@@ -303,3 +417,66 @@ class OperatorMistakes:
 
 def _recover_all(environment: Environment) -> None:
     recover_groups(environment, sorted(report(environment).positions), rejoins=False)
+
+
+def is_mistake_run(kinds: Sequence[str]) -> bool:
+    """Whether `kinds` includes a kind that only a `MistakeRun` can execute."""
+    return any(kind in MISTAKES and kind not in ALL_KINDS for kind in kinds)
+
+
+class MistakeRun:
+    """One run. Some nodes bootstrap the cluster, and the others join. With `nodes` 0 the seed picks the size."""
+
+    def __init__(self, loop: SimLoop, seed: int, *, nodes: int, count: int, kinds: Sequence[str]) -> None:
+        self._choose = choose = generator(seed, "mistakes")
+        self.initial_nodes = nodes or choose.choice(NODES)
+        tuning = tuning_of(seed, small_budgets=has_small_budgets(seed))
+        self._site = SimSite(loop, seed, tuning, draw_setup(seed))
+        """A cluster without the Raft checkers, whose rules the mistakes break on purpose."""
+        self._load = SiteLoad(self._site)
+        self._mistakes = OperatorMistakes(self._site, self._load, choose)
+        self._plan = choose.choices([each for each in MISTAKES if each in kinds], k=count)
+        self._upgrade_before = generator(seed, "upgrade").randrange(count or 1)
+        self._begun: list[str] = []
+
+    def execute(self) -> None:
+        """Make the mistakes, and check that no message was lost. Raises: ViolationError, SimulationError."""
+        loop, seconds = self._site.loop, SECONDS_PER_MISTAKE_MAX * (1 + len(self._plan))
+        task = loop.create_task(self._play())
+        loop.run_until_true(task.done, limit=Micros(seconds * MICROS))
+        task.result()
+
+    async def _play(self) -> None:
+        site, load, choose = self._site, self._load, self._choose
+        names = [f"n{number + 1}" for number in range(self.initial_nodes)]
+        initial = choose.choice((1, len(names), choose.randint(1, len(names))))
+        site.bootstrap(names[:initial], names[initial:])
+        site.start(*names[:initial])
+        await load.create(partitions=choose.randint(1, len(names)))
+        for name in names[initial:]:
+            site.start(name)
+            await site.until(f"{name} to join", lambda name=name: name in site.servers)  # type: ignore[misc]
+        await site.call("a rebalance", lambda client: client.cluster.rebalance())
+        load.start()
+        for number, kind in enumerate(self._plan):
+            if site.setup.needs_upgrade and number == self._upgrade_before:
+                await self._mistakes.settle()
+                await site.upgrade()
+            await self._mistakes.settle()
+            await load.progress()  # Until some more sends are acknowledged.
+            site.loop.record(f"mistake: {kind}")
+            self._begun.append(kind)
+            await getattr(self._mistakes, kind)()
+        await self._mistakes.settle()
+        await load.progress()
+        load.stop()
+        await load.check(load.acknowledged)
+        await load.check_timers()
+        for host in site.nodes:
+            for group in site.servers[host].host.groups.values():
+                if group.quarantined or not group.raft.may_vote:  # Fatal damage quarantines it.
+                    raise ViolationError(f"group {group.group} on {host} cannot vote in the end")
+
+    def counters(self) -> dict[str, int]:
+        sends = len(self._load.acknowledged)
+        return {"operations": sends, "acknowledged": sends, **count_faults(self._begun), **self._site.setup.counters()}

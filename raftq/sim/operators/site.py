@@ -16,18 +16,17 @@ from raftq.base.ids import Micros
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire import operations as ops
 from raftq.broker.server import Address, Node, NodeConfig
-from raftq.broker.server.given_settings import GivenSettings
+from raftq.broker.server.context import GivenSettings
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.log.host import Member
 from raftq.log.host.tuning import Tuning
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import CLIENT_PORT, PEER_PORT
-from raftq.sim.deployment.setup import OPEN, ClusterSetup
-from raftq.sim.deployment.users import ADMIN
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.deployment.cluster_setup import ADMIN, OPEN, ClusterSetup
+from raftq.sim.deployment.sim_cluster import CLIENT_PORT, PEER_PORT
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric
+from raftq.sim.environment.sim_network import Fabric
+from raftq.sim.environment.virtual_loop import SimLoop
 
 Result = TypeVar("Result")
 

@@ -12,8 +12,8 @@ from functools import partial
 from typing import Final
 
 from raftq.client.client import AsyncClient
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import SimCluster
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.deployment.sim_cluster import SimCluster
 from raftq.sim.workloads.side_load import SideLoad, watched
 
 QUEUE: Final = "auto-acked"

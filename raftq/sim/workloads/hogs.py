@@ -21,26 +21,33 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Any, Final, Self, cast
 
 from raftq.base import batch
+from raftq.base.env import Buffer, Network
 from raftq.base.ids import GroupId, Offset, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import KIB, MIB, SECOND
+from raftq.base.security.scram import ClientExchange
+from raftq.base.wire import cbor, handshake, read_requests, requests
 from raftq.base.wire import operations as ops
-from raftq.base.wire import reading, requests
-from raftq.base.wire.connection import GOODBYE, PING
 from raftq.base.wire.errors import Moved, NotLeader, decode_error
-from raftq.base.wire.frames import FrameKind
+from raftq.base.wire.frames import GOODBYE, PING, ClientEnd, Frame, FrameKind
 from raftq.broker.queue.replies import Delivered
-from raftq.broker.server.buffers import BUFFER_BYTES_MIN
+from raftq.broker.server.buffer_budget import BUFFER_BYTES_MIN
 from raftq.errors import ProtocolError, RaftqError
 from raftq.log.raft.entry import Entry
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.workloads.probes import CallTimer
-from raftq.sim.workloads.raw_connection import RawConnection, Response
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.deployment.cluster_setup import PASSWORD
+from raftq.sim.deployment.sim_cluster import CLIENT_PORT, SimCluster
+from raftq.sim.workloads.call_probes import CallTimer
+from raftq.sim.workloads.main_workload import SUBSCRIPTION
 from raftq.sim.workloads.side_load import SideLoad
-from raftq.sim.workloads.workload import SUBSCRIPTION
+
+SIP_BYTES: Final = 48 * 1024
+"""How much one call of `sip` reads."""
+
+Response = asyncio.Future[Frame | None]
+"""None if the connection was lost first."""
 
 HOST: Final = "hog"
 BACKLOG: Final = "backlog"
@@ -84,6 +91,104 @@ _TURN_SECONDS_MAX: Final = 0.8
 _DELIVERY_SECONDS_MAX: Final = 0.5
 _CALM_SECONDS: Final = 3.0
 """After a fault, a client may need this long to reconnect and to ask for its deliveries again."""
+
+
+class RawConnection(asyncio.BufferedProtocol):
+    """A connection that neither pings nor times out. It does not follow moved partitions.
+
+    It can stop reading, read slowly, or stall in the middle of a request, which the library never would.
+    """
+
+    def __init__(self) -> None:
+        self.transport: asyncio.Transport
+        self._wire = ClientEnd()
+        self._responses: dict[int, Response] = {}
+        self._is_sipping = False
+
+    @classmethod
+    async def open(cls, network: Network, node: str, user: str) -> Self:
+        """Connect, and log in if the node asks for that. Raises: OSError, or the node's error."""
+        connection = cls()
+        await network.connect(node, CLIENT_PORT, lambda: connection)
+        try:
+            await connection._greet(user)
+        except BaseException:
+            connection.transport.abort()
+            raise
+        return connection
+
+    async def _greet(self, user: str) -> None:
+        async def send(scram: str | None) -> Frame:
+            hello = handshake.Hello(handshake.VERSIONS, (handshake.LOGIN,), user, user, scram=scram)
+            return await self.call(FrameKind.HELLO, handshake.encode_hello(hello))
+
+        if (await send(None)).kind == FrameKind.CHALLENGE:
+            exchange = ClientExchange(user, PASSWORD, nonce="simulated")
+            challenge = await send(exchange.first)
+            await send(exchange.prove(handshake.decode_challenge(challenge.body) or ""))
+        self._wire.welcomed()
+
+    def prepare(self, kind: int, *parts: Buffer) -> tuple[bytes, Response]:
+        """A request's frame, which the caller writes, and its response."""
+        response: Response = asyncio.get_running_loop().create_future()
+        if self.transport.is_closing():
+            response.set_result(None)
+            return b"", response
+        stream, vectors = self._wire.request(kind, *parts)
+        self._responses[stream] = response
+        return b"".join(vectors), response
+
+    def ask(self, kind: int, *parts: Buffer) -> Response:
+        frame, response = self.prepare(kind, *parts)
+        self.transport.write(frame)
+        return response
+
+    async def call(self, kind: int, *parts: Buffer) -> Frame:
+        """Send a request, and return its response. Raises: ConnectionError, or the node's error."""
+        frame = await self.ask(kind, *parts)
+        if frame is None:
+            raise ConnectionResetError
+        if frame.kind == FrameKind.ERROR:
+            raise decode_error(frame.body)
+        return frame
+
+    async def control(self, fields: Any) -> dict[str, Any]:
+        return cbor.decode((await self.call(FrameKind.CONTROL, cbor.encode(fields))).body)
+
+    def stop_reading(self) -> None:
+        self.transport.pause_reading()
+
+    def sip(self) -> None:
+        """Read once more, and stop again."""
+        self._is_sipping = True
+        self.transport.resume_reading()
+
+    def read_on(self) -> None:
+        self._is_sipping = False
+        self.transport.resume_reading()
+
+    # --- asyncio callbacks ---------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        buffer = self._wire.reader.get_buffer(sizehint)
+        return buffer[:SIP_BYTES] if self._is_sipping else buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._is_sipping:
+            self.transport.pause_reading()
+        for frame in self._wire.received(nbytes):
+            response = self._responses.pop(frame.stream, None)
+            if response is not None and not response.done():
+                response.set_result(frame)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - asyncio's signature.
+        responses, self._responses = self._responses, {}
+        for response in responses.values():
+            if not response.done():
+                response.set_result(None)
 
 
 class HogLoad(SideLoad):
@@ -267,8 +372,8 @@ class HogLoad(SideLoad):
         """Send a read. It may or may not wait, because forwarded reads take a different path for each."""
         wait_us = self._choose.choice((0, SECOND))
         max_bytes = self._choose.choice((1, 8 * MIB, 8 * MIB))
-        read = reading.ReadRequest(self._ids[BACKLOG], PartitionNumber(0), Offset(0), max_bytes, wait_us)
-        response = connection.ask(FrameKind.READ, *reading.encode_read(read))
+        read = read_requests.ReadRequest(self._ids[BACKLOG], PartitionNumber(0), Offset(0), max_bytes, wait_us)
+        response = connection.ask(FrameKind.READ, *read_requests.encode_read(read))
         if max_bytes > 1:
             response.add_done_callback(self._count_if_shrunk)
         return response
@@ -276,7 +381,7 @@ class HogLoad(SideLoad):
     def _count_if_shrunk(self, response: Response) -> None:
         frame = None if response.cancelled() else response.result()
         if frame is not None and frame.kind == FrameKind.BATCHES:
-            self.counters[SHRUNK] += len(reading.decode_batches(frame.body).batches) < _MESSAGES
+            self.counters[SHRUNK] += len(read_requests.decode_batches(frame.body).batches) < _MESSAGES
 
     async def _request_receive(
         self, connection: RawConnection, session: dict[str, int], numbers: "itertools.count[int]"

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from raftq.client.client import AsyncClient
 from raftq.errors import OffsetOutOfRange
-from raftq.sim.checks.replication import ViolationError
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.workloads.workload import EXPECTED_OF_CONSUMERS
+from raftq.sim.checks.replicated_log import ViolationError
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.workloads.main_workload import EXPECTED_OF_CONSUMERS
 
 HOST: Final = "archivist"
 LOG: Final = "archive"

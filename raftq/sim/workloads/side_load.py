@@ -11,11 +11,10 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftq.client.client import AsyncClient
-from raftq.sim.deployment.cluster import SimCluster
-from raftq.sim.deployment.encryption import KEYS
-from raftq.sim.deployment.users import EVERYTHING, Grants
-from raftq.sim.environment.process import Process
-from raftq.sim.workloads.workload import EXPECTED_OF_CONSUMERS
+from raftq.sim.deployment.cluster_setup import EVERYTHING, KEYS, Grants
+from raftq.sim.deployment.sim_cluster import SimCluster
+from raftq.sim.environment.sim_process import Process
+from raftq.sim.workloads.main_workload import EXPECTED_OF_CONSUMERS
 
 Result = TypeVar("Result")
 
@@ -30,7 +29,7 @@ class SideLoad:
     """A workload. Call its methods outside any process, in this order: `start`, `stop`, `check`."""
 
     name: str
-    """Its row in the coverage table (`checks/coverage.py`), and the name of its user."""
+    """Its row in the coverage table (`checks/feature_coverage.py`), and the name of its user."""
     queues: Sequence[str]
     """The queues that last throughout the run."""
 

@@ -14,11 +14,15 @@ A message is *late* if more than the SLO passes from when it is first due until 
 dead letter or the analysis ends. Unlike a wait, that includes retries and the time in a consumer's buffer.
 """
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftq.spark.analysis.queue_limits import LimitsChange
+from raftq.base.limits import SECOND
+from raftq.base.queue_options import DEFAULTS
+from raftq.base.text.rates import parse_rate
+from raftq.broker.queue.config import BY_KEY, QueueConfig
 
 SUBSCRIPTIONS_MAX: Final = 10_000
 """This many subscriptions get totals. Short-lived ones could add up to millions in a month."""
@@ -33,6 +37,52 @@ KEYS_MAX: Final = 10
 FAILED_MINUTE_SECONDS: Final = 60
 HOLD_SECONDS_MIN: Final = 5
 """A dead consumer's deliveries are requeued a second or a few later. Only a longer time shows a hang."""
+
+
+class QueueLimits(NamedTuple):
+    """A queue's limits at one time.
+
+    The fields have the names of the options. Times are seconds, rates are per second, and 0 is no limit.
+
+    `event_tables` writes them as JSON into an event whenever they change.
+    """
+
+    visibility_timeout: float = DEFAULTS["visibility_timeout_us"] / SECOND
+    delivery_rate: float = 0.0
+    delivery_rate_per_key: float = 0.0
+    max_in_flight: int = 0
+    max_in_flight_per_key: int = 0
+    max_messages: int = 0
+    is_ordered_by_key: bool = False
+
+    @classmethod
+    def of(cls, config: QueueConfig) -> "QueueLimits":
+        return cls(
+            visibility_timeout=config.visibility_timeout_us / SECOND,
+            delivery_rate=float(parse_rate(config.delivery_rate, "delivery_rate")),
+            delivery_rate_per_key=float(parse_rate(config.delivery_rate_per_key, "delivery_rate_per_key")),
+            max_in_flight=config.max_in_flight,
+            max_in_flight_per_key=config.max_in_flight_per_key,
+            max_messages=config.max_messages,
+            is_ordered_by_key=config.ordering == BY_KEY,
+        )
+
+    @classmethod
+    def from_json(cls, text: str) -> "QueueLimits":
+        return cls(**json.loads(text))
+
+    def to_json(self) -> str:
+        """An object with the fields that differ from their defaults."""
+        fields = self._asdict().items()
+        defaults = self._field_defaults
+        return json.dumps({name: value for name, value in fields if value != defaults[name]})
+
+
+class LimitsChange(NamedTuple):
+    """The limits that a queue has had since a time, in seconds since 1970."""
+
+    since: float
+    limits: QueueLimits
 
 
 class Stretch(NamedTuple):
@@ -306,7 +356,8 @@ class BadPeriod:
     is_ongoing: bool = False
     """Whether one of those waits had not ended when the source did."""
     peak_backlog: int = 1
-    """The highest backlog at the end of a step of `timelines.period_window`. A missed wait makes at least 1."""
+    """The highest backlog at the end of a step of `detailed_timelines.period_window`. A missed wait makes at least 1.
+    """
     timeline: Sequence[Bucket] = ()
     """A detailed timeline, which begins well before the period."""
 

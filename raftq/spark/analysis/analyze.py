@@ -24,21 +24,20 @@ from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.copies.stores.opening import is_s3, open_store
 from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import InvalidArgument
-from raftq.spark.analysis import columns, parquet_files, scans, summaries
+from raftq.spark.analysis import array_columns, parquet_files, read_summaries, scans
 from raftq.spark.analysis.aggregates import Aggregates, Stretch
+from raftq.spark.analysis.analysis_report import AnalysisReport, make_report
 from raftq.spark.analysis.attempts import attempts_in
-from raftq.spark.analysis.balances import balances_of
-from raftq.spark.analysis.interests import without_idle_pasts
+from raftq.spark.analysis.look_back import without_idle_pasts
 from raftq.spark.analysis.queries import aggregate
-from raftq.spark.analysis.reading import SpanReading, read_periods
-from raftq.spark.analysis.report import AnalysisReport, make_report
+from raftq.spark.analysis.read_summaries import balances_of
 from raftq.spark.analysis.scans import Source
-from raftq.spark.analysis.waits import AnalysisScope
+from raftq.spark.analysis.span_reading import SpanReading, read_periods
+from raftq.spark.analysis.wait_table import AnalysisScope
 from raftq.spark.datasets import Keyed
-from raftq.spark.paths import source_path
-from raftq.spark.places import is_url, local_path
 from raftq.spark.session import is_local, session
-from raftq.spark.tasks import DEFAULT_MASTER, Progress, no_progress, task_errors
+from raftq.spark.source_paths import absolute_path, is_url, source_path
+from raftq.spark.task_runner import DEFAULT_MASTER, Progress, no_progress, task_errors
 from raftq.spark.time_span import Moment, TimeSpan, positive_us
 
 _SLO_US_MAX: Final = 3_650 * 86_400 * SECOND
@@ -138,24 +137,24 @@ def _aggregates(reading: SpanReading, span: TimeSpan, slo_us: int, progress: Pro
     scope = AnalysisScope(since=reading.since, until=reading.until, complete_until=end, slo=slo_us)
     pauses: dict[str, list[Stretch]] = {}
     # Marks are the events that concern no single message.
-    pauses_by_id = summaries.pauses_of(reading.marks, reading.until, since=reading.since)
+    pauses_by_id = read_summaries.pauses_of(reading.marks, reading.until, since=reading.since)
     for queue, stretches in pauses_by_id.items():
         pauses.setdefault(reading.names.get(queue, f"#{queue}"), []).extend(stretches)
-    unconsumed = summaries.unconsumed_logs(reading.marks)
+    unconsumed = read_summaries.unconsumed_logs(reading.marks)
     logs = {reading.names.get(queue, "") for queue in unconsumed}  # Queues with `retain="log"`.
     whole = Stretch(scope.since / SECOND, scope.until / SECOND)
-    by_queue = summaries.silences_by_queue(reading.marks, reading.served_queues, whole)
+    by_queue = read_summaries.silences_by_queue(reading.marks, reading.served_queues, whole)
     silences = {reading.names.get(queue, f"#{queue}"): own for queue, own in by_queue.items()}
     aggregates = aggregate(
         reading.periods, scope, pauses=pauses, silences=silences, logs=logs, tasks=reading.buckets, progress=progress
     )
     gaps = [*reading.gaps, *_early_ends(scope, span)]
-    limits = summaries.limits_of(reading.marks, reading.names)
+    limits = read_summaries.limits_of(reading.marks, reading.names)
     groups: dict[str, frozenset[int]] = {}
     for group, queue in reading.served_queues:
         name = reading.names.get(queue, f"#{queue}")
         groups[name] = groups.get(name, frozenset()) | {group}
-    outages = summaries.outages_of(reading.marks)
+    outages = read_summaries.outages_of(reading.marks)
     return replace(aggregates, gaps=gaps, outages=outages, silences=silences, limits=limits, groups=groups)
 
 
@@ -165,7 +164,7 @@ def _archive_place(places: Sequence[str | Path]) -> str | None:
     if find_archive(paths) is None:
         return None
     [place] = places
-    return str(place) if is_s3(place) else str(local_path(place).absolute())
+    return str(place) if is_s3(place) else str(absolute_path(place).absolute())
 
 
 def _tables_store(tables: str | Path, places: Sequence[str | Path]) -> DirectoryStore | S3Store:
@@ -188,7 +187,7 @@ def _describe(place: str | Path) -> str:
         return parse_url(str(place)).public_url
     if is_s3(place):
         return redact(str(place))
-    if not local_path(place).is_dir():
+    if not absolute_path(place).is_dir():
         raise InvalidArgument(f"{place} is not a directory; give a log archive, data directories or a cluster's URL")
     return str(place)
 
@@ -198,7 +197,7 @@ def _without_system_queues(periods: pa.Table) -> Keyed:
 
     A secured cluster has some that need no consumer, and they would lead every report as outages.
     """
-    is_system = columns.is_among(periods["queue_name"], SYSTEM_QUEUES)
+    is_system = array_columns.is_among(periods["queue_name"], SYSTEM_QUEUES)
     yield 0, periods.filter(~is_system) if is_system.any() else periods
 
 

@@ -11,13 +11,13 @@ from functools import partial
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
-from raftq.spark.analysis import columns, scans
-from raftq.spark.analysis.interests import ReadPurpose
+from raftq.spark.analysis import array_columns, scans
+from raftq.spark.analysis.look_back import ReadPurpose
 from raftq.spark.analysis.pairing import ATTEMPTS
-from raftq.spark.analysis.reading import read_periods
 from raftq.spark.analysis.scans import Source
+from raftq.spark.analysis.span_reading import read_periods
 from raftq.spark.datasets import Dataset, Keyed, stored
-from raftq.spark.tasks import task_errors
+from raftq.spark.task_runner import task_errors
 from raftq.spark.time_span import Moment, TimeSpan
 
 
@@ -70,5 +70,5 @@ def attempts_in(periods: Dataset, span: TimeSpan) -> DataFrame:
 
 
 def _attempts_within(span: TimeSpan, periods: pa.Table) -> Keyed:
-    is_chosen = columns.is_within(periods["delivered_at"], span)
+    is_chosen = array_columns.is_within(periods["delivered_at"], span)
     yield 0, periods.select(ATTEMPTS.names).filter(is_chosen)

@@ -1,7 +1,7 @@
 """Replays part of one Raft group's log into `EventTables`: an Arrow table of events, and one of messages.
 
 This is the first step of an analysis, and runs in Spark tasks. An event is something that happened to a range
-of offsets, such as a delivery or an ack; `raftq.past.events` and `raftq.past.waits` define the kinds. Here
+of offsets, such as a delivery or an ack; `raftq.past.log_events` and `raftq.past.log_events` define the kinds. Here
 the state machine's journal of changes becomes columns directly, because an object for each event costs almost
 half as much as the replay itself. The tables depend on nothing but their entries and the state before them,
 so they can be saved and serve any later analysis.
@@ -18,34 +18,34 @@ import pyarrow.compute as pc
 
 from raftq.base.batch import PUBLISH, Batch, Buffer, read_stamp
 from raftq.base.endings import FILTERED
-from raftq.base.failures import without_ciphertext
+from raftq.base.failure_texts import without_ciphertext
 from raftq.base.limits import MIB
 from raftq.broker.queue.commands import Configure, Release, layout
-from raftq.broker.queue.commands.commit import Commit
-from raftq.broker.queue.commands.move import FENCE
-from raftq.broker.queue.commands.reader import decode
-from raftq.broker.queue.commands.restart import RestartPartition
+from raftq.broker.queue.commands.core import Commit
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.move_commands import FENCE
+from raftq.broker.queue.commands.recovery_commands import RestartPartition
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.broker.queue.consuming.requeueing import RELEASED
-from raftq.broker.queue.journal import GIVEN_BACK, WAITING, MessageChange
+from raftq.broker.queue.effects import GIVEN_BACK, WAITING, MessageChange
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving.guests import is_guest_id
 from raftq.broker.queue.replies import Published
+from raftq.broker.queue.state.in_flight import EXPIRED, INTERRUPTED, VANISHED
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.suspects import EXPIRED, INTERRUPTED, VANISHED
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import Corrupted, ProtocolError
-from raftq.jobs.calls.reading import task_name
+from raftq.jobs.calls.job_messages import task_name
 from raftq.log.log_replay import AppliedCommand, Replay
 from raftq.log.storage.batch_index import stamped
-from raftq.past import events, waits
-from raftq.past.events import LogEvent
-from raftq.past.moves import Guests, Transitions, state_of
-from raftq.spark.analysis.columns import TIME, codes, is_among
+from raftq.past import log_events
+from raftq.past.log_events import LogEvent
+from raftq.past.partition_routes import Guests, Transitions, state_of
+from raftq.spark.analysis.aggregates import QueueLimits
+from raftq.spark.analysis.array_columns import TIME, codes, is_among
 from raftq.spark.analysis.outages import blocked_sends
-from raftq.spark.analysis.queue_limits import QueueLimits
 from raftq.spark.batch_arrays import BatchArrays
-from raftq.spark.headers import addressees
+from raftq.spark.header_arrays import addressees
 
 EVENTS: Final = pa.schema(
     {
@@ -83,7 +83,7 @@ BLOCKED: Final = "blocked"
 NOTES: Final = frozenset((LOG, CONSUMED, PAUSED, RESUMED, LIMITS, LEADERLESS, BLOCKED))
 """The *notes*: kinds of event that only these tables have. They concern a queue or a group, and no message."""
 
-_KINDS: Final = events.KINDS | waits.KINDS | waits.MARKERS | NOTES | {FILTERED}
+_KINDS: Final = log_events.KINDS | log_events.ANALYSIS_KINDS | log_events.MARKERS | NOTES | {FILTERED}
 _SCHEDULED_KINDS: Final = frozenset(("redriven", WAITING))
 _TASK_CHARACTERS_MAX: Final = 300
 _CHANGES_MAX: Final = 50_000
@@ -131,9 +131,9 @@ def event_tables_of(
     Raises: Corrupted, after it has yielded what precedes the damage.
     """
     recorder = (_FullEventRecorder if in_full else _EventRecorder)(group, replay.machine)
-    recorder.add_events(waits.opening(replay))
-    recorder.add_events(events.open_deliveries(replay))
-    for partition in events.partitions_in_service(replay.machine):
+    recorder.add_events(log_events.opening(replay))
+    recorder.add_events(log_events.open_deliveries(replay))
+    for partition in log_events.partitions_in_service(replay.machine):
         recorder.add_options(partition, replay.index, replay.log_time)
     recorder.add_events(_consumed_logs(replay))
     try:
@@ -141,14 +141,14 @@ def event_tables_of(
             if step.meta.position == 0 and recorder.is_full():
                 yield recorder.take()
             if not step.header and replay.log_time:  # An empty command is a new leader's first.
-                silence = waits.marker(LEADERLESS, replay)
+                silence = log_events.marker(LEADERLESS, replay)
                 recorder.add_events([silence._replace(index=step.meta.index, due_at=step.meta.log_time)])
             recorder.add_step(step)
     except Corrupted:
         yield recorder.take()
         raise
     recorder.add_events(_consumed_logs(replay))
-    recorder.add_events([waits.marker(waits.ENDED, replay)])
+    recorder.add_events([log_events.marker(log_events.ENDED, replay)])
     yield recorder.take()
 
 
@@ -158,12 +158,12 @@ def _consumed_logs(replay: Replay[QueueMachine]) -> Iterator[LogEvent]:
     Without these, a log whose consumer died before the analyzed time would pass for one that needs none.
     """
     consumed = {}
-    for partition in events.partitions_in_service(replay.machine):
+    for partition in log_events.partitions_in_service(replay.machine):
         default = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
         if partition.config.retain == "log" and default is not None and default.settled:
             consumed[partition.queue] = partition
     for partition in consumed.values():
-        note = events.partition_event(CONSUMED, partition, index=replay.index, log_time=replay.log_time)
+        note = log_events.partition_event(CONSUMED, partition, index=replay.index, log_time=replay.log_time)
         yield note._replace(count=0)
 
 
@@ -226,8 +226,8 @@ class _EventRecorder:
         if command == layout.MOVE:
             transition = self._transitions.after(step)
             if transition is not None and transition.command.action != FENCE:
-                self.add_events(waits.backlog(transition.partition, index=index, log_time=now))
-                self.add_events(events.arrival(transition.partition, step))
+                self.add_events(log_events.backlog(transition.partition, index=index, log_time=now))
+                self.add_events(log_events.arrival(transition.partition, step))
                 self.add_options(transition.partition, index, now)
         elif command in {layout.CONFIGURE, layout.OPEN_AT_FLOOR}:
             configure = decode(step.header)
@@ -241,7 +241,7 @@ class _EventRecorder:
     def add_options(self, partition: Partition, index: int, now: int, *, with_defaults: bool = False) -> None:
         """Add a note for each option of the partition's queue that an analysis needs, if it has changed."""
         self._note_if_crowded(partition)
-        note = events.partition_event(LOG, partition, index=index, log_time=now)._replace(count=0)
+        note = log_events.partition_event(LOG, partition, index=index, log_time=now)._replace(count=0)
         if partition.config.retain == "log" and partition.queue not in self._log_queues:
             self._log_queues.add(partition.queue)
             self.add_events([note])
@@ -285,8 +285,8 @@ class _EventRecorder:
         self._changes.append((*change, index, now))
 
     def _add_scheduled(self, change: MessageChange, index: int, now: int) -> None:
-        partition = waits.partition_of(self._machine, change)
-        for start, stop, due in waits.due_times(partition, change.start, change.stop, now):
+        partition = log_events.partition_of(self._machine, change)
+        for start, stop, due in log_events.due_times(partition, change.start, change.stop, now):
             self._add(change._replace(start=start, stop=stop, due=due), index, now)
 
     def _add_publish(self, step: AppliedCommand) -> None:
@@ -318,7 +318,7 @@ class _EventRecorder:
         meta = step.meta
         kind = WAITING if name else "published"
         place = partition.queue, partition.number, name
-        for start, stop, due in waits.due_times(partition, low, high, meta.log_time):
+        for start, stop, due in log_events.due_times(partition, low, high, meta.log_time):
             change = MessageChange(kind, *place, start, stop, due=due, move=partition.last_move)
             self._changes.append((*change, meta.index, meta.log_time))
 
@@ -411,8 +411,8 @@ class _FullEventRecorder(_EventRecorder):
 
     def _add(self, change: MessageChange, index: int, now: int) -> None:
         super()._add(change, index, now)
-        if change.kind in {"delivered", events.HELD}:
-            partition = waits.partition_of(self._machine, change)
+        if change.kind in {"delivered", log_events.HELD}:
+            partition = log_events.partition_of(self._machine, change)
             self._add_filter(partition, change.subscription, index, now)
 
     def _add_sent(self, partition: Partition, first: int, end: int, step: AppliedCommand) -> None:
@@ -426,7 +426,7 @@ class _FullEventRecorder(_EventRecorder):
         key = (partition.queue, partition.number, partition.last_move, name)
         if self._filters.get(key) != text:
             self._filters[key] = text
-            note = events.partition_event(waits.FILTER, partition, index=index, log_time=now)
+            note = log_events.partition_event(log_events.FILTER, partition, index=index, log_time=now)
             self.add_events([note._replace(subscription=name, reason=text, count=0)])
 
     def take(self) -> EventTables:
@@ -451,7 +451,7 @@ def _event_table(group: int, changes: list[tuple[object, ...]]) -> pa.Table:
     shown = {reason: without_ciphertext(reason) for reason in set(fields["reason"])}
     fields["reason"] = tuple(map(shown.get, fields["reason"]))
     kinds = pa.array(fields["kind"], pa.string()).dictionary_encode()
-    renamed = [events.RENAMED.get(kind, kind) for kind in kinds.dictionary.to_pylist()]
+    renamed = [log_events.RENAMED.get(kind, kind) for kind in kinds.dictionary.to_pylist()]
     columns = fields | {
         "event": pa.array(renamed).take(kinds.indices),
         "offset": fields["start"],

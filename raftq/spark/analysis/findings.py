@@ -1,8 +1,11 @@
 """Decides what needs an operator's attention in one subscription. A healthy one has no findings.
 
-`report` calls `verdict_on` for each subscription. An episode, a time with unusually many late messages, becomes
-a finding if its harm is large enough, however long the analyzed span is. Harm counts each late message as 1,
+`analysis_report` calls `verdict_on` for each subscription. An episode, a time with unusually many late messages,
+becomes a finding if its harm is large enough, however long the analyzed span is. Harm counts each late message as 1,
 plus 1 for each doubling of its time beyond the SLO. Spikes of failures and outages become findings too.
+
+`causes_of` diagnoses an episode by trying the rules of `causes` in order. What the log records, such as a pause, comes
+before what is inferred, such as an overload.
 """
 
 import math
@@ -11,8 +14,8 @@ from dataclasses import replace
 from statistics import median_low
 from typing import Final, NamedTuple
 
-from raftq.jobs.calls.flow_queues import holds_flows
-from raftq.spark.analysis import figures
+from raftq.jobs.calls.log_names import holds_flows
+from raftq.spark.analysis import number_formats
 from raftq.spark.analysis.aggregates import (
     BadPeriod,
     Bucket,
@@ -24,16 +27,23 @@ from raftq.spark.analysis.aggregates import (
     endings_of,
     hull,
 )
-from raftq.spark.analysis.breakdown import breakdown_of
-from raftq.spark.analysis.causes import crashes_and_hangs, halts, kinds
-from raftq.spark.analysis.causes.evidence import HALF, Circumstances, EpisodeEvidence
-from raftq.spark.analysis.causes.explain import causes_of
-from raftq.spark.analysis.causes.failures import failures_in
-from raftq.spark.analysis.causes.kinds import Cause
-from raftq.spark.analysis.episodes import Episode, episodes_of, narrowed, needs_no_consumer
-from raftq.spark.analysis.facts import Change, Facts, facts_of_span, facts_of_steps
+from raftq.spark.analysis.causes import capacity_causes, episode_evidence, failure_causes, halts, limits_and_keys
+from raftq.spark.analysis.causes.episode_evidence import HALF, Cause, Circumstances, EpisodeEvidence
+from raftq.spark.analysis.causes.failure_causes import failures_in
+from raftq.spark.analysis.episodes import (
+    Episode,
+    FailureSpike,
+    episodes_of,
+    narrowed,
+    needs_no_consumer,
+    pick,
+    spike_in,
+    steps_of,
+    suspects_of,
+    with_baseline,
+)
+from raftq.spark.analysis.facts import Change, Facts, breakdown_of, facts_of_span, facts_of_steps
 from raftq.spark.analysis.outages import outage_in, silences_of
-from raftq.spark.analysis.phases import pick, steps_of, with_baseline
 from raftq.spark.analysis.problems import (
     ATTEMPTS_MIN,
     FAILURE_SPIKE,
@@ -45,7 +55,6 @@ from raftq.spark.analysis.problems import (
     Problem,
 )
 from raftq.spark.analysis.span_findings import findings_on_flows, troubled_time, with_findings_on_span
-from raftq.spark.analysis.spikes import FailureSpike, spike_in, suspects_of
 
 _SLOW_FACTOR: Final = 5
 """Prefetching alone can multiply the time in flight by two or three."""
@@ -65,9 +74,45 @@ _BATCH_SPAN_FACTOR: Final = 4
 _LOG_NOTE: Final = "It is a log that nobody consumed, so it is not judged."
 _FLOWS_NOTE: Final = "Flows stay in flight while they wait for their jobs, so that time is not judged."
 
-_OF_LOAD: Final = frozenset((kinds.ARRIVALS_ROSE, kinds.OVERLOADED, kinds.SLOTS_TAKEN))
-_OF_OUTAGES: Final = frozenset((kinds.CLUSTER_DOWN, kinds.STALLED))
-_OF_HALTS: Final = frozenset((*_OF_OUTAGES, kinds.CONSUMERS_GONE, kinds.PAUSED, kinds.JOBS_HELD, kinds.CONSUMERS_BUSY))
+_OF_LOAD: Final = frozenset((episode_evidence.ARRIVALS_ROSE, episode_evidence.OVERLOADED, episode_evidence.SLOTS_TAKEN))
+_OF_OUTAGES: Final = frozenset((episode_evidence.CLUSTER_DOWN, episode_evidence.STALLED))
+_OF_HALTS: Final = frozenset(
+    (
+        *_OF_OUTAGES,
+        episode_evidence.CONSUMERS_GONE,
+        episode_evidence.PAUSED,
+        episode_evidence.JOBS_HELD,
+        episode_evidence.CONSUMERS_BUSY,
+    )
+)
+
+
+def causes_of(evidence: EpisodeEvidence) -> list[Cause]:
+    """The causes of an episode's late messages, with the main one first. There may be none."""
+    halt = halts.pause(evidence) or halts.outage(evidence) or halts.stall(evidence)
+    if halt:
+        return [halt]
+    if key := limits_and_keys.blocked_key(evidence):
+        return [key]
+    crash_or_hang = failure_causes.crash_or_hang(evidence)
+    limit = limits_and_keys.limit(evidence)
+    capacity_loss = capacity_causes.capacity_loss(evidence)
+    if not crash_or_hang and not limit and (key := limits_and_keys.hot_key(evidence, has_weakness=bool(capacity_loss))):
+        return [key]
+    burst = capacity_causes.burst(evidence)
+    # A burst fills a shared worker, so the other queues' messages are then in flight for longer too.
+    busy = None if burst else capacity_causes.busy_elsewhere(evidence)
+    unfinished = crash_or_hang or failure_causes.failures(evidence) or failure_causes.postponements(evidence)
+    trouble = unfinished or busy or halts.absence(evidence)
+    if not trouble and limit:
+        trouble = capacity_causes.slowdown(evidence) if limits_and_keys.depends_on_time_in_flight(evidence) else None
+    elif not trouble:
+        trouble = capacity_loss or limits_and_keys.slow_key(evidence)
+    if not trouble and not limit and not (burst and burst.task):
+        trouble = capacity_causes.slots_taken(evidence)
+    causes = [cause for cause in (trouble, limit, burst, capacity_causes.retries(evidence)) if cause]
+    overload = None if causes else capacity_causes.overload(evidence)
+    return [overload] if overload else causes
 
 
 class ExplainedPeriod(NamedTuple):
@@ -172,10 +217,10 @@ def _detailed_verdict(
             problems = _with_spike(problems, problem)
     note = None
     if batches:
-        note = f"It gets batches, which its consumers worked off in up to {figures.duration(max(batches))}."
+        note = f"It gets batches, which its consumers worked off in up to {number_formats.duration(max(batches))}."
     elif totals.late and not problems:
         note = (
-            f"{totals.late:,} of {figures.counted(totals.messages, 'message')} took longer than the SLO, "
+            f"{totals.late:,} of {number_formats.counted(totals.messages, 'message')} took longer than the SLO, "
             "in no clear incident."
         )
     periods = [explained[period] for period in details.periods]
@@ -190,7 +235,7 @@ def _with_outages(episode: Episode, circumstances: Circumstances) -> Episode:
 
 
 def _facts(close_up: CloseUp, baseline: Sequence[int], steps: Sequence[int], circumstances: Circumstances) -> Facts:
-    label = figures.label(circumstances.name, circumstances.subscription)
+    label = number_formats.label(circumstances.name, circumstances.subscription)
     breakdown = breakdown_of(close_up, label=label, baseline=baseline, steps=steps)
     return replace(facts_of_steps(close_up, steps, circumstances.limits), breakdown=breakdown)
 
@@ -327,12 +372,12 @@ class _EpisodeLateness:
         if not self._causes:
             yield "The log shows no clear cause."
         if self._late:
-            late = figures.counted(self._late, "message")
-            yield f"{late} took longer than the SLO, {figures.duration(self._mean_seconds)} on average."
+            late = number_formats.counted(self._late, "message")
+            yield f"{late} took longer than the SLO, {number_formats.duration(self._mean_seconds)} on average."
         if self._missed:
             yield (
-                f"{figures.counted(self._missed, 'wait')} missed the SLO, the longest with "
-                f"{figures.duration(self._longest_wait)}, and the backlog reached {self._peak_backlog():,}."
+                f"{number_formats.counted(self._missed, 'wait')} missed the SLO, the longest with "
+                f"{number_formats.duration(self._longest_wait)}, and the backlog reached {self._peak_backlog():,}."
             )
         if self._episode.is_ongoing:
             waiting = f", with {totals.waiting:,} still waiting" if totals.waiting else ""
@@ -384,8 +429,8 @@ def _cause_of_spike(
     if endings.raised >= max(endings.timed_out, endings.lost):
         return failures_in(close_up, spike.steps, normal=baseline)
     if endings.timed_out >= endings.lost:
-        return crashes_and_hangs.timeouts_in(close_up, spike.steps)
-    return crashes_and_hangs.crashes_in(close_up, spike.steps, circumstances)
+        return failure_causes.timeouts_in(close_up, spike.steps)
+    return failure_causes.crashes_in(close_up, spike.steps, circumstances)
 
 
 def _with_spike(problems: Sequence[Problem], spike: Problem) -> list[Problem]:
@@ -395,7 +440,7 @@ def _with_spike(problems: Sequence[Problem], spike: Problem) -> list[Problem]:
         if known.extent is None or not known.extent.touches(spike.extent):
             continue
         # Its table has the spike's errors already.
-        is_new = kinds.JOBS_FAILED in spike.causes and not kinds.OF_FAILURE & set(known.causes)
+        is_new = episode_evidence.JOBS_FAILED in spike.causes and not episode_evidence.OF_FAILURE & set(known.causes)
         merged = replace(known, harm=known.harm + spike.harm * is_new)
         return [*problems[:place], merged, *problems[place + 1 :]]
     return [*problems, spike]

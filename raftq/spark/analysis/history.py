@@ -1,6 +1,6 @@
 """Provides `read_history`, which replays a log once and gives Spark users its events and deliveries as DataFrames.
 
-The source is read as for `raftq analyze` (see `reading`). The DataFrames of a `History` are views of the
+The source is read as for `raftq analyze` (see `span_reading`). The DataFrames of a `History` are views of the
 intermediate tables that this leaves on the executors' disks. A log lease keeps a running cluster from
 compacting its log files meanwhile.
 """
@@ -18,19 +18,18 @@ from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sql
 from pyspark.sql.types import BooleanType, StructField, StructType
 
-from raftq.broker.queue.journal import WAITING
-from raftq.past.events import HELD, KINDS
-from raftq.past.waits import FILTER
-from raftq.spark.analysis import columns, pairing, scans
+from raftq.broker.queue.effects import WAITING
+from raftq.past.log_events import FILTER, HELD, KINDS
+from raftq.spark.analysis import array_columns, pairing, scans
+from raftq.spark.analysis.array_columns import integers, is_among, is_within
 from raftq.spark.analysis.attempts import attempts_in
-from raftq.spark.analysis.columns import integers, is_among, is_within
 from raftq.spark.analysis.event_tables import EventTables, queue_names
-from raftq.spark.analysis.interests import ReadPurpose
-from raftq.spark.analysis.reading import SpanReading, read_periods
+from raftq.spark.analysis.look_back import ReadPurpose
 from raftq.spark.analysis.scans import Source
+from raftq.spark.analysis.span_reading import SpanReading, read_periods
 from raftq.spark.datasets import Keyed
-from raftq.spark.tables import EVENTS, arrow_schema, columns_of, schema_of
-from raftq.spark.tasks import task_errors
+from raftq.spark.table_schemas import EVENTS, arrow_schema, columns_of, schema_of
+from raftq.spark.task_runner import task_errors
 from raftq.spark.time_span import Moment, TimeSpan
 
 _MESSAGE: Final = ("offset", "partition", "queue")
@@ -38,7 +37,7 @@ _MESSAGES: Final = pa.schema(
     {
         **dict.fromkeys(("queue", "partition", "offset"), pa.int64()),
         "key": pa.binary(),
-        "sent_at": columns.TIME,
+        "sent_at": array_columns.TIME,
         "queue_name": pa.string(),
     }
 )
@@ -172,7 +171,7 @@ def _ranges_in(names: Mapping[int, str], commit_marks: Mapping[int, int], tables
     if not len(rows):
         return
     group = rows["group"][0].as_py()
-    rows = columns.with_columns(
+    rows = array_columns.with_columns(
         rows,
         queue_name=queue_names(rows, names),
         # Whether the entry is known to be committed.
@@ -190,7 +189,7 @@ def _messages(reading: SpanReading, span: TimeSpan) -> DataFrame:
 
 def _messages_in(names: Mapping[int, str], span: TimeSpan, tables: EventTables) -> Keyed:
     rows = tables.messages.filter(is_within(tables.messages["sent_at"], span))
-    rows = columns.with_columns(rows, queue_name=queue_names(rows, names))
+    rows = array_columns.with_columns(rows, queue_name=queue_names(rows, names))
     yield 0, rows.select(_MESSAGES.names)
 
 

@@ -17,7 +17,7 @@ from typing import Final
 import numpy as np
 
 from raftq.base.limits import SECOND
-from raftq.spark.analysis import columns
+from raftq.spark.analysis import array_columns
 from raftq.spark.analysis.aggregates import CloseUp, Details, Silence, Stretch, Totals
 
 SILENCED_MIN: Final = 10
@@ -70,7 +70,7 @@ def _delays(lags: np.ndarray, stored_at: np.ndarray, producers: np.ndarray) -> n
     """
     delays = np.zeros(len(lags), np.int64)
     order = np.argsort(producers, kind="stable")
-    for own in np.split(order, np.flatnonzero(columns.run_starts(producers[order]))[1:]):
+    for own in np.split(order, np.flatnonzero(array_columns.run_starts(producers[order]))[1:]):
         if len(own) > 1 and _is_punctual(lags[own], stored_at[own]):
             earlier = lags[own][:-1]
             later = np.minimum.accumulate(lags[own][::-1])[::-1][1:]
@@ -84,7 +84,7 @@ def _is_punctual(lags: np.ndarray, stored_at: np.ndarray) -> bool:
 
     Each second counts once, because the end of one outage can store more sends than all other times together.
     """
-    seconds = np.flatnonzero(columns.run_starts(stored_at // SECOND))
+    seconds = np.flatnonzero(array_columns.run_starts(stored_at // SECOND))
     changes = np.abs(np.diff(lags, prepend=lags[0]))
     is_steady = np.maximum.reduceat(changes, seconds) <= _BLOCKED_US_MIN
     return int(np.count_nonzero(~is_steady)) <= max(len(seconds) // 2, _UNSTEADY_SECONDS)

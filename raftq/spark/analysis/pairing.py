@@ -15,26 +15,31 @@ Rules:
 1. The order is that of `move` (which rises when a partition moves to another Raft group), the log `index` and
    `position`, never that of log time. The commands of an entry share their log time, and the log times of two
    groups differ.
-2. An event that restates the one before it (see `raftq.past.waits`) is dropped, or a delivery that is
+2. An event that restates the one before it (see `raftq.past.log_events`) is dropped, or a delivery that is
    open at a move, or at a gap in the log, would appear twice.
 3. A dead letter ends either an attempt or a wait, never both, so that the two can be added up.
+
+A message's events can come from any part of any Raft group's log, so `paired` shuffles them into one Spark task. Each
+task gets one bucket: some blocks of consecutive offsets. Events are shuffled as ranges of offsets, so a batch costs one
+row until it is paired.
 """
 
-from collections.abc import Mapping, Sequence
-from functools import cached_property, reduce
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property, partial, reduce
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from raftq.base.endings import DELIVERY_LIMIT, FILTERED, FOREIGN, REPEATED, SETTLED_BEFORE
-from raftq.broker.queue.journal import AGAIN, REMOVED, WAITING
-from raftq.past.events import HELD
-from raftq.past.waits import BACKLOG
-from raftq.spark.analysis import columns
-from raftq.spark.analysis.columns import TIME, coalesce, latest, only_where, run_starts
-from raftq.spark.analysis.event_tables import EventTables, queue_names
+from raftq.broker.queue.effects import AGAIN, REMOVED, WAITING
+from raftq.past.log_events import BACKLOG, HELD
+from raftq.spark.analysis import array_columns
+from raftq.spark.analysis.array_columns import TIME, coalesce, integers, latest, only_where, run_starts
+from raftq.spark.analysis.event_tables import EMPTY, EVENTS, EventTables, joined, queue_names
+from raftq.spark.datasets import Dataset, Keyed
+from raftq.spark.task_runner import TaskRunner
 
 ATTEMPTS: Final = pa.schema(
     {
@@ -76,6 +81,12 @@ _WAITS: Final = (WAITING, BACKLOG, "redriven", *_UNACKED)
 _LEAVES: Final = ("dead", "discarded", REMOVED)
 _NO_EVENT: Final = -1
 
+_BLOCK_OFFSETS: Final = 1_024
+"""A block cannot be divided, and must fit a task even if its queue has hundreds of subscriptions."""
+_BUCKET_ROWS_MIN: Final = 100_000
+_ROWS_PER_BUCKET: Final = 700_000
+"""A task sorts about this many events and messages in memory. A longer log takes more tasks, not more memory."""
+
 
 class Restatement(NamedTuple):
     """A point at which the log lists each unfinished message: a snapshot after a gap, or a partition's move.
@@ -98,9 +109,9 @@ class _EventRanges:
     def __init__(self, table: pa.Table) -> None:
         self.table = table
         self._kinds = table["event"].unique().to_pylist()
-        self._kind = np.append(columns.codes(table["event"]), len(self._kinds))
-        self.time = np.append(columns.micros(table["log_time"]), np.nan)
-        self.due = np.append(columns.micros(table["due_at"]), np.nan)
+        self._kind = np.append(array_columns.codes(table["event"]), len(self._kinds))
+        self.time = np.append(array_columns.micros(table["log_time"]), np.nan)
+        self.due = np.append(array_columns.micros(table["due_at"]), np.nan)
         self.index = self.integers("index")
         self.delivery = self.integers("delivery")
         self.delivery_count = self.integers("delivery_count")
@@ -113,13 +124,13 @@ class _EventRanges:
         self.postpones = is_given_back & ~self.gives_back
 
     def integers(self, name: str) -> np.ndarray:
-        return np.append(columns.integers(self.table[name]), 0)
+        return np.append(array_columns.integers(self.table[name]), 0)
 
     def is_a(self, *kinds: str) -> np.ndarray:
         return np.array([kind in kinds for kind in (*self._kinds, None)]).take(self._kind)
 
     def has_reason(self, reason: str | None) -> np.ndarray:
-        return np.append(columns.is_among(self.table["reason"], [reason]), False)
+        return np.append(array_columns.is_among(self.table["reason"], [reason]), False)
 
     def take(self, name: str, rows: np.ndarray, where: np.ndarray) -> pa.ChunkedArray:
         return self.table[name].take(pa.array(rows, mask=~where | (rows == _NO_EVENT)))
@@ -187,9 +198,9 @@ def _neighbors(rows: np.ndarray, is_new_life: np.ndarray, *, following: bool) ->
 def _starts_of(ranges: _EventRanges) -> _PeriodStarts:
     """The ranges must be sorted by subscription and partition, and then by rule 1."""
     table = ranges.table
-    subscriptions = columns.codes(table["subscription"])
+    subscriptions = array_columns.codes(table["subscription"])
     partition_starts = run_starts(subscriptions, np.asarray(table["queue"]), np.asarray(table["partition"]))
-    own, offset = columns.expand(np.asarray(table["offset"]), np.asarray(table["count"]))
+    own, offset = array_columns.expand(np.asarray(table["offset"]), np.asarray(table["count"]))
     partition_code = partition_starts.cumsum()[own]
     order = np.lexsort((offset, partition_code))
     own, offset = own[order], offset[order]
@@ -290,7 +301,7 @@ class _PeriodColumns:
         ranges, starts, is_attempt = self._ranges, self._starts, self._is_attempt
         attempts_before = ranges.delivery_count[starts.own] - is_attempt
         is_unacked = self._is_settled & ~self._next_is("acked")
-        return columns.with_columns(
+        return array_columns.with_columns(
             ranges.table.select(["queue", "subscription", "partition"]).take(starts.own),
             offset=starts.offset,
             outcome=self._outcomes(),
@@ -306,7 +317,7 @@ class _PeriodColumns:
             is_timed_out=is_unacked & self._next_is("expired"),
             is_lost=is_unacked & ranges.is_lost[starts.next],
             is_at_limit=self._is_fatal & ranges.has_reason(DELIVERY_LIMIT)[starts.after_next],
-            **{name: columns.timestamps(times) for name, times in self.times.items()},
+            **{name: array_columns.timestamps(times) for name, times in self.times.items()},
         )
 
     def fates(self, is_kept: np.ndarray, since: int) -> dict[str, object]:
@@ -353,18 +364,18 @@ def periods_of(
     if not len(events):
         return PERIODS.empty_table()
     order = [np.asarray(events[name]) for name in ("position", "index", "move", "partition", "queue")]
-    events = events.take(np.lexsort([*order, columns.codes(events["subscription"])]))
+    events = events.take(np.lexsort([*order, array_columns.codes(events["subscription"])]))
     periods = _PeriodColumns(_EventRanges(events), restatements)
     is_kept = ~periods.is_dropped(since)
     table = periods.table().filter(is_kept)
     messages = tables.messages.take(_message_rows(table, tables.messages))
-    table = columns.with_columns(
+    table = array_columns.with_columns(
         table,
         queue_name=queue_names(table, names),
         **periods.fates(is_kept, since),
         **{name: messages[name] for name in ("key", "sent_at", "task", "returned_to")},
     )
-    table = columns.with_columns(table, is_foreign=_is_foreign(table))
+    table = array_columns.with_columns(table, is_foreign=_is_foreign(table))
     return table.select(PERIODS.names)
 
 
@@ -391,7 +402,7 @@ def _is_foreign(periods: pa.Table) -> np.ndarray:
 
 def _message_rows(periods: pa.Table, messages: pa.Table) -> pa.Array:
     """The row of each period's message, or null. If a forced recovery reused an offset, the newest counts."""
-    newest_first = np.argsort(-columns.micros(messages["sent_at"]), kind="stable")
+    newest_first = np.argsort(-array_columns.micros(messages["sent_at"]), kind="stable")
     identity = [
         np.concatenate([np.asarray(messages[name])[newest_first], np.asarray(periods[name])])
         for name in ("offset", "partition", "queue")
@@ -401,3 +412,44 @@ def _message_rows(periods: pa.Table, messages: pa.Table) -> pa.Array:
     first_equal[order] = order[latest(run_starts(*(column[order] for column in identity)))]
     found = first_equal[len(messages) :]
     return pa.array(newest_first).take(pa.array(found, mask=found >= len(messages)))
+
+
+def bucket_count(tasks: TaskRunner, rows: int) -> int:
+    return tasks.task_count(rows, size_min=_BUCKET_ROWS_MIN, size_max=_ROWS_PER_BUCKET)
+
+
+def paired(
+    event_tables: Dataset, *, buckets: int, names: Mapping[int, str], restatements: Sequence[Restatement], since: int
+) -> Dataset:
+    """A table of `pairing.PERIODS` for each of this many buckets."""
+    pair = partial(_pair, names=names, restatements=restatements, since=since)
+    return event_tables.map(partial(_scatter, buckets, _BLOCK_OFFSETS)).reduce(pair, tasks=buckets)
+
+
+def _pair(shares: Iterable[EventTables], **context: Any) -> pa.Table:
+    return periods_of(joined(shares), **context)
+
+
+def _scatter(buckets: int, block_offsets: int, tables: EventTables) -> Keyed:
+    def by_bucket(table: pa.Table) -> dict[int, pa.Table]:
+        # The factors are primes, so that the first blocks of many partitions go to different buckets.
+        first = integers(table["queue"]) * 1_000_003 + integers(table["partition"]) * 10_007
+        blocks = integers(table["offset"]) // block_offsets
+        return dict(array_columns.split(table, (first + blocks) % buckets))
+
+    ranges = tables.events.select(EVENTS.names).filter(tables.events["subscription"].is_valid())
+    events = by_bucket(_cut_at_blocks(ranges, block_offsets))
+    messages = by_bucket(tables.messages)
+    for bucket in sorted(events.keys() | messages.keys()):
+        yield (bucket, EventTables(events.get(bucket, EMPTY.events), messages.get(bucket, EMPTY.messages)))
+
+
+def _cut_at_blocks(ranges: pa.Table, block_offsets: int) -> pa.Table:
+    start = integers(ranges["offset"])
+    stop = start + integers(ranges["count"])
+    first_block = start // block_offsets
+    block_counts = np.where(stop > start, (stop - 1) // block_offsets - first_block + 1, 0)
+    rows, block = array_columns.expand(first_block, block_counts)
+    start = np.maximum(start[rows], block * block_offsets)
+    stop = np.minimum(stop[rows], (block + 1) * block_offsets)
+    return array_columns.with_columns(ranges.take(rows), offset=start, count=stop - start)

@@ -4,9 +4,14 @@ The first ranks the subscriptions, and finds when their messages were late. The 
 and timelines of the worst. A third builds detailed timelines (`CloseUp`) if something went wrong. Every task
 limits its own result, so no number of messages, keys, errors or days can fill the driver. A share is the
 partial aggregate that one task sends to another.
+
+The load of all subscriptions is also measured before and during each episode of late messages. That shows whether
+these *neighbors* slowed down too, and whether they took the time of the episode's consumers. A watch is the pair of
+times that are compared for one episode.
 """
 
 import operator
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial, reduce
@@ -17,18 +22,113 @@ import numpy as np
 import pyarrow as pa
 
 from raftq.base.limits import SECOND
-from raftq.spark.analysis import aggregates, columns, detailed_timelines, loads, neighbors, rollups, timelines, totals
-from raftq.spark.analysis.aggregates import Aggregates, BadPeriod, Details, Silence, Stretch, SubscriptionAggregates
+from raftq.jobs.calls.log_names import holds_flows
+from raftq.spark.analysis import aggregates, array_columns, detailed_timelines, frequent_values, totals
+from raftq.spark.analysis.aggregates import (
+    HOLD_SECONDS_MIN,
+    Aggregates,
+    BadPeriod,
+    Details,
+    Neighbor,
+    Share,
+    Silence,
+    Stretch,
+    SubscriptionAggregates,
+    Usage,
+)
+from raftq.spark.analysis.detailed_timelines import TimelineWindow
 from raftq.spark.analysis.episodes import episodes_of, needs_no_consumer
-from raftq.spark.analysis.neighbors import EpisodeWatch
-from raftq.spark.analysis.timelines import TimelineWindow
-from raftq.spark.analysis.waits import AnalysisScope, waits_of
+from raftq.spark.analysis.totals import Rollup, Rollups
+from raftq.spark.analysis.wait_table import AnalysisScope, waits_of
 from raftq.spark.datasets import Dataset, Keyed
-from raftq.spark.tasks import Progress, no_progress
+from raftq.spark.task_runner import Progress, no_progress
+
+WATCHES_MAX: Final = 60
+"""Each watch costs a pass over all rows. This is enough for two episodes of each detailed subscription."""
+
+_SUBSCRIPTION: Final = ("watch", "name", "subscription")
+_USAGE: Final = Rollup(_SUBSCRIPTION, "watch")
+_SHARES: Final = Rollup((*_SUBSCRIPTION, "session"), "watch")
+_ROWS_MAX: Final = 2_000
+"""The driver gets this many subscriptions and sessions for each watch, beginning with the busiest."""
 
 _RANKING_TASKS_MAX: Final = 8
 _LOAD_TASKS_MAX: Final = 128
 """Every table of periods sends a share to each task that adds them up, so those must be few."""
+
+
+class EpisodeWatch(NamedTuple):
+    """The time of an episode, and a time before it."""
+
+    before: Stretch
+    during: Stretch
+
+
+def neighbor_rollups_of(waits: pa.Table, watches: Sequence[EpisodeWatch]) -> Rollups:
+    """Aggregate some rows for each watch. `watches` must not be empty."""
+    attempts = waits.select(["name", "subscription", "session", "delivered", "flight"])
+    flight = array_columns.micros(waits["flight"])
+    # A consumer that has died was not busy with its messages until the cluster noticed.
+    is_unnoticed = np.asarray(waits["is_lost"], bool) & (flight < HOLD_SECONDS_MIN * SECOND)
+    is_counted = np.asarray(waits["is_attempt"], bool) & ~is_unnoticed
+    attempts = attempts.filter(is_counted)
+    starts = array_columns.micros(attempts["delivered"])
+    stops = starts + flight[is_counted]
+    usages = []
+    shares = []
+    for number, watch in enumerate(watches):
+        is_near = (starts < watch.during.stop * SECOND) & (stops >= watch.before.start * SECOND)
+        rows = array_columns.with_columns(attempts.filter(is_near), watch=np.full(is_near.sum(), number))
+        usage = {}
+        held = {}
+        for phase, stretch in watch._asdict().items():
+            start, stop = (round(time * SECOND) for time in stretch)
+            has_begun = (starts[is_near] >= start) & (starts[is_near] < stop)
+            usage[f"{phase}_deliveries"] = has_begun
+            usage[f"{phase}_us"] = array_columns.integers(rows["flight"]) * has_begun
+            overlap = np.minimum(stops[is_near], stop) - np.maximum(starts[is_near], start)
+            held[phase] = np.maximum(overlap, 0).astype(np.int64)
+        usages.append(_USAGE.merged(array_columns.with_columns(rows.select(_USAGE.keys), **usage)))
+        shares.append(_SHARES.merged(array_columns.with_columns(rows.select(_SHARES.keys), **held)))
+    return {_USAGE: pa.concat_tables(usages), _SHARES: pa.concat_tables(shares)}
+
+
+def busiest_neighbors(shares: Iterable[Rollups]) -> Rollups:
+    """Merge the partial aggregates, and cut them to a size that fits the driver."""
+    sums = totals.added(shares)
+    kept = {}
+    for kind, weight in ((_USAGE, "during_us"), (_SHARES, "during")):
+        order = [(weight, "descending"), *((key, "ascending") for key in kind.keys)]
+        kept[kind] = array_columns.first_of_each(sums[kind].sort_by(order), "watch", _ROWS_MAX)
+    return kept
+
+
+def neighbors_of(sums: Rollups, watches: Sequence[EpisodeWatch]) -> list[list[Neighbor]]:
+    """The neighbors for each watch."""
+    sessions: dict[tuple[int, str, str], dict[int, Share]] = defaultdict(dict)
+    for row in sums[_SHARES].to_pylist():
+        watch = watches[row["watch"]]
+        if row["session"] is not None:
+            sessions[row["watch"], row["name"], row["subscription"]][row["session"]] = Share(
+                before=_mean_level(row["before"], watch.before), during=_mean_level(row["during"], watch.during)
+            )
+    found: list[list[Neighbor]] = [[] for _ in watches]
+    for row in sums[_USAGE].to_pylist():
+        if holds_flows(row["name"]):  # A waiting workflow is in flight, but occupies no worker.
+            continue
+        neighbor = Neighbor(
+            name=row["name"],
+            subscription=row["subscription"],
+            before=Usage(row["before_deliveries"], row["before_us"] / SECOND),
+            during=Usage(row["during_deliveries"], row["during_us"] / SECOND),
+            sessions=sessions[row["watch"], row["name"], row["subscription"]],
+        )
+        found[row["watch"]].append(neighbor)
+    return found
+
+
+def _mean_level(held_us: int, stretch: Stretch) -> float:
+    return held_us / SECOND / stretch.seconds if stretch.seconds > 0 else 0.0
 
 
 class _WantedTimelines(NamedTuple):
@@ -102,7 +202,7 @@ def _ranking(periods: Dataset, scope: AnalysisScope, logs: Collection[str], task
 
 
 def _shares_of_totals(scope: AnalysisScope, tasks: int, periods: pa.Table) -> Keyed:
-    return rollups.spread(totals.rollups_of(waits_of(periods, scope), scope), tasks)
+    return totals.spread(totals.rollups_of(waits_of(periods, scope), scope), tasks)
 
 
 def _with_details(
@@ -115,10 +215,10 @@ def _with_details(
 ) -> Iterable[SubscriptionAggregates]:
     wanted = [_wanted_timelines(each, scope) for each in chosen]
     shares = periods.map(partial(_shares_of_details, wanted, scope, tasks))
-    results = shares.reduce(partial(_added, loads.heaviest), tasks=tasks).collect()
+    results = shares.reduce(partial(_added, frequent_values.heaviest), tasks=tasks).collect()
     sums = {each.number: each.sums for each in results if isinstance(each, _WindowSums)}
     load_shares = [each for each in results if not isinstance(each, _WindowSums)]
-    heaviest = loads.heaviest(load_shares) if load_shares else None
+    heaviest = frequent_values.heaviest(load_shares) if load_shares else None
     for number, each in enumerate(chosen):
         details = each.details or Details()
         of_span, *of_periods = sums[number]
@@ -128,9 +228,9 @@ def _with_details(
             periods=list(map(_with_peak_backlog, details.periods, of_periods)),
             pauses=pauses.get(each.totals.name, ()),
             silences=silences.get(each.totals.name, ()),
-            errors=loads.errors_of(heaviest, number) if heaviest else [],
-            keys=loads.keys_of(heaviest, number) if heaviest else [],
-            crashers=loads.crashers_of(heaviest, number) if heaviest else [],
+            errors=frequent_values.errors_of(heaviest, number) if heaviest else [],
+            keys=frequent_values.keys_of(heaviest, number) if heaviest else [],
+            crashers=frequent_values.crashers_of(heaviest, number) if heaviest else [],
         )
         yield each._replace(details=details)
 
@@ -140,10 +240,10 @@ def _wanted_timelines(subscription: SubscriptionAggregates, scope: AnalysisScope
     figures, details = subscription
     assert details is not None, "the first job has made them"
     span = Stretch(scope.since / SECOND, scope.until / SECOND)
-    windows = [timelines.window_over(*span)]
+    windows = [detailed_timelines.window_over(*span)]
     if not needs_no_consumer(figures):
         windows += [
-            timelines.period_window(Stretch(period.start, period.stop), span, scope.slo / SECOND)
+            detailed_timelines.period_window(Stretch(period.start, period.stop), span, scope.slo / SECOND)
             for period in details.periods
         ]
     return _WantedTimelines(figures.name, figures.subscription, windows)
@@ -163,14 +263,14 @@ def _with_close_ups(
     results = []
     if any(each.windows for each in wanted):
         shares = periods.map(partial(_shares_of_close_ups, wanted, list(watches.values()), scope))
-        results = shares.reduce(partial(_added, neighbors.busiest), tasks=tasks).collect()
+        results = shares.reduce(partial(_added, busiest_neighbors), tasks=tasks).collect()
     found = {
         each.number: list(map(detailed_timelines.close_up_of, each.sums))
         for each in results
         if isinstance(each, _WindowSums)
     }
     for busiest in (each for each in results if not isinstance(each, _WindowSums)):
-        around = neighbors.neighbors_of(busiest, list(watches.values()))
+        around = neighbors_of(busiest, list(watches.values()))
         for (place, number), own in zip(watches, around, strict=True):
             found[number][place] = found[number][place]._replace(neighbors=own)
     for number, each in enumerate(chosen):
@@ -194,7 +294,7 @@ def _watches(
             # Trouble begins a while before the first message is late.
             calm_until = max(episode.stretch.start - slo_seconds, since)
             watches[place, number] = EpisodeWatch(before=Stretch(since, calm_until), during=episode.stretch)
-    return {key: watches[key] for key in sorted(watches)[: neighbors.WATCHES_MAX]}
+    return {key: watches[key] for key in sorted(watches)[:WATCHES_MAX]}
 
 
 def _wanted_close_ups(subscription: SubscriptionAggregates, scope: AnalysisScope) -> _WantedTimelines:
@@ -215,7 +315,7 @@ def _shares_of_details(
     """
     waits = _wanted_waits(waits_of(periods, scope), wanted)
     if len(waits):
-        yield from rollups.spread(loads.rollups_of(waits), tasks)
+        yield from totals.spread(frequent_values.rollups_of(waits), tasks)
     for number, sums in _window_sums(waits, wanted, scope, with_parts=False):
         yield tasks + number, sums
 
@@ -230,18 +330,18 @@ def _shares_of_close_ups(
     waits = waits_of(periods, scope)
     yield from _window_sums(_wanted_waits(waits, wanted), wanted, scope, with_parts=True)
     if watches:
-        yield len(wanted), neighbors.rollups_of(waits, watches)
+        yield len(wanted), neighbor_rollups_of(waits, watches)
 
 
 def _wanted_waits(waits: pa.Table, wanted: Sequence[_WantedTimelines]) -> pa.Table:
     numbers = _numbers(waits, wanted)
-    return columns.with_columns(waits, number=numbers).filter(numbers >= 0)
+    return array_columns.with_columns(waits, number=numbers).filter(numbers >= 0)
 
 
 def _window_sums(
     waits: pa.Table, wanted: Sequence[_WantedTimelines], scope: AnalysisScope, *, with_parts: bool
 ) -> Keyed:
-    for number, rows in columns.split(waits, columns.integers(waits["number"])):
+    for number, rows in array_columns.split(waits, array_columns.integers(waits["number"])):
         sums = [_sums(rows, window, scope, with_parts=with_parts) for window in wanted[number].windows]
         yield number, _WindowSums(number, sums)
 
@@ -250,7 +350,7 @@ def _numbers(waits: pa.Table, wanted: Sequence[_WantedTimelines]) -> np.ndarray:
     """For each row, the position of its subscription in `wanted`, or -1."""
     places = {(each.name, each.subscription): place for place, each in enumerate(wanted)}
     names = waits.select(["name", "subscription"])
-    is_new = columns.run_starts(*map(columns.codes, names.columns))
+    is_new = array_columns.run_starts(*map(array_columns.codes, names.columns))
     runs = [places.get(tuple(row.values()), -1) for row in names.filter(is_new).to_pylist()]
     return np.asarray(np.array(runs, np.int64).take(is_new.cumsum() - 1))
 
@@ -259,16 +359,16 @@ def _sums(
     waits: pa.Table, window: TimelineWindow, scope: AnalysisScope, *, with_parts: bool
 ) -> detailed_timelines.TimelineSums:
     """Sum the rows in a window. A detailed timeline is short, so most rows are dropped before they cost anything."""
-    starts = [columns.micros(waits[name]) for name in ("began", "first_due", "wait_end")]
-    is_over = columns.micros(waits["left"]) < window.start
+    starts = [array_columns.micros(waits[name]) for name in ("began", "first_due", "wait_end")]
+    is_over = array_columns.micros(waits["left"]) < window.start
     rows = waits.filter((np.fmin.reduce(starts) < window.stop) & ~is_over)
     until = scope.complete_until / SECOND
     return detailed_timelines.sums_of(rows, window, slo_us=scope.slo, until=until, with_parts=with_parts)
 
 
 def _added(
-    add_rollups: Callable[[Iterable[rollups.Rollups]], rollups.Rollups], shares: Iterable[Any]
-) -> _WindowSums | rollups.Rollups:
+    add_rollups: Callable[[Iterable[totals.Rollups]], totals.Rollups], shares: Iterable[Any]
+) -> _WindowSums | totals.Rollups:
     rest = iter(shares)
     first = next(rest)
     if isinstance(first, _WindowSums):

@@ -26,9 +26,9 @@ from typing import Final, NamedTuple
 
 from raftq.base.redaction import redact
 from raftq.base.security.permissions import SEPARATOR
-from raftq.base.text.commands import standalone
+from raftq.base.text.shell_commands import standalone
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.spark.analysis import figures
+from raftq.spark.analysis import number_formats
 from raftq.spark.analysis.aggregates import Bucket, Stretch
 from raftq.spark.replay_names import RUN, TARGET_PLACEHOLDER
 
@@ -181,7 +181,7 @@ def _reason(shortfalls: Sequence[_CapacityShortfall], period: Stretch) -> str:
     return (
         f"While the backlog grew, {worst.due:,} attempts became due and {worst.handled:,} were "
         f"handled{where}. With {worst.factor:g} times the usual slots, those would be busy for at most "
-        f"{figures.percentage(_UTILIZATION)} of that time. The replay takes about "
-        f"{figures.duration(period.seconds)}, and runs no real job. Put the URL of a test cluster in "
+        f"{number_formats.percentage(_UTILIZATION)} of that time. The replay takes about "
+        f"{number_formats.duration(period.seconds)}, and runs no real job. Put the URL of a test cluster in "
         f"place of {TARGET_PLACEHOLDER}."
     )

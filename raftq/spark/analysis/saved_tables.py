@@ -18,25 +18,37 @@ Rules:
    ones are written, or a query would count their rows twice.
 6. Tables of an earlier version (`legacy`) stay until their interval is saved again. Otherwise a report on one
    day would take all earlier days away from queries.
+
+Tables contain keys and the texts of errors, so they are private. Making the directory group-writable shares
+them with its group, which executors that run as another user need. The umask has no say: Spark's executors
+do not inherit the user's.
 """
 
 import hashlib
+import os
 import re
+import stat
+import tempfile
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftq.archive.format import ArchiveOrigin
+from raftq.archive.record_format import ArchiveOrigin
 from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import InvalidArgument
-from raftq.spark import parquet_bytes
-from raftq.spark.analysis import legacy, table_files
-from raftq.spark.analysis.columns import integers
+from raftq.spark import datasets
+from raftq.spark.analysis import legacy
+from raftq.spark.analysis.array_columns import integers
 from raftq.spark.analysis.event_tables import EventTables, queue_names
-from raftq.spark.archived_logs.parts import IntervalPart, PartKey
+from raftq.spark.archived_logs.interval_parts import IntervalPart, PartKey
+
+_SHARED_FILE: Final = 0o660
+_SHARED_FOLDER: Final = 0o2770
+_PRIVATE_FOLDER: Final = 0o700
 
 VERSION: Final = 4
 """Raise it whenever `event_tables` would give other rows or columns for the same entries."""
@@ -46,6 +58,71 @@ _MARKER_TEXT: Final = b"These tables are shared if their directory is group-writ
 _CHECKSUMS: Final = "_checksums"
 _ID_DIGITS: Final = 16
 _FOLDERS: Final = (_CHECKSUMS, *EventTables._fields)
+
+
+def create_folders(directory: Path, folders: Iterable[str]) -> None:
+    """Create the directory and its folders as private ones, or a umask of 002 would share them."""
+    directory.mkdir(_PRIVATE_FOLDER, parents=True, exist_ok=True)
+    for folder in folders:
+        (directory / folder).mkdir(_PRIVATE_FOLDER, exist_ok=True)
+
+
+def update_sharing(directory: Path, names: Iterable[str]) -> None:
+    """Share those of these files and folders that this user owns, or stop sharing them, as the directory says."""
+    group = _sharing_group(directory)
+    for name in names:
+        # It may be another user's, or deleted by now. It may also be a link that a member of the group
+        # has put here, whose target must stay as it is.
+        with suppress(OSError):
+            descriptor = os.open(directory / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+            try:
+                if group is None:
+                    _unshare(descriptor)
+                else:
+                    _share(descriptor, group)
+            finally:
+                os.close(descriptor)
+
+
+def write_table_file(directory: Path, name: str, data: bytes, *, may_share: bool) -> None:
+    """Create or replace a file in one step. Its folder must exist."""
+    path = directory / name
+    group = _sharing_group(directory) if may_share else None
+    # What a killed task leaves may hold keys. Its name tells whose it is, so it is deleted with its interval.
+    descriptor, temporary = tempfile.mkstemp(".unfinished", f".{path.stem}.", path.parent)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            if group is not None:
+                _share(descriptor, group)
+            file.write(data)
+        # Another analysis deletes the file if its view of the archive lacks this interval.
+        with suppress(FileNotFoundError):
+            Path(temporary).replace(path)
+    finally:
+        Path(temporary).unlink(missing_ok=True)
+
+
+def _sharing_group(directory: Path) -> int | None:
+    status = directory.stat()
+    return status.st_gid if status.st_mode & stat.S_IWGRP else None
+
+
+def _unshare(descriptor: int) -> None:
+    """Undo `_share`. Any other permissions are the owner's own choice, and stay."""
+    mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
+    if mode in {_SHARED_FILE, _SHARED_FOLDER}:
+        os.fchmod(descriptor, mode & stat.S_IRWXU)
+
+
+def _share(descriptor: int, group: int) -> None:
+    """Give a file to the group. If this user is not a member it stays private, or another group could read it."""
+    status = os.fstat(descriptor)
+    mode = _SHARED_FOLDER if stat.S_ISDIR(status.st_mode) else _SHARED_FILE
+    with suppress(PermissionError):
+        if status.st_gid != group:
+            os.fchown(descriptor, -1, group)
+        if status.st_mode & mode != mode:
+            os.fchmod(descriptor, stat.S_IMODE(status.st_mode) | mode)
 
 
 class _TableFile(NamedTuple):
@@ -89,7 +166,7 @@ class SavedTables:
     def prepare(self, parts: Iterable[IntervalPart]) -> None:
         """Create the directory, and delete the tables of all but these parts."""
         if self._directory is not None:
-            table_files.create_folders(self._directory, _FOLDERS)
+            create_folders(self._directory, _FOLDERS)
         own_files = list(self._own_files())
         present = {file.stem for file in own_files}
         whole = {file.stem for file in own_files if file.name.endswith(".sha256")}
@@ -105,7 +182,7 @@ class SavedTables:
             self._write(self._marker, marker, may_share=True)
         if self._directory is not None and not legacy.is_private(marker):
             names = [*_FOLDERS, self._marker, *(file.name for file in own_files)]
-            table_files.update_sharing(self._directory, names)
+            update_sharing(self._directory, names)
 
     def delete_shorter_versions(self) -> None:
         """Keep only the longest version of an interval that two analyses have saved while it grew.
@@ -154,7 +231,7 @@ class SavedTables:
             return None
         if checksum != _checksum(stem, files):
             return None
-        tables = map(parquet_bytes.decode, files)
+        tables = map(datasets.decode_parquet, files)
         return EventTables(*(table.drop_columns("queue_name") for table in tables))
 
     def save(self, part: IntervalPart, recorded: EventTables, names: Mapping[int, str]) -> None:
@@ -174,7 +251,7 @@ class SavedTables:
         files = []
         for folder, table in recorded._asdict().items():
             named = table.add_column(0, "queue_name", queue_names(table, names))
-            files.append(parquet_bytes.encode(named, with_statistics=True))
+            files.append(datasets.encode_parquet(named, with_statistics=True))
             self._write(f"{folder}/{stem}.parquet", files[-1], may_share=may_share)
         self._write(f"{_CHECKSUMS}/{stem}.sha256", _checksum(stem, files), may_share=may_share)
 
@@ -195,7 +272,7 @@ class SavedTables:
         if self._directory is None:
             self.store.write(name, data)
         else:
-            table_files.write(self._directory, name, data, may_share=may_share)
+            write_table_file(self._directory, name, data, may_share=may_share)
 
 
 def _short_digest(*fields: object) -> str:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from raftq.errors import InvalidArgument
-from raftq.spark.options import DataSourceOptions
+from raftq.spark.source_options import DataSourceOptions
 from raftq.spark.time_span import TimeSpan
 
 Source = str | Path | Iterable[str | Path]

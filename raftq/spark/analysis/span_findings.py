@@ -11,16 +11,14 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftq.base.endings import KEY_DELETED, OVERFLOW, PURGED, RETENTION, SUPERSEDED, TTL_EXPIRED
-from raftq.base.worker_errors import UNKNOWN_TASK
-from raftq.jobs.calls.flow_queues import holds_flows
-from raftq.spark.analysis import figures
-from raftq.spark.analysis.aggregates import FAILED_MINUTE_SECONDS, Details, Stretch, Totals, hull
-from raftq.spark.analysis.causes import crashes_and_hangs, kinds
-from raftq.spark.analysis.causes.evidence import HALF, MOST, SAMPLE_MIN, with_most
-from raftq.spark.analysis.causes.kinds import Cause
-from raftq.spark.analysis.error_groups import error_group
-from raftq.spark.analysis.facts import facts_of_span
-from raftq.spark.analysis.limits_reached import limits_at
+from raftq.base.failure_texts import UNKNOWN_TASK
+from raftq.jobs.calls.log_names import holds_flows
+from raftq.spark.analysis import number_formats
+from raftq.spark.analysis.aggregates import FAILED_MINUTE_SECONDS, Details, LimitsChange, Stretch, Totals, hull
+from raftq.spark.analysis.causes import episode_evidence, failure_causes
+from raftq.spark.analysis.causes.episode_evidence import HALF, MOST, SAMPLE_MIN, Cause, with_most
+from raftq.spark.analysis.facts import facts_of_span, limits_at
+from raftq.spark.analysis.frequent_values import error_group
 from raftq.spark.analysis.problems import (
     ATTEMPTS_MIN,
     CRASHES,
@@ -34,7 +32,6 @@ from raftq.spark.analysis.problems import (
     SLO_MISSED,
     Problem,
 )
-from raftq.spark.analysis.queue_limits import LimitsChange
 
 _FAILED_SHARE: Final = 0.1
 """Fewer failed attempts than this are what retries are for."""
@@ -128,7 +125,7 @@ def _crashes(details: Details) -> Iterator[_PersistentFailure]:
     if crashers := details.crashers:  # Poison messages, whose consumers kept vanishing.
         yield _PersistentFailure(
             CRASHES,
-            crashes_and_hangs.crashing_jobs(crashers),
+            failure_causes.crashing_jobs(crashers),
             count=sum(each.lost for each in crashers),
             extent=hull(each.extent for each in crashers),
             dead=sum(each.is_dead for each in crashers),
@@ -148,7 +145,7 @@ def _timeouts(totals: Totals, limits: Sequence[LimitsChange]) -> Iterator[_Persi
     )
     if is_common and (endings.acked_late or has_recurred):
         by_task = {task.name: task.endings.timed_out for task in totals.tasks}
-        cause = crashes_and_hangs.timeouts_cause(endings, with_most(by_task, endings.timed_out))
+        cause = failure_causes.timeouts_cause(endings, with_most(by_task, endings.timed_out))
         # `at_limit` counts those that reached the delivery limit. `MOST` is the share that makes a culprit.
         dead = endings.at_limit if endings.timed_out >= MOST * totals.failed else 0
         yield _PersistentFailure(FAILURES, cause, count=endings.timed_out, extent=extent, dead=dead)
@@ -167,7 +164,7 @@ def _all_failing(failing: Sequence[_PersistentFailure]) -> _PersistentFailure:
     title = f"{len(failing):,} tasks do not succeed"
     return _PersistentFailure(
         FAILING_TASK,
-        Cause(kinds.JOBS_FAILED, title, text, general_title=_TASKS_FAIL),
+        Cause(episode_evidence.JOBS_FAILED, title, text, general_title=_TASKS_FAIL),
         count=sum(each.count for each in failing),
         extent=hull(each.extent for each in failing),
         dead=sum(each.dead for each in failing),
@@ -191,18 +188,18 @@ def _failing_task(task: Totals, details: Details) -> _PersistentFailure | None:
         if not minutes or usual_share**failed > _CHANCE_MAX:
             return None
         extent = Stretch(minutes[0].start, extent.stop)
-        last_success = figures.moment(successes.stop)
+        last_success = number_formats.moment(successes.stop)
         text = f"{task.name} last succeeded at {last_success} UTC, and at least {failed:,} attempts have failed since."
         title = f"{task.name} no longer succeeds"
     if failed < SAMPLE_MIN:
         return None
     if task.error and "acked" not in task.extents:
-        text += f" One error was {figures.quoted(task.error)}."
+        text += f" One error was {number_formats.quoted(task.error)}."
         # A task can wait for a deploy, and then fail in the workers that know it.
         unknown = sum(each.attempts for each in details.errors if each.error.startswith(UNKNOWN_TASK))
         if task.error.startswith(UNKNOWN_TASK) and unknown >= MOST * failed:
             title = f"workers did not know {task.name}"
-    cause = Cause(kinds.JOBS_FAILED, title, text, task.name, general_title=_TASKS_FAIL)
+    cause = Cause(episode_evidence.JOBS_FAILED, title, text, task.name, general_title=_TASKS_FAIL)
     return _PersistentFailure(FAILING_TASK, cause, failed, extent, dead=task.dead, is_ongoing=True)
 
 
@@ -226,9 +223,9 @@ def _tells_of(known: Problem, persistent: _PersistentFailure) -> bool:
     """Whether a finding on a period has the same kind of cause, for the same task or at the same time."""
     related = {persistent.cause.kind}
     if persistent.kind == FAILING_TASK:
-        related.add(kinds.KEY_BLOCKED)
+        related.add(episode_evidence.KEY_BLOCKED)
     elif persistent.kind == CRASHES:
-        related.add(kinds.WORKERS_CRASHED)
+        related.add(episode_evidence.WORKERS_CRASHED)
     if known.start is None or known.extent is None or not related & set(known.causes):
         return False
     if persistent.kind == FAILING_TASK and known.task is None:
@@ -262,7 +259,7 @@ def _unexplained(template: Problem, totals: Totals) -> Iterator[Problem]:
         yield replace(
             template,
             kind=SLO_MISSED,
-            title=f"{figures.counted(totals.missed, 'message')} missed the SLO",
+            title=f"{number_formats.counted(totals.missed, 'message')} missed the SLO",
             explanation="To see when and why, analyze this queue alone, with --queue.",
             count=totals.missed,
             harm=totals.missed,
@@ -279,7 +276,7 @@ def _removed(template: Problem, totals: Totals) -> Iterator[Problem]:
     problem = replace(
         template,
         kind=REMOVED,
-        title=f"{figures.counted(totals.removed, 'message')} removed while waiting",
+        title=f"{number_formats.counted(totals.removed, 'message')} removed while waiting",
         explanation=f"They were due, and no consumer had finished them{': ' if reasons else ''}{reasons}.",
         count=totals.removed,
         harm=totals.removed * HARM_OF_LOSS,
@@ -298,13 +295,13 @@ def _dead(
     group = max(details.errors, key=lambda each: each.dead, default=None)
     has_all_errors = sum(each.attempts for each in details.errors) == totals.failed
     if group is not None and group.dead:
-        explanation = f"{group.dead:,} ended with {figures.quoted(group.error)}."
+        explanation = f"{group.dead:,} ended with {number_formats.quoted(group.error)}."
     elif has_all_errors and totals.removed >= totals.dead:
         explanation = f"They are among the messages that were removed while waiting. {explanation}"
     problem = replace(
         template,
         kind=DEAD_LETTERS,
-        title=figures.counted(totals.dead, "dead letter"),
+        title=number_formats.counted(totals.dead, "dead letter"),
         explanation=explanation,
         count=totals.dead,
         harm=totals.dead * HARM_OF_LOSS,
@@ -326,16 +323,16 @@ def _failures(template: Problem, totals: Totals, details: Details) -> Iterator[P
     if totals.failed < max(ATTEMPTS_MIN, _FAILED_SHARE * totals.attempts):
         return
     explanation = (
-        f"{totals.failed:,} failed attempts spent {figures.duration(totals.failed_seconds)} in "
+        f"{totals.failed:,} failed attempts spent {number_formats.duration(totals.failed_seconds)} in "
         "flight, including prefetching."
     )
     if details.errors:
         commonest = details.errors[0]
-        explanation += f" {commonest.attempts:,} ended with {figures.quoted(commonest.error)}."
+        explanation += f" {commonest.attempts:,} ended with {number_formats.quoted(commonest.error)}."
     problem = replace(
         template,
         kind=FAILURES,
-        title=f"{figures.percentage(totals.failed / totals.attempts)} of attempts failed",
+        title=f"{number_formats.percentage(totals.failed / totals.attempts)} of attempts failed",
         explanation=explanation,
         count=totals.failed,
         harm=totals.failed * HARM_OF_FAILURE,

@@ -4,8 +4,9 @@ This is the first Spark job of `queries`, over the table `waits`. Executors make
 `rollups_of`, and `ranking_of` merges them. It also notes in which minutes messages were late or failed.
 """
 
+import zlib
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -14,7 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raftq.base.limits import SECOND
-from raftq.spark.analysis import aggregates, columns, rollups
+from raftq.spark.analysis import aggregates, array_columns
 from raftq.spark.analysis.aggregates import (
     BadPeriod,
     Details,
@@ -27,9 +28,10 @@ from raftq.spark.analysis.aggregates import (
     SubscriptionAggregates,
     Totals,
 )
-from raftq.spark.analysis.columns import integers, is_among, with_columns
-from raftq.spark.analysis.rollups import Rollup, Rollups
-from raftq.spark.analysis.waits import AnalysisScope
+from raftq.spark.analysis.array_columns import integers, is_among, with_columns
+from raftq.spark.analysis.wait_table import AnalysisScope
+
+_UNMERGED_ROWS_MIN: Final = 200_000
 
 EXTENTS: Final = ("acked", "failed", "timed_out", "dead", "removed", "delayed")
 """What `Totals.extents` covers. A message is "delayed" while it is late, or in a wait that misses the SLO."""
@@ -45,6 +47,67 @@ _BINS_PER_E: Final = 200
 
 _SUBSCRIPTION: Final = ("name", "subscription")
 _TASK: Final = (*_SUBSCRIPTION, "task")
+
+
+class Rollup(NamedTuple):
+    """How the rows of one kind of roll-up are merged. A column that it does not name is summed.
+
+    A roll-up is a table of counts, sums and extremes by some keys. Each Spark task makes partial roll-ups of its
+    rows, `spread` routes them by key, and `added` merges them.
+
+    Sums are integers, so a report does not depend on the order in which Spark adds them.
+    """
+
+    keys: tuple[str, ...]
+    spread_by: str
+    """The key whose hash chooses the task that merges a row."""
+    minima: tuple[str, ...] = ()
+    maxima: tuple[str, ...] = ()
+
+    def merged(self, rows: pa.Table) -> pa.Table:
+        """One row for each key. True counts as 1."""
+        functions = {name: "sum" for name in rows.column_names if name not in self.keys}
+        functions |= dict.fromkeys(self.minima, "min") | dict.fromkeys(self.maxima, "max")
+        groups = rows.group_by(list(self.keys), use_threads=False)
+        names = {f"{name}_{function}": name for name, function in functions.items()}
+        return groups.aggregate(list(functions.items())).rename_columns(names)
+
+
+Rollups = Mapping[Rollup, pa.Table]
+
+
+def spread(rollups: Rollups, tasks: int) -> Iterator[tuple[int, Rollups]]:
+    """Merge the rows, and divide them among the tasks that add them up. Each gets every kind."""
+    merged = {kind: kind.merged(rows) for kind, rows in rollups.items()}
+    empty = {kind: rows.schema.empty_table() for kind, rows in merged.items()}
+    shares: dict[int, dict[Rollup, pa.Table]] = defaultdict(empty.copy)
+    for kind, rows in merged.items():
+        for task, share in array_columns.split(rows, _hashes(rows[kind.spread_by]) % tasks):
+            shares[task][kind] = share
+    yield from shares.items()
+
+
+def _hashes(column: pa.ChunkedArray) -> np.ndarray:
+    """Hash each value. Unlike `hash`, this gives the same result in every process."""
+    if pa.types.is_integer(column.type):
+        return array_columns.integers(column)
+    distinct = column.unique().cast(pa.binary()).to_pylist()
+    hashes = np.fromiter(map(zlib.crc32, distinct), np.int64)
+    return np.asarray(hashes.take(array_columns.codes(column)))
+
+
+def added(shares: Iterable[Rollups]) -> Rollups:
+    """Merge partial roll-ups. Rows are merged whenever they have doubled, so memory depends only on the result."""
+    tables: dict[Rollup, list[pa.Table]] = defaultdict(list)
+    for share in shares:
+        for kind, rows in share.items():
+            pending = tables[kind]
+            pending.append(rows)
+            if sum(map(len, pending)) > 2 * len(pending[0]) + _UNMERGED_ROWS_MIN:
+                tables[kind] = [kind.merged(pa.concat_tables(pending))]
+    return {kind: kind.merged(pa.concat_tables(pending)) for kind, pending in tables.items()}
+
+
 _COUNTS: Final = Rollup(
     _TASK,
     "name",
@@ -136,8 +199,8 @@ def _was_started(waits: pa.Table) -> np.ndarray:
 
 def _message_counts(waits: pa.Table) -> dict[str, np.ndarray]:
     """Columns that count each message once, in its first row."""
-    is_new = columns.run_starts(
-        *(columns.codes(waits[name]) for name in _SUBSCRIPTION),
+    is_new = array_columns.run_starts(
+        *(array_columns.codes(waits[name]) for name in _SUBSCRIPTION),
         *(integers(waits[name]) for name in ("queue", "partition", "offset")),
     )
     message = is_new.cumsum()
@@ -206,7 +269,7 @@ def ranking_of(
     shares: Iterable[Rollups], *, scope: AnalysisScope, logs: Collection[str], limit: int, detailed: int
 ) -> SubscriptionRanking:
     """The first `limit` subscriptions, of which the first `detailed` get the details of this pass."""
-    sums = rollups.added(shares)
+    sums = added(shares)
     whole = {
         kind: kind.merged(with_columns(rows, task=pa.repeat("", len(rows))))
         for kind, rows in sums.items()

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from raftq.base.endings import FILTERED
 from raftq.base.limits import SECOND
-from raftq.past.events import IMPORTED, KINDS, LogEvent
+from raftq.past.log_events import IMPORTED, KINDS, LogEvent
 
 _HOUR_SECONDS: Final = 3600
 _HOUR: Final = _HOUR_SECONDS * SECOND

@@ -6,7 +6,7 @@ the log, which is verified across units and segments. Each batch has its produce
 
 A compacted batch has no checksum. Its digest is in its entry, and the entry's chain hash covers that.
 The scan also checks the kept files, which store the still needed messages of truncated entries
-(`raftq.past.kept_checks`).
+(`raftq.past.kept_file_reader`).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,10 +16,10 @@ from raftq.base.batch import Header, Stamp
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import RaftqError
 from raftq.log.raft.entry import Entry
+from raftq.spark.audit_report import Finding
 from raftq.spark.audits.tally import FindingTally, violation
-from raftq.spark.logs.plan import PlannedReplica
-from raftq.spark.logs.rows import Publish, entry_publishes, verify_batch
-from raftq.spark.report import Finding
+from raftq.spark.logs.log_rows import Publish, entry_publishes, verify_batch
+from raftq.spark.logs.read_plan import PlannedReplica
 
 NAME: Final = "integrity"
 

@@ -38,27 +38,25 @@ from raftq.errors import Corrupted
 from raftq.log.log_replay import Replay
 from raftq.log.raft.entry import Entry, is_whole, verify
 from raftq.past.accounting.stretches import History
-from raftq.past.moves import EVERYTHING
-from raftq.past.record import Start
-from raftq.spark.audits import integrity, moves, offsets, sequences, stored_matches
-from raftq.spark.audits.acknowledged import LogEnd, LogExtent, acknowledged, by_partition
+from raftq.past.partition_routes import EVERYTHING
+from raftq.past.recorded_log import Start
+from raftq.spark.audit_report import EVERYTHING_HELD, AuditSummary, Finding, Scope
+from raftq.spark.audits import integrity, lifecycle, move_audit, offset_audit, sequence_audit
+from raftq.spark.audits.acknowledged import LogEnd, LogExtent, acknowledged, by_partition, send_batches
 from raftq.spark.audits.activity import HourlyActivity
-from raftq.spark.audits.buckets import send_batches
-from raftq.spark.audits.history import CompactionBound
+from raftq.spark.audits.compaction_history import CompactionBound
 from raftq.spark.audits.integrity import ReadEntry
-from raftq.spark.audits.interval_moves import MoveJoin, MoveSummary
 from raftq.spark.audits.lifecycle import EventSummary
+from raftq.spark.audits.move_audit import MoveJoin, MoveSummary
 from raftq.spark.audits.move_replay import ReplayedMoves
-from raftq.spark.audits.stored import StoredCheck, StoredSummary
+from raftq.spark.audits.stored_entries import StoredCheck, StoredSummary
 from raftq.spark.audits.tally import EntryId, FindingTally, skipped
 from raftq.spark.ledger import Ledgers, LedgerSummary
-from raftq.spark.logs.copies import choose
-from raftq.spark.logs.events import steps_of
+from raftq.spark.logs.batch_copies import choose
+from raftq.spark.logs.event_scan import steps_of
 from raftq.spark.logs.offset_buckets import send_ledgers
-from raftq.spark.report import AuditSummary, Finding
-from raftq.spark.scope import EVERYTHING_HELD, Scope
 from raftq.spark.shuffle import Shuffle, ShuffleOutput
-from raftq.spark.tasks import TaskRunner
+from raftq.spark.task_runner import TaskRunner
 from raftq.version import VERSION
 
 _FORMAT: Final = f"raftq-audit-summary 7 {VERSION}".encode()
@@ -300,8 +298,8 @@ def audit_intervals(
             join.check_ledgers(shuffle, against, needed_for_ledgers)
     tally = join.tally
     partitions = {partition for log in join.logs for partition in log.ends}
-    tally.count(offsets.NAME, 0, partitions=len(partitions))
-    if moves.NAME in chosen:
+    tally.count(offset_audit.NAME, 0, partitions=len(partitions))
+    if move_audit.NAME in chosen:
         tally.merge(join.moves.check(tasks))
     seconds = time.monotonic() - begun
     audits = tuple(
@@ -329,7 +327,7 @@ class _SummaryJoin:
 
     def add_group(self, group: int, parts: Iterable[tuple[AuditedInterval, IntervalSummary]]) -> None:
         tally = self.tally
-        producers = sequences.ProducerIntervals(group)
+        producers = sequence_audit.ProducerIntervals(group)
         stored = StoredSummary(group, tally)
         events = EventSummary(group, tally=tally)
         last_index = -1
@@ -353,7 +351,7 @@ class _SummaryJoin:
             # A partition's first offset is known only if no gap precedes it, that is, if `base` is 0.
             first_spans = {key: span for key, span in spans.items() if key not in stored.spans}
             stored.append(summary.stored)
-            tally.extend(offsets.check_starts(group, first_spans, base, floors=stored.floors))
+            tally.extend(offset_audit.check_starts(group, first_spans, base, floors=stored.floors))
             producers.append(partial(_read, interval), summary.stored.numbers, summary.last)
             if events.is_followed_by(summary.events):
                 # The audit `machine` covers the previous replay, because `append` now compares the
@@ -370,11 +368,11 @@ class _SummaryJoin:
                 tally.failed.add(EntryId(group=group, index=last_index))
         if group != METADATA_GROUP:
             tally.count("machine", checked=covered, covered=covered, unchecked=last_index - covered)
-        if any(name in self._chosen for name in sequences.NAMES):
+        if any(name in self._chosen for name in sequence_audit.NAMES):
             tally.merge(producers.check(stored.numbers, self._tasks))
         self.activity.add_totals(events.activity)
         self.stretches.extend(events.conclude())
-        tally.merge(stored_matches.check_log(group, events.accounts.verdicts, readers, self._tasks))
+        tally.merge(lifecycle.check_log(group, events.accounts.verdicts, readers, self._tasks))
         # The producers' sequence numbers have been checked, and would only fill the driver's memory.
         self.logs.append(replace(stored, numbers={}))
 
@@ -418,7 +416,7 @@ def _concerns_ledgers(against: LedgerCheck, stored: StoredSummary) -> bool:
     """Whether an interval may hold messages that a ledger names, or that a complete one should name."""
     ledger = against.ledgers.survey
     # If offsets went back within the interval, a partition's first offset is not its lowest.
-    is_ordered = not stored.tally.violations[offsets.NAME]
+    is_ordered = not stored.tally.violations[offset_audit.NAME]
     # A partition that has moved between groups may have several series of batches.
     for series, span in stored.spans.items():
         partition = series.queue, series.partition

@@ -5,11 +5,11 @@ from functools import partial
 from typing import NamedTuple
 
 from raftq.base.ids import METADATA_GROUP
-from raftq.past.coverage import Evidence, assess
 from raftq.past.inventory import NodeFiles, ReplicaFiles, scan_all
-from raftq.spark.logs.plan import PlannedReplica, plan_group
-from raftq.spark.scope import EVERYTHING_HELD, Scope
-from raftq.spark.tasks import TaskRunner, task_errors
+from raftq.past.replica_coverage import Evidence, assess
+from raftq.spark.audit_report import EVERYTHING_HELD, Scope
+from raftq.spark.logs.read_plan import PlannedReplica, plan_group
+from raftq.spark.task_runner import TaskRunner, task_errors
 
 
 class ScannedLogs(NamedTuple):

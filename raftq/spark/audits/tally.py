@@ -8,9 +8,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
-from raftq.base.text.plurals import counted
-from raftq.spark.report import AUDITS, FINDINGS_MAX, AuditSummary, Finding
-from raftq.spark.scope import EVERYTHING_HELD, Scope
+from raftq.base.text.quantities import counted
+from raftq.spark.audit_report import AUDITS, EVERYTHING_HELD, FINDINGS_MAX, AuditSummary, Finding, Scope
 
 _FIGURES: Final = {
     "integrity": ("bodies_released",),

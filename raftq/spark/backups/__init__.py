@@ -2,12 +2,10 @@
 
 A backup is a manifest, and for each partition a saved state and pieces: files of consecutive batches.
 
-    location.py    recognizes a backup's directory or S3 URL among paths, and opens it
-    shares.py      divides the pieces among tasks, and reads verified batches and states
-    scan.py        what one task of an audit finds
-    receipts.py    brings the producers' records of acknowledged sends to the tasks that check them
-    verdict.py     joins the findings of all tasks
-    audit.py       runs an audit
+    backup_location.py  recognizes a backup's directory or S3 URL among paths, and opens it
+    backup_shares.py    divides the pieces among tasks, and reads verified batches and states
+    backup_checks.py    what each task of an audit finds, and the verdict on a partition
+    backup_audit.py     runs an audit, and compares the producers' records of acknowledged sends
 
 Nothing here decodes a backup's encrypted user accounts, so no passphrase is needed.
 """

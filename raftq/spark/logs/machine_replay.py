@@ -24,10 +24,10 @@ from typing import Any
 from raftq.base.ids import Index
 from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import Busy, Corrupted
-from raftq.log.storage.reader import Replica
-from raftq.past import directory as directories
+from raftq.log.storage.offline_reader import Replica
+from raftq.past import replica_directory as directories
 from raftq.past.location import Location
-from raftq.past.record import BEGINNING
+from raftq.past.recorded_log import BEGINNING
 
 
 def starts(directory: Location, replica: Replica) -> list[Index]:

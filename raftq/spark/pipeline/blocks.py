@@ -4,10 +4,13 @@ A block is an Arrow record batch with the schema `BLOCK`: consecutive messages o
 Bodies of an encrypted queue are ciphertext and headers are CBOR. A sparse block may lack the offsets of removed
 messages, so that a queue with `keep_last` (retention by key) needs no block for each message. A stretch is what
 the client returns for a range of offsets: the stored batches, and which offsets were removed.
+
+The priorities and due times of rows are carried over to a queue. One that cannot keep them is refused, because it
+would deliver a message early, or in another order.
 """
 
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing
 from itertools import pairwise
 from operator import itemgetter
@@ -18,13 +21,13 @@ import pyarrow as pa
 
 from raftq.base import batch
 from raftq.base.batch import EncodedHeaders
-from raftq.base.limits import MIB
+from raftq.base.limits import DELAY_US_MAX, MIB
 from raftq.client.encryption import Keyring
 from raftq.client.partitions import BatchFields, Columns, Narrow, PartitionClient, Stretch, partition_for
 from raftq.client.producing.outgoing import full_at
-from raftq.client.reading.absent import united
-from raftq.client.transport.queue_info import QueueInfo
-from raftq.errors import MessageTooLarge, OffsetOutOfRange
+from raftq.client.reading.absent_offsets import united
+from raftq.client.transport.router_cache import QueueInfo
+from raftq.errors import InvalidArgument, MessageTooLarge, OffsetOutOfRange
 from raftq.spark.batch_arrays import TIMESTAMP, BatchArrays, fixed_array, optional_times
 
 BLOCK: Final = pa.schema(
@@ -278,4 +281,39 @@ def to_columns(rows: pa.RecordBatch) -> Columns:
         to_list(rows["body"]),
         to_list(keys) if keys.null_count < len(rows) else None,
         EncodedHeaders(to_list(headers)) if headers.null_count < len(rows) else None,
+    )
+
+
+def highest_priority(config: Mapping[str, Any]) -> int:
+    return int(config.get("priorities", 1)) - 1
+
+
+def takes_due_times(config: Mapping[str, Any]) -> bool:
+    return config.get("ordering") != "timestamp"
+
+
+def fitted(rows: pa.RecordBatch, queue: QueueInfo, *, now_us: int, advice: str) -> pa.RecordBatch:
+    """Return rows whose `priority` and `deliver_at` are as the queue will store them. Raises: InvalidArgument."""
+    priorities, highest = rows["priority"].to_numpy(), highest_priority(queue.config)
+    if len(unfit := priorities[(priorities < 0) | (priorities > highest)]):
+        has = f"only the priorities 0 to {highest}" if highest else "no priorities"
+        raise InvalidArgument(f"a message has priority {unfit[0]}, but queue {queue.name!r} has {has}; {advice}")
+    if rows["deliver_at"].null_count == len(rows):
+        return rows
+    # A batch takes a smaller time for a delay.
+    has_time = rows["deliver_at"].is_valid().to_numpy(zero_copy_only=False)
+    due = np.where(has_time, np.maximum(due_us(rows), DELAY_US_MAX + 1), 0)
+    if takes_due_times(queue.config):
+        return with_due(rows, due)
+    if due.max() > now_us:
+        raise InvalidArgument(f"a message is not due yet, but queue {queue.name!r} is ordered by timestamp; {advice}")
+    return with_due(rows, np.zeros_like(due))
+
+
+def columns_of(rows: pa.RecordBatch) -> Columns:
+    """Convert rows that are `fitted` for publishing."""
+    priorities = rows["priority"].to_numpy()
+    return to_columns(rows)._replace(
+        priorities=priorities.tolist() if priorities.any() else None,
+        due=due_us(rows).tolist() if rows["deliver_at"].null_count < len(rows) else None,
     )

@@ -17,22 +17,22 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from pyspark.sql import SparkSession
 
-from raftq.base.env.lookups import entries
-from raftq.base.env.offload import offload
+from raftq.base.env.local_files import directory_entries
+from raftq.base.env.threads import offload
 from raftq.base.text.parsing import LOST_AND_FOUND
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.client.partitions import PartitionClient
-from raftq.client.reading.absent import may_remove
+from raftq.client.reading.absent_offsets import may_remove
 from raftq.copies.stores.opening import is_s3, open_s3
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, OffsetOutOfRange, QueueNotFound
-from raftq.spark import tasks as spark_tasks
+from raftq.spark import task_runner as spark_tasks
 from raftq.spark.pipeline.export_continuity import check_continuity, is_successor, lost_exports
 from raftq.spark.pipeline.interval_export import export_intervals, older_messages
 from raftq.spark.pipeline.recordings import export_files, s3_files
 from raftq.spark.pipeline.recordings.export_files import Location
 from raftq.spark.pipeline.recordings.recording import Failures, QueuePartition, Recording, RecordingCursor, isolated
-from raftq.spark.pipeline.recordings.sources import Source, open_recording
-from raftq.spark.places import local_path
+from raftq.spark.pipeline.recordings.recording_sources import Source, open_recording
+from raftq.spark.source_paths import absolute_path
 from raftq.spark.time_span import Moment, TimeSpan
 
 Result = TypeVar("Result")
@@ -110,7 +110,7 @@ def export(
     """
     spark_tasks.refuse_connect(spark, master, "an export")
     begun = time.monotonic()
-    destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else local_path(to)
+    destination = s3_files.S3Path(open_s3(str(to))) if is_s3(to) else absolute_path(to)
     failures: Failures = {}
     reopen = partial(_open, TimeSpan.parse(since, until), failures, allow_gaps=allow_gaps, physical=physical)
     recording = reopen(source, queues)
@@ -269,7 +269,7 @@ def _locked(root: Location, warn: Callable[[str], None]) -> Iterator[Location]:
 
 def _is_empty(root: Location) -> bool:
     if isinstance(root, Path):
-        names = [each.name for each in entries(root)]
+        names = [each.name for each in directory_entries(root)]
         return all(name.startswith(".") or name == LOST_AND_FOUND for name in names)
     return all(name.startswith((".", s3_files.LOCKS)) for name, _ in root.store.walk())
 

@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from raftq.base.limits import OFFSET_MAX
-from raftq.client.blocking.bridge import loop_thread
 from raftq.client.partitions import PartitionClient
+from raftq.client.thread_bridge import loop_thread
 from raftq.errors import AccessDenied, Corrupted, InvalidArgument, OffsetOutOfRange
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings import export_files
@@ -34,7 +34,7 @@ from raftq.spark.pipeline.recordings.recording import (
     Recording,
     isolated,
 )
-from raftq.spark.tasks import TaskRunner
+from raftq.spark.task_runner import TaskRunner
 
 COMPARED: Final = ["key", "body", "timestamp"]
 """The log time is left out, because a copy in another cluster can have its own."""

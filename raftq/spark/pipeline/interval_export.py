@@ -22,10 +22,11 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from raftq.broker.queue.structures.ranges import RangeSet, union
-from raftq.client.reading.absent import OffsetSet
+from raftq.client.reading.absent_offsets import OffsetSet
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings import export_files, given
+from raftq.spark.pipeline.recordings import export_files
+from raftq.spark.pipeline.recordings import recording as given
 from raftq.spark.pipeline.recordings.export_files import ExportedQueue, ExportManifest, Location
 from raftq.spark.pipeline.recordings.recording import (
     GAP_ADVICE,
@@ -35,8 +36,8 @@ from raftq.spark.pipeline.recordings.recording import (
     Recording,
     isolated,
 )
-from raftq.spark.tasks import TaskRunner
-from raftq.spark.view.kinds import PartitionKinds
+from raftq.spark.task_runner import TaskRunner
+from raftq.spark.view.message_kinds import PartitionKinds
 
 
 class _IntervalTask(NamedTuple):

@@ -7,7 +7,7 @@ are told the session's time zone, so a stream, whose driver resolves its start, 
 `raftq.spark.view` says which of the fetched messages a read gives, and where "earliest" is.
 
 A queue with `index_keys` can serve as a key-value table. A batch read to its end is a *pass*, which reads on
-for keys that are overwritten meanwhile (`client/reading/catch_up.py`). Where messages are removed, its tasks
+for keys that are overwritten meanwhile (`client/reading/partition_reader.py`). Where messages are removed, its tasks
 divide a partition's keys instead of its offsets. Otherwise one task could finish before a key's new value
 arrives, and another begin after the old value has gone. Each such task fetches the whole partition, so a queue
 that only grows is divided by offsets.
@@ -44,20 +44,19 @@ from xxhash import xxh3_64_hexdigest
 from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.task_groups import together
-from raftq.client.blocking.bridge import Bridge
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.thread_bridge import Bridge
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotFound
-from raftq.spark.client import PipelineClient
-from raftq.spark.connection import Connection, iterate
-from raftq.spark.headers import header_maps
-from raftq.spark.options import EARLIEST, LATEST, LIVE, DataSourceOptions, TimestampOption
+from raftq.spark.cluster_connection import Connection, PipelineClient, iterate
+from raftq.spark.header_arrays import header_maps
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.stream_cursor import QueueProgress, StreamCursor
-from raftq.spark.tables import arrow_schema
+from raftq.spark.source_options import EARLIEST, LATEST, LIVE, DataSourceOptions, TimestampOption
+from raftq.spark.table_schemas import arrow_schema
 from raftq.spark.time_zones import parse_zone, zone_of_task
 from raftq.spark.versions import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
-from raftq.spark.view.cluster import ClusterView, complete_from
-from raftq.spark.view.kinds import Kind, PartitionKinds
+from raftq.spark.view.cluster_view import ClusterView, complete_from
+from raftq.spark.view.message_kinds import Kind, PartitionKinds
 
 _COLUMNS: Final = {
     "queue_name": types.StringType(),

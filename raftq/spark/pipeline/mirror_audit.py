@@ -16,13 +16,12 @@ from pyspark.sql import SparkSession
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.reserved_names import MIRRORED_FROM_CURSOR
 from raftq.base.task_groups import together
-from raftq.client.reading.absent import NO_OFFSETS, OffsetSet, united
-from raftq.client.transport.queue_info import QueueInfo
-from raftq.federation.mirrors.comparison import CopiedRun, MirrorComparison, dropped_copies
-from raftq.federation.mirrors.mirror import producer_name
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.client import PipelineClient, producer_id
-from raftq.spark.connection import Connection
+from raftq.client.reading.absent_offsets import NO_OFFSETS, OffsetSet, united
+from raftq.client.transport.router_cache import QueueInfo
+from raftq.federation.mirrors.mirror_comparison import CopiedRun, MirrorComparison, dropped_copies
+from raftq.federation.mirrors.queue_mirror import producer_name
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.cluster_connection import Connection, PipelineClient, producer_id
 
 _TASK_MESSAGES: Final = 1_000_000
 

@@ -1,7 +1,7 @@
 """Implements `raftq replay`: publishes recorded messages to a cluster at their recorded pace, as a load test.
 
 This is the part that runs on Spark's driver. It creates the target's queues, sets the schedule, starts the
-tasks (`replaying.player`), verifies the target and makes the report. With `--consumers`, the tasks also
+tasks (`pipeline.replay_player`), verifies the target and makes the report. With `--consumers`, the tasks also
 simulate (play) the recorded consumers (`consumers`), with slots that each handle one message at a time.
 """
 
@@ -23,27 +23,26 @@ from raftq.base.limits import SECOND
 from raftq.base.queue_options import DELIVERY_OPTIONS, STORED, options_of
 from raftq.base.security.allow_open import check_not_weaker, is_open_allowed
 from raftq.base.text.parsing import parse_choice
-from raftq.base.text.plurals import abridged
+from raftq.base.text.quantities import abridged
 from raftq.client.administration.older_clusters import with_known_options
 from raftq.client.partitions import PartitionClient
 from raftq.client.results import SubscriptionCounts
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
-from raftq.federation.weaker_place import is_secured
-from raftq.jobs.calls.flow_queues import holds_flows
-from raftq.spark import tasks as spark_tasks
-from raftq.spark.connection import Connection
-from raftq.spark.pipeline.consumers import playing, recorded
-from raftq.spark.pipeline.consumers import target as consumed_target
-from raftq.spark.pipeline.consumers.shares import split_by_queue
-from raftq.spark.pipeline.consumers.slot_counts import Amounts, SlotCounts
-from raftq.spark.pipeline.measurements import Measurements, ReplayReport, SubscriptionReport
+from raftq.federation.copy_checks import is_secured
+from raftq.jobs.calls.log_names import holds_flows
+from raftq.spark import task_runner as spark_tasks
+from raftq.spark.cluster_connection import Connection
+from raftq.spark.pipeline import replay_checks, replay_player
+from raftq.spark.pipeline.consumers import played_consumers, recorded_attempts
+from raftq.spark.pipeline.consumers import replay_target as consumed_target
+from raftq.spark.pipeline.consumers.consumer_slots import Amounts, SlotCounts
+from raftq.spark.pipeline.consumers.replay_target import split_by_queue
 from raftq.spark.pipeline.recordings.recording import QueuePartition, RecordedQueue, Recording
-from raftq.spark.pipeline.recordings.sources import Source, open_recording
-from raftq.spark.pipeline.replaying import fitting, player
-from raftq.spark.pipeline.replaying.deliverable import SubscriptionOutcomes
-from raftq.spark.pipeline.replaying.player import PublishResults, ReplaySchedule, ReplayTarget, TargetCheck
-from raftq.spark.pipeline.replaying.restored_source import refuse_restored_source
+from raftq.spark.pipeline.recordings.recording_sources import Source, open_recording
+from raftq.spark.pipeline.replay_checks import SubscriptionOutcomes, refuse_restored_source
+from raftq.spark.pipeline.replay_player import PublishResults, ReplaySchedule, ReplayTarget, TargetCheck
+from raftq.spark.pipeline.replay_report import Measurements, ReplayReport, SubscriptionReport
 from raftq.spark.replay_names import RUN, prefixed, refuse_placeholder
 from raftq.spark.time_span import Moment, TimeSpan
 
@@ -181,7 +180,7 @@ def _replay(source: Source, queues: Sequence[str], settings: _ReplaySettings, *,
         recording = open_recording(source, queues, allow_gaps=allow_gaps, span=settings.span)
         return _replay_messages(replace(recording.filtered(), starts_retained=True), settings)
     queues = queues or settings.slots.queues
-    with recorded.open_logs(source, queues, allow_gaps=allow_gaps, span=settings.span) as recording:
+    with recorded_attempts.open_logs(source, queues, allow_gaps=allow_gaps, span=settings.span) as recording:
         return _replay_with_consumers(source, recording.filtered(), settings)
 
 
@@ -198,14 +197,14 @@ def _replay_messages(recording: Recording, settings: _ReplaySettings) -> ReplayR
     with spark_tasks.executors(settings.spark, settings.master, "raftq replay") as executors:
         _refuse_by_messages(executors, recording, existing, settings)
         target, created = _create_missing(recording, existing, settings, _NOT_COPIED)
-        executors.map(player.warm_up, [None] * executors.slots)
+        executors.map(replay_player.warm_up, [None] * executors.slots)
         parts = recording.split(settings.tasks or executors.slots)
         counts = _subscriptions(target)
         before = _ends(target)
-        first_times = partial(executors.map, partial(player.first_time, settings.column), parts)
+        first_times = partial(executors.map, partial(replay_player.first_time, settings.column), parts)
         schedule = _schedule(first_times, settings)
         with _watching(target, sum(before.values()), recording.messages, settings.progress):
-            played = executors.map(partial(player.play, target, schedule), parts)
+            played = executors.map(partial(replay_player.play, target, schedule), parts)
         report = _report(recording, target, played, created, settings.speed)
         if not settings.verify:
             return report
@@ -220,7 +219,7 @@ def _replay_with_consumers(source: Source, recording: Recording, settings: _Repl
     settings.progress("starting Spark", 0, None)
     with spark_tasks.executors(settings.spark, settings.master, "raftq replay") as executors:
         settings.progress("reading the recorded attempts", 0, None)
-        with recorded.read_attempts(
+        with recorded_attempts.read_attempts(
             executors,
             source,
             recording,
@@ -230,7 +229,7 @@ def _replay_with_consumers(source: Source, recording: Recording, settings: _Repl
             with_backlog=settings.backlog,
         ) as attempts:
             subscriptions = _subscriptions_to_play(attempts.subscriptions, recording, settings)
-            fleet = playing.Fleet(subscriptions, settings.slots, settings.speed)
+            fleet = played_consumers.Fleet(subscriptions, settings.slots, settings.speed)
             if attempts.backlog is not None:
                 recording = _with_backlog(source, recording, attempts.backlog, settings.span)
                 fleet = fleet._replace(backlog_before=settings.span.since)
@@ -247,8 +246,8 @@ def _replay_with_consumers(source: Source, recording: Recording, settings: _Repl
 
 
 def _subscriptions_to_play(
-    subscriptions: list[playing.RecordedSubscription], recording: Recording, settings: _ReplaySettings
-) -> list[playing.RecordedSubscription]:
+    subscriptions: list[played_consumers.RecordedSubscription], recording: Recording, settings: _ReplaySettings
+) -> list[played_consumers.RecordedSubscription]:
     """Apply the settings to the recorded subscriptions.
 
     Raises: InvalidArgument if there are none, or a name fits none, which is probably a misspelling.
@@ -271,7 +270,9 @@ def _subscriptions_to_play(
     return [each._replace(keys_in_turn=settings.keys_in_turn) for each in subscriptions]
 
 
-def _with_backlog(source: Source, recording: Recording, backlog: recorded.EarlierBacklog, span: TimeSpan) -> Recording:
+def _with_backlog(
+    source: Source, recording: Recording, backlog: recorded_attempts.EarlierBacklog, span: TimeSpan
+) -> Recording:
     """The recording from the backlog's first message on. The tasks pass over the other early ones."""
     longer = span._replace(since=backlog.first_send_us)
     queues = list(recording.queues)
@@ -280,10 +281,10 @@ def _with_backlog(source: Source, recording: Recording, backlog: recorded.Earlie
 
 def _play_consumers(
     executors: spark_tasks.TaskRunner,
-    attempts: recorded.RecordedAttempts,
+    attempts: recorded_attempts.RecordedAttempts,
     recording: Recording,
     target: ReplayTarget,
-    fleet: playing.Fleet,
+    fleet: played_consumers.Fleet,
     settings: _ReplaySettings,
 ) -> ReplayReport:
     weights = Counter[str]()
@@ -293,11 +294,11 @@ def _play_consumers(
     counts = _subscriptions(target)
     before = _ends(target)
     dead_before = consumed_target.dead_letters(target)
-    rehearse = partial(playing.rehearse, settings.column, fleet.backlog_before)
+    rehearse = partial(played_consumers.rehearse, settings.column, fleet.backlog_before)
     ahead = attempts.backlog.messages if attempts.backlog else 0
     schedule = _schedule(partial(attempts.map, rehearse, parts), settings, ahead=ahead)
     with _watching(target, sum(before.values()), recording.messages, settings.progress):
-        results = attempts.map(partial(playing.play, target, schedule, fleet), parts)
+        results = attempts.map(partial(played_consumers.play, target, schedule, fleet), parts)
     played = [result.played for result in results]
     subscriptions = consumed_target.with_dead_letters(
         target, [report for result in results for report in result.subscriptions], dead_before
@@ -320,7 +321,7 @@ def _play_consumers(
     return replace(report, verified=not mismatches, mismatches=mismatches)
 
 
-def _doubts(fleet: playing.Fleet, target: ReplayTarget, given: SlotCounts) -> Iterator[str]:
+def _doubts(fleet: played_consumers.Fleet, target: ReplayTarget, given: SlotCounts) -> Iterator[str]:
     """Yield a note on each subscription whose recorded handling times could not be estimated well."""
     for subscription in fleet.subscriptions:
         if not subscription.is_doubtful:
@@ -431,7 +432,7 @@ def _refuse_by_messages(
     """Raise InvalidArgument for an existing queue that only the recorded messages show to be unsuitable."""
     if not settings.into_source:
         refuse_restored_source(executors, recording, settings.connection, existing)
-    fitting.refuse_unfit(executors, recording, existing)
+    replay_checks.refuse_unfit(executors, recording, existing)
 
 
 def _create_missing(
@@ -536,7 +537,7 @@ def _verify(
     """Read the target back, and list the mismatches. `consumed` names the queues whose consumers were played."""
     checks, counts = [], _subscriptions(target)
     for (name, partition), end in _ends(target).items():
-        expected: dict[int, player.Fingerprint] = {}
+        expected: dict[int, replay_player.Fingerprint] = {}
         for each in played:
             expected |= each.expected.get((name, partition), {})
         offsets = range(before[name, partition], end)
@@ -549,7 +550,7 @@ def _verify(
         checks.append(TargetCheck(target.queues[name], partition, offsets, expected, outcomes))
     count = min(executors.slots, len(checks))
     shares = [checks[at::count] for at in range(count)]
-    results = executors.map(partial(player.verify, target.connection), shares)
+    results = executors.map(partial(replay_player.verify, target.connection), shares)
     doubts = [
         f"queue {name!r}, partition {partition} of the source repeats dedup ids, and does not record "
         "which of those messages it delivered; if its dedup_window was ever changed, the target "
@@ -574,7 +575,7 @@ def _notes(recording: Recording, target: ReplayTarget, consumed: Collection[str]
             yield f"queue {info.name!r} has another ordering than its source"
         delay = ours.get("delay_us")
         # Played consumers get each message after its recorded delay.
-        if delay and name not in consumed and fitting.unrecorded_delay(source, info) is None:
+        if delay and name not in consumed and replay_checks.unrecorded_delay(source, info) is None:
             yield f"queue {info.name!r} delivers each message without a due time {delay / SECOND:g} s after its replay"
         if ttl := ours.get("message_ttl_us"):
             yield f"queue {info.name!r} expires each message {ttl / SECOND:g} s after its replay"

@@ -14,12 +14,12 @@ from raftq.base.ids import PartitionNumber
 from raftq.base.jumps import Jumps
 from raftq.base.reserved_names import is_internal_cursor
 from raftq.base.task_groups import finish_all
-from raftq.base.text.commands import queue_command
-from raftq.base.wire.control import check_cursor
-from raftq.client.reading.requests import StoredCursor
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.base.text.shell_commands import queue_command
+from raftq.base.wire.names import check_cursor
+from raftq.client.reading.queue_reads import StoredCursor
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import InvalidArgument, QueueNotFound, RaftqError
-from raftq.spark.client import PipelineClient
+from raftq.spark.cluster_connection import PipelineClient
 
 
 class QueueProgress(NamedTuple):

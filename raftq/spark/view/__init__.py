@@ -1,10 +1,9 @@
 """The one filter between what is stored and what consumers were given, for reads, streams, exports and replays.
 
-    kinds.py         `Kind`, and `PartitionKinds`, which judges the rows of one partition
-    cluster.py       gets it from a running cluster, and last_release.py from a node of 0.9.0
-    states.py        from a partition's state, as a backup saves it
-    directories.py   from data directories
-    archive.py       from a log archive
+    message_kinds.py   `Kind`, and `PartitionKinds`, which judges the rows of one partition by its state
+    cluster_view.py    gets it from a running cluster, and last_release.py from a node of 0.9.0
+    directory_view.py  from data directories
+    archive_view.py    from a log archive
 
 Rules:
 

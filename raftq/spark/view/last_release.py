@@ -9,10 +9,10 @@ from raftq.base.batch import read_header
 from raftq.base.endings import CANCELLED
 from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration.kinds import delays_of
-from raftq.client.reading.absent import OffsetSet
-from raftq.client.reading.requests import QueueReads
-from raftq.spark.view.kinds import offset_set
+from raftq.broker.queue.administration.undelivered import delays_of
+from raftq.client.reading.absent_offsets import OffsetSet
+from raftq.client.reading.queue_reads import QueueReads
+from raftq.spark.view.message_kinds import offset_set
 
 
 async def kinds(reads: QueueReads, partition: PartitionNumber, start: int, stop: int) -> ops.KindsPage:

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.cli.main import app
-from raftq.client.blocking.bridge import on_thread
+from raftq.client.thread_bridge import on_thread
 from raftq.embedded import Node
 
 OBSERVED_NODES = ("main", "erasing", "standby")

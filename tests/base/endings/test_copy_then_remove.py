@@ -24,10 +24,10 @@ from typer.testing import CliRunner
 import raftq
 import raftq.contrib.kombu
 from raftq.cli.main import app
-from raftq.client.blocking.bridge import Bridge
 from raftq.client.partitions import PartitionClient
+from raftq.client.thread_bridge import Bridge
 from raftq.embedded import Node
-from raftq.federation.mirrors.holds import list_holds
+from raftq.federation.mirrors.retention_holds import list_holds
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
 from raftq.jobs import Jobs

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.base.env.container import memory_limit
+from raftq.base.env.machine_info import memory_limit
 
 V1 = "memory/{}memory.limit_in_bytes"
 STAT = "cache 1\nhierarchical_memory_limit {}\nhierarchical_memsw_limit 2000\n"

@@ -16,7 +16,7 @@ import pytest
 
 from raftq.base.env import NotOpenedError
 from raftq.base.env import disk as disk_module
-from raftq.base.env.aio import AioSync, AioUnavailableError
+from raftq.base.env.background_io import AioSync, AioUnavailableError
 from raftq.base.env.disk import RealDisk
 from raftq.base.limits import IOV_MAX, MIB
 from raftq.errors import InvalidArgument

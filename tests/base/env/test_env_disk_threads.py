@@ -10,9 +10,8 @@ import time
 import pytest
 from support.waiting import until_async
 
-from raftq.base.env import aio as aio_module
-from raftq.base.env.aio import AioSync, AioUnavailableError
-from raftq.base.env.disk_threads import DiskThreads
+from raftq.base.env import background_io as aio_module
+from raftq.base.env.background_io import AioSync, AioUnavailableError, DiskThreads
 
 
 def descriptors():

@@ -10,7 +10,7 @@ import threading
 import pytest
 from support.waiting import until
 
-from raftq.base.env.freezes import (
+from raftq.base.env.service_manager import (
     BUSY_SECONDS,
     FORGET_KILLS_SECONDS,
     IDLE_SECONDS,

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from raftq.base.env import boot, machine
-from raftq.base.env.machine import RealMachineInfo
+from raftq.base.env import machine_info
+from raftq.base.env.machine_info import RealMachineInfo
 
 LAYERS = '"lowerdir=$PWD/disk,upperdir=$PWD/a b/u,workdir=$PWD/a b/w"'
 PRINT = """
 import pathlib
-from raftq.base.env.machine import RealMachineInfo
+from raftq.base.env.machine_info import RealMachineInfo
 info = RealMachineInfo(pathlib.Path("data"))
 print(info.kernel, info.file_system.is_volatile, info.file_system.name)
 """
@@ -56,16 +56,16 @@ def test_the_real_mount_decides(tmp_path, script, name):
 )
 def test_a_device_in_memory_is_volatile(tmp_path, monkeypatch, device, expected):
     (tmp_path / "9:1").symlink_to(device)
-    line = f"{machine._mount_id(tmp_path)} 1 9:1 / /data rw shared:1 master:2 - ext4 /dev/root rw\n"
+    line = f"{machine_info._mount_id(tmp_path)} 1 9:1 / /data rw shared:1 master:2 - ext4 /dev/root rw\n"
     (tmp_path / "mounts").write_text(line)
-    monkeypatch.setattr(machine, "_DEVICES", tmp_path)
-    monkeypatch.setattr(machine, "_MOUNTS", tmp_path / "mounts")
+    monkeypatch.setattr(machine_info, "_DEVICES", tmp_path)
+    monkeypatch.setattr(machine_info, "_MOUNTS", tmp_path / "mounts")
     assert RealMachineInfo(tmp_path).file_system == expected
 
 
 def test_without_proc_nothing_is_known(tmp_path, monkeypatch):
-    monkeypatch.setattr(boot, "_BOOT_ID", tmp_path / "none")
-    monkeypatch.setattr(machine, "_MOUNTS", tmp_path / "none")
+    monkeypatch.setattr(machine_info, "_BOOT_ID", tmp_path / "none")
+    monkeypatch.setattr(machine_info, "_MOUNTS", tmp_path / "none")
     info = RealMachineInfo(tmp_path)
     assert (info.kernel, info.file_system) == (None, None)
 
@@ -74,8 +74,8 @@ def test_without_proc_nothing_is_known(tmp_path, monkeypatch):
 def test_a_failed_examination_is_repeated(tmp_path, monkeypatch):
     info = RealMachineInfo(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr(boot, "_BOOT_ID", tmp_path / "none")
-        patch.setattr(machine, "_MOUNTS", tmp_path / "none")
+        patch.setattr(machine_info, "_BOOT_ID", tmp_path / "none")
+        patch.setattr(machine_info, "_MOUNTS", tmp_path / "none")
         assert (info.kernel, info.file_system) == (None, None)
     assert None not in (info.kernel, info.file_system)
 
@@ -83,7 +83,7 @@ def test_a_failed_examination_is_repeated(tmp_path, monkeypatch):
 @pytest.mark.skipif(not can_mount(), reason="needs root and mount namespaces")
 def test_a_boot_id_that_a_container_has_replaced_is_recognized(tmp_path):
     (tmp_path / "id").write_text("its own")
-    program = "from raftq.base.env.machine import *; print(RealMachineInfo(Path()).is_kernel_masked)"
+    program = "from raftq.base.env.machine_info import *; print(RealMachineInfo(Path()).is_kernel_masked)"
 
     def is_masked(source, target):
         script = f'mount --bind {source} {target}; "$0" -c "$1"'

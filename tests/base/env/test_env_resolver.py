@@ -9,7 +9,7 @@ import pytest
 import uvloop
 from support.waiting import until_async
 
-from raftq.base.env import resolver
+from raftq.base.env import network as resolver
 from raftq.base.env.network import RealNetwork
 
 

@@ -12,7 +12,7 @@ import tty
 
 import pytest
 
-from raftq.base.env.log_buffer import BACKLOG_BYTES
+from raftq.base.env.service_output import BACKLOG_BYTES
 
 PRELUDE = """
 import logging, os, signal, sys, threading, time, warnings

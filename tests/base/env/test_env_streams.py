@@ -9,7 +9,7 @@ import pytest
 import uvloop
 
 import raftq
-from raftq.base.env.streams import write, write_vectors
+from raftq.base.env.network import write, write_vectors
 
 both_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 
@@ -75,7 +75,7 @@ def test_only_write_vectors_calls_writelines():
         if path.relative_to(root).parts[0] != "bench"
         and re.search(r"(transport|tcp|writer)\.writelines\(", path.read_text("utf-8"))
     }
-    assert callers == {"base/env/streams.py"}
+    assert callers == {"base/env/network.py"}
 
 
 @both_loops

@@ -13,8 +13,7 @@ from server_prometheus import NEEDS_PROMETHEUS, prometheus_server
 from support.server_world import NAMES, ServerCluster
 
 from raftq.base.observability.admin_port import AdminPort
-from raftq.embedded.metrics import metrics_page
-from raftq.embedded.security_metrics import SecurityCollector
+from raftq.embedded.admin_port import SecurityCollector, metrics_page
 from raftq.errors import QueueNotFound
 
 pytestmark = NEEDS_PROMETHEUS

@@ -1,6 +1,6 @@
 """What repeats is said seldom, counted, and costs bounded memory."""
 
-from raftq.base.observability.repeats import KEYS_MAX, QUIET_US, LogRateLimiter
+from raftq.base.observability.logs import KEYS_MAX, QUIET_US, LogRateLimiter
 
 
 def test_the_first_is_said_and_then_one_a_minute_with_how_many_were_not():

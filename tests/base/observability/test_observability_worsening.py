@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from server_prometheus import NEEDS_PROMETHEUS, check_queries
 
-from raftq.base.security.expiry import TOKEN_WARNING_SECONDS, earliest_expiry
-from raftq.checks import thresholds
+from raftq.base.security.account_rows import TOKEN_WARNING_SECONDS, earliest_expiry
+from raftq.checks import fitness_report
 
 ALERTS = Path(__file__).parents[3] / "deploy/prometheus/alerts.yml"
 DAY = 86_400
@@ -84,10 +84,10 @@ def test_only_new_unmatched_messages_alert(tmp_path):
     ("alert", "text"),
     [
         ("RaftqTokenExpiring", f"< {TOKEN_WARNING_SECONDS / DAY:g} * 86400"),
-        ("RaftqCertificateExpiring", f"< {thresholds.CERTIFICATE_WARNING_SECONDS / DAY:g} * 86400"),
-        ("RaftqBackupOld", f"> {thresholds.BACKUP_OLD_SECONDS / 3_600:g} * 3600"),
-        ("RaftqDiskLow", f"< 2^{thresholds.DISK_LOW_BYTES.bit_length() - 1} "),
-        ("RaftqQueueHasNoConsumers", f"for: {thresholds.UNCONSUMED_SECONDS / 60:g}m"),
+        ("RaftqCertificateExpiring", f"< {fitness_report.CERTIFICATE_WARNING_SECONDS / DAY:g} * 86400"),
+        ("RaftqBackupOld", f"> {fitness_report.BACKUP_OLD_SECONDS / 3_600:g} * 3600"),
+        ("RaftqDiskLow", f"< 2^{fitness_report.DISK_LOW_BYTES.bit_length() - 1} "),
+        ("RaftqQueueHasNoConsumers", f"for: {fitness_report.UNCONSUMED_SECONDS / 60:g}m"),
     ],
 )
 def test_an_alert_has_the_threshold_of_the_cluster_check(alert, text):

@@ -6,8 +6,13 @@ from itertools import combinations
 
 import pytest
 
-from raftq.base.placement.hosts import host_of
-from raftq.base.placement.plan import NodeState, plan_metadata_voters, plan_replicas, with_racks_of_hosts
+from raftq.base.placement.replica_planner import (
+    NodeState,
+    host_of,
+    plan_metadata_voters,
+    plan_replicas,
+    with_racks_of_hosts,
+)
 
 
 def cluster(*sizes):

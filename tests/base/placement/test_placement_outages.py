@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from raftq.base.placement.plan import NodeState, awaited_nodes, plan_metadata_voters, plan_replicas
+from raftq.base.placement.replica_planner import NodeState, awaited_nodes, plan_metadata_voters, plan_replicas
 
 
 def cluster(*sizes, failed=(), draining=()):

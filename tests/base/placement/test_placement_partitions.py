@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from raftq.base.placement import Ring
-from raftq.base.placement.partitions import PartitionBundle, PartitionPlanner
+from raftq.base.placement.partition_planner import PartitionBundle, PartitionPlanner
 
 GB = 10**9
 ROOM = {f"n{number}": 10**6 * GB for number in range(1, 20)}

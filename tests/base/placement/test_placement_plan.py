@@ -6,7 +6,7 @@ from math import ceil
 
 import pytest
 
-from raftq.base.placement.plan import NodeState, plan_leaders, plan_metadata_voters, plan_replicas
+from raftq.base.placement.replica_planner import NodeState, plan_leaders, plan_metadata_voters, plan_replicas
 
 
 def cluster(count, racks=1):

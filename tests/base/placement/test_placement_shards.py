@@ -3,7 +3,7 @@
 import random
 from collections import Counter
 
-from raftq.base.placement.shards import RING_SIZE, ShardMap, ShardRing
+from raftq.base.placement.federation_layout import RING_SIZE, ShardMap, ShardRing
 
 NAMES = [f"customer-{number}" for number in range(4_000)]
 

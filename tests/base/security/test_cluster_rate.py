@@ -5,7 +5,7 @@ import random
 import pytest
 
 from raftq.base.limits import SECOND
-from raftq.base.security.rate import ClusterRate
+from raftq.base.security.user_limits import ClusterRate
 
 RATE = 100
 STEP = SECOND // 100

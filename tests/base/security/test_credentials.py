@@ -24,7 +24,7 @@ from raftq.client.transport.url import parse_url
 from raftq.embedded import Node
 from raftq.gateway.clients import GatewayClients
 from raftq.gateway.settings import Settings
-from raftq.spark.connection import Connection as SparkConnection
+from raftq.spark.cluster_connection import Connection as SparkConnection
 
 PASSWORD = "planted-Zq9-password"
 UNKNOWN = f"rqt_{'1' * 16}.{'2' * 64}"
@@ -281,7 +281,7 @@ def test_a_gateway_closes_the_unused_clients_of_deleted_users(admin, account):
 
 @pytest.mark.parametrize("federation", [False, True])
 def test_a_gateway_stops_logging_in_as_a_deleted_user(admin, account, monkeypatch, federation):
-    monkeypatch.setattr("raftq.client.transport.discovery.POLL_SECONDS", 0.1)
+    monkeypatch.setattr("raftq.client.transport.connection_pool.POLL_SECONDS", 0.1)
     admin.create_user(name := next(_names), PASSWORD)
 
     async def main():

@@ -32,14 +32,14 @@ from typer.testing import CliRunner
 import raftq
 import raftq.contrib.kombu
 from raftq.base.redaction import redact
-from raftq.cli.framework.options import ServerOptions
+from raftq.cli.framework.shared_options import ServerOptions
 from raftq.cli.main import app
 from raftq.client import tracing
 from raftq.client.transport.url import parse_url
 from raftq.embedded import Node
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
-from raftq.spark.connection import Connection as SparkConnection
+from raftq.spark.cluster_connection import Connection as SparkConnection
 
 PASSWORD = "Zq9planted7Xy"
 WRONG_TOKEN = f"rqt_{'1' * 16}.{'5ec2e7' * 10}5ec2"

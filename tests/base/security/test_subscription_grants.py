@@ -10,10 +10,10 @@ from support.server_world import NAMES, bodies_of, receive_request
 
 from raftq import AccessDenied, Grant, InvalidArgument, RaftqError, User
 from raftq.base import batch
+from raftq.base.security.account_rows import Account
 from raftq.base.security.permissions import check_revocable, make_grants
-from raftq.base.security.records import Account
 from raftq.base.wire import operations as ops
-from raftq.base.wire import reading, requests, transactions
+from raftq.base.wire import read_requests, requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.server.access.guard import CHECKS
 
@@ -120,9 +120,9 @@ def test_using_the_own_subscription_opens_no_other_frame(world, node):
     items, data = tuple(held.items()), batch.encode([b"x"], queue=number, partition=0)
 
     def commit(*names, batches=()):
-        acks = tuple(transactions.SubscriptionAcks(number, name, items) for name in names)
-        request = transactions.Commit(1, session.id, session.attachment, 9, 0, acks, batches, ())
-        return FrameKind.COMMIT, transactions.encode_commit(request)
+        acks = tuple(requests.SubscriptionAcks(number, name, items) for name in names)
+        request = requests.Commit(1, session.id, session.attachment, 9, 0, acks, batches, ())
+        return FrameKind.COMMIT, requests.encode_commit(request)
 
     def frames_of(name):
         receive = receive_request(session, queue)._replace(subscription=name)
@@ -136,7 +136,7 @@ def test_using_the_own_subscription_opens_no_other_frame(world, node):
 
     refused = [
         (FrameKind.PUBLISH, requests.encode_publish(requests.Publish(2, 0, data))),
-        (FrameKind.READ, reading.encode_read(reading.ReadRequest(number, 0, 0, 100, 0))),
+        (FrameKind.READ, read_requests.encode_read(read_requests.ReadRequest(number, 0, 0, 100, 0))),
         commit("billing", batches=(data,)),
         *(frame for name in ("shipping", "default", "", "new", "*") for frame in frames_of(name)),
     ]

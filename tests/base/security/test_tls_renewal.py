@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 import raftq
-from raftq.base.env.tls import identity, stream
+from raftq.base.env.tls import certificates, stream
 from raftq.cli.servers.node import make_node
 from raftq.cli.servers.node_settings import load_settings
 from raftq.embedded import Cluster, Node, runtime
@@ -61,7 +61,7 @@ def install(directory, roots, *chain, prefix="tls"):
 
 def load(files, *, for_peers=True):
     log = Mock()
-    loaded = identity.TlsIdentity(*files.values(), for_peers=for_peers, log=log)
+    loaded = certificates.TlsIdentity(*files.values(), for_peers=for_peers, log=log)
     loaded.expect_hosts([HOST])
     return loaded, log
 
@@ -107,7 +107,7 @@ def test_a_truncated_file_is_refused(tmp_path, name):
 
 def test_without_a_ca_file_hosts_and_chain_are_compared_with_the_previous_ones(tmp_path):
     files = install(tmp_path, [], leaf(MIDDLE), MIDDLE)
-    tls = identity.TlsIdentity(files["tls_cert"], files["tls_key"], None, for_peers=False, log=Mock())
+    tls = certificates.TlsIdentity(files["tls_cert"], files["tls_key"], None, for_peers=False, log=Mock())
     for chain, is_refused in (
         ([leaf(MIDDLE)], True),
         ([leaf(MIDDLE, host="127.0.0.2"), MIDDLE], True),
@@ -129,7 +129,7 @@ def test_a_refused_certificate_is_used_once_the_old_one_has_expired(tmp_path, mo
     install(tmp_path, [ROOT], leaf(ROOT, days=(91, 200)))
     assert tls.is_stale()
     later = datetime.now(UTC) + timedelta(days=92)
-    monkeypatch.setattr(identity, "utc_now", lambda: later)
+    monkeypatch.setattr(certificates, "utc_now", lambda: later)
     assert not tls.is_stale()
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftq.base.wire import cbor, control
+from raftq.base.wire import cbor, names
 from raftq.base.wire import operations as ops
 from raftq.errors import InvalidArgument, InvalidQueueName, ProtocolError
 
@@ -172,12 +172,12 @@ def test_wrong_fields(request_map, message):
 )
 def test_bad_queue_names(name):
     with pytest.raises(InvalidQueueName):
-        control.check_queue_name(name)
+        names.check_queue_name(name)
 
 
 @pytest.mark.parametrize("name", ["a", "_a", "a" * 80, "Orders-2024_v1.x", "-a"])
 def test_good_queue_names(name):
-    assert name == control.check_queue_name(name)
+    assert name == names.check_queue_name(name)
 
 
 def test_optional_fields_may_be_null():

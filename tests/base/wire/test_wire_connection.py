@@ -3,9 +3,8 @@
 import pytest
 
 from raftq.base.limits import MAX_STREAMS
-from raftq.base.wire import connection
-from raftq.base.wire.connection import ClientEnd, ServerConnection
-from raftq.base.wire.frames import FrameKind, encode_frame
+from raftq.base.wire import frames
+from raftq.base.wire.frames import ClientEnd, FrameKind, ServerConnection, encode_frame
 from raftq.errors import ProtocolError
 
 K = FrameKind
@@ -70,7 +69,7 @@ def test_requests_and_replies_in_any_order(step):
 
 def test_every_pair_of_state_and_kind_in_the_server():
     """The table is the program: what is in it is heard, all else closes the connection."""
-    for state, hears in connection.SERVER_ACCEPTS.items():
+    for state, hears in frames.SERVER_ACCEPTS.items():
         for kind in range(256):
             server = ServerConnection()
             server.state = state
@@ -79,11 +78,11 @@ def test_every_pair_of_state_and_kind_in_the_server():
             else:
                 with pytest.raises(ProtocolError):
                     give(server, raw(kind))
-                assert server.state == connection.CLOSED
+                assert server.state == frames.CLOSED
 
 
 def test_every_reply_kind_for_every_request():
-    for request, replies in connection.REPLIES.items():
+    for request, replies in frames.REPLIES.items():
         for kind in set(range(256)) - {K.PING, K.PONG}:
             client = ClientEnd()
             if request != K.HELLO:
@@ -94,7 +93,7 @@ def test_every_reply_kind_for_every_request():
             else:
                 with pytest.raises(ProtocolError):
                     give(client, raw(kind, stream))
-                assert client.state == connection.CLOSED
+                assert client.state == frames.CLOSED
 
 
 def test_an_answer_without_an_open_request_is_a_protocol_error():
@@ -157,8 +156,8 @@ def test_cancel_is_for_waiting_requests():
 
 def test_pings_have_no_body():
     client, server = pair()
-    assert give(server, connection.PING) == [(K.PING, 0, b"")]
-    assert give(client, connection.PONG) == [(K.PONG, 0, b"")]
+    assert give(server, frames.PING) == [(K.PING, 0, b"")]
+    assert give(client, frames.PONG) == [(K.PONG, 0, b"")]
     for end in (client, server):
         with pytest.raises(ProtocolError, match="body"):
             give(end, raw(K.PING, 0, b"x"))

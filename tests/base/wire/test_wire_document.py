@@ -5,8 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftq.base.limits import MAX_FRAME_BYTES
-from raftq.base.wire.connection import REPLIES
-from raftq.base.wire.frames import KIND_NAMES
+from raftq.base.wire.frames import KIND_NAMES, REPLIES
 from raftq.base.wire.operations import NODE_OPERATIONS, OPERATIONS
 
 DOCUMENT = (Path(__file__).parents[3] / "docs" / "PROTOCOL.md").read_text(encoding="utf-8")

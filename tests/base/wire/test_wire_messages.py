@@ -23,9 +23,9 @@ from wire_samples import (
 from raftq.base.batch import encode_stamp
 from raftq.base.jumps import Jumps
 from raftq.base.limits import MAX_ACK_RANGES, MAX_ENTRY_BYTES, MAX_TRANSACTION_BATCHES, MAX_TRANSACTION_BYTES
-from raftq.base.wire import cbor, forwarding, handshake, presence_messages, reading, requests, transactions
+from raftq.base.wire import cbor, forward_frames, handshake, presence_messages, read_requests, requests
 from raftq.base.wire import errors as wire_errors
-from raftq.broker.queue.commands.commit import encode_commit
+from raftq.broker.queue.commands.core import encode_commit
 from raftq.errors import (
     TABLE,
     Busy,
@@ -192,11 +192,11 @@ def test_redirects_and_unknown_codes():
 
 
 def test_a_forwarded_request_may_not_travel_for_ever():
-    encoded = joined(forwarding.encode_forward(16, b"a", b"b", hops=2))
-    assert forwarding.decode_forward(memoryview(encoded))[:2] == (16, 2)
-    assert bytes(forwarding.decode_forward(memoryview(encoded)).body) == b"ab"
+    encoded = joined(forward_frames.encode_forward(16, b"a", b"b", hops=2))
+    assert forward_frames.decode_forward(memoryview(encoded))[:2] == (16, 2)
+    assert bytes(forward_frames.decode_forward(memoryview(encoded)).body) == b"ab"
     with pytest.raises(ProtocolError):
-        forwarding.decode_forward(memoryview(joined(forwarding.encode_forward(16, hops=3))))
+        forward_frames.decode_forward(memoryview(joined(forward_frames.encode_forward(16, hops=3))))
 
 
 def test_golden_bytes():
@@ -319,41 +319,39 @@ ONE_ITEM = (requests.SettleItem(0, 1, 0, 1),)
     [
         NO_TRANSACTION._replace(batches=(bytes(MAX_TRANSACTION_BYTES),)),
         NO_TRANSACTION._replace(batches=(b"x",) * (MAX_TRANSACTION_BATCHES + 1)),
-        NO_TRANSACTION._replace(acks=(transactions.SubscriptionAcks(1, "default", ONE_ITEM * MAX_ACK_RANGES),) * 2),
+        NO_TRANSACTION._replace(acks=(requests.SubscriptionAcks(1, "default", ONE_ITEM * MAX_ACK_RANGES),) * 2),
     ],
     ids=["bytes", "batches", "items"],
 )
 def test_a_transaction_that_does_not_fit_an_entry_is_refused_at_both_ends(commit, monkeypatch):
     with pytest.raises(MessageTooLarge, match="split it into smaller"):
-        transactions.encode_commit(commit)
-    monkeypatch.setattr(transactions, "too_large", lambda _: None)
-    encoded = joined(transactions.encode_commit(commit))
+        requests.encode_commit(commit)
+    monkeypatch.setattr(requests, "too_large", lambda _: None)
+    encoded = joined(requests.encode_commit(commit))
     monkeypatch.undo()
     with pytest.raises(ProtocolError):
-        transactions.decode_commit(memoryview(encoded))
+        requests.decode_commit(memoryview(encoded))
 
 
 def test_a_transaction_of_empty_parts_is_refused_before_they_are_read():
-    nothing = (transactions.SubscriptionAcks(1, "a", ()),) * (MAX_ACK_RANGES + 1)
-    encoded = joined(transactions.encode_commit(NO_TRANSACTION._replace(acks=nothing)))
+    nothing = (requests.SubscriptionAcks(1, "a", ()),) * (MAX_ACK_RANGES + 1)
+    encoded = joined(requests.encode_commit(NO_TRANSACTION._replace(acks=nothing)))
     with pytest.raises(ProtocolError, match="10001 subscriptions"):
-        transactions.decode_commit(memoryview(encoded))
+        requests.decode_commit(memoryview(encoded))
 
 
 def test_the_largest_transaction_fits_an_entry():
     """As the log has it: the header of COMMIT, and each batch behind its stamp."""
     items = [(2**32 - 1, each, "x" * 80, each, 0, 1) for each in range(MAX_ACK_RANGES)]
     batches = MAX_TRANSACTION_BATCHES
-    size = MAX_TRANSACTION_BYTES - transactions.PART_BYTES * (MAX_ACK_RANGES + batches + 1)
+    size = MAX_TRANSACTION_BYTES - requests.PART_BYTES * (MAX_ACK_RANGES + batches + 1)
     commit = NO_TRANSACTION._replace(
         acks=(
-            transactions.SubscriptionAcks(
-                1, "x" * 80, tuple(requests.SettleItem(*item[1:2], *item[3:]) for item in items)
-            ),
+            requests.SubscriptionAcks(1, "x" * 80, tuple(requests.SettleItem(*item[1:2], *item[3:]) for item in items)),
         ),
         batches=(bytes(size - batches + 1), *[b"x"] * (batches - 1)),
     )
-    assert transactions.too_large(commit) is None
+    assert requests.transaction_too_large(commit) is None
     stamp = encode_stamp(1, 0, 0, 1)
     header = encode_commit((1, 0, 1, 1), items, [stamp] * batches)
     commands = [entry.Command(header), *(entry.Command(stamp, body) for body in commit.batches)]
@@ -364,29 +362,29 @@ def test_the_largest_transaction_fits_an_entry():
 
 @pytest.mark.parametrize("removed", [None, [(3, 9)]])
 def test_jumps_are_checked_and_can_be_left_out(removed):
-    plain = reading.BatchesReply(0, 9, (reading.StoredBatch(0, 2, 77, b"a batch"),), removed)
+    plain = read_requests.BatchesReply(0, 9, (read_requests.StoredBatch(0, 2, 77, b"a batch"),), removed)
     jumped = plain._replace(jumps=Jumps.of([(3, 5), (5, 9)]))
-    body = b"".join(reading.encode_batches(jumped))
-    assert reading.decode_batches(memoryview(body)) == jumped
-    assert b"".join(reading.without_jumps((body,))) == b"".join(reading.encode_batches(plain))
-    bare = reading.without_jumps(reading.without_removed((body,)))
-    assert b"".join(bare) == b"".join(reading.encode_batches(plain._replace(removed=None)))
+    body = b"".join(read_requests.encode_batches(jumped))
+    assert read_requests.decode_batches(memoryview(body)) == jumped
+    assert b"".join(read_requests.without_jumps((body,))) == b"".join(read_requests.encode_batches(plain))
+    bare = read_requests.without_jumps(read_requests.without_removed((body,)))
+    assert b"".join(bare) == b"".join(read_requests.encode_batches(plain._replace(removed=None)))
     malformed = [body[:length] for length in range(len(body))]
-    malformed.append(b"".join(reading.encode_batches(plain._replace(jumps=Jumps.of([(5, 9), (3, 5)])))))
+    malformed.append(b"".join(read_requests.encode_batches(plain._replace(jumps=Jumps.of([(5, 9), (3, 5)])))))
     for data in malformed:
         with pytest.raises(ProtocolError):
-            reading.decode_batches(memoryview(data))
+            read_requests.decode_batches(memoryview(data))
 
 
 def test_removed_ranges_are_checked_and_can_be_left_out():
-    dense = reading.BatchesReply(0, 9, (reading.StoredBatch(0, 2, 77, b"a batch"),))
+    dense = read_requests.BatchesReply(0, 9, (read_requests.StoredBatch(0, 2, 77, b"a batch"),))
     sparse = dense._replace(removed=[(0, 2), (3, 9)])
-    body = b"".join(reading.encode_batches(sparse))
-    assert reading.decode_batches(memoryview(body)) == sparse
-    assert b"".join(reading.without_removed((body,))) == b"".join(reading.encode_batches(dense))
+    body = b"".join(read_requests.encode_batches(sparse))
+    assert read_requests.decode_batches(memoryview(body)) == sparse
+    assert b"".join(read_requests.without_removed((body,))) == b"".join(read_requests.encode_batches(dense))
     malformed = [body[:length] for length in range(len(body))]
     for ranges in [(2, 2)], [(3, 9), (0, 2)], [(0, 2), (2, 9)]:
-        malformed.append(b"".join(reading.encode_batches(dense._replace(removed=ranges))))
+        malformed.append(b"".join(read_requests.encode_batches(dense._replace(removed=ranges))))
     for data in malformed:
         with pytest.raises(ProtocolError):
-            reading.decode_batches(memoryview(data))
+            read_requests.decode_batches(memoryview(data))

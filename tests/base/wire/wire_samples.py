@@ -2,7 +2,7 @@
 
 from raftq import errors
 from raftq.base.ids import ClusterId, GroupId, Index, Micros, NodeIncarnation, ReplicaId, Term
-from raftq.base.wire import cbor, forwarding, handshake, presence_messages, reading, requests, transactions
+from raftq.base.wire import cbor, forward_frames, handshake, presence_messages, read_requests, requests
 from raftq.base.wire import errors as wire_errors
 from raftq.base.wire import operations as ops
 from raftq.log.host.transport import raft_messages, repair_messages
@@ -91,7 +91,7 @@ HEARTBEATS = [
 ]
 HEARTBEAT_REPLIES = [(GroupId(4), HeartbeatReply(ReplicaId(2), ReplicaId(1), Term(3), 17, Index(11), Micros(99), True))]
 
-BATCHES = (reading.StoredBatch(1, 100, 5_000, b"first batch"), reading.StoredBatch(2, 7, 6_000, b"second"))
+BATCHES = (read_requests.StoredBatch(1, 100, 5_000, b"first batch"), read_requests.StoredBatch(2, 7, 6_000, b"second"))
 ITEMS = (requests.SettleItem(1, 55, 100, 101), requests.SettleItem(2, 56, 7, 19))
 REQUESTS = {
     "publish": requests.Publish(requests.ACKS_QUORUM, 30_000, b"a batch"),
@@ -120,16 +120,16 @@ REQUESTS = {
         3, 99, 2, 19, 15, 6, "billing", requests.NACK, ITEMS, reason="no use", reject=True
     ),
     "settled": requests.Settled(ITEMS[:1]),
-    "read": reading.ReadRequest(6, 1, 100, 1 << 20, 1_000_000),
-    "batches": reading.BatchesReply(90, 500, BATCHES),
-    "commit": transactions.Commit(
+    "read": read_requests.ReadRequest(6, 1, 100, 1 << 20, 1_000_000),
+    "batches": read_requests.BatchesReply(90, 500, BATCHES),
+    "commit": requests.Commit(
         3, 99, 2, 20, 15, (
-            transactions.SubscriptionAcks(6, "billing", ITEMS), transactions.SubscriptionAcks(7, "default", ITEMS[:1])
+            requests.SubscriptionAcks(6, "billing", ITEMS), requests.SubscriptionAcks(7, "default", ITEMS[:1])
         ),
         (b"a batch", b"another one"),
     ),
-    "committed": transactions.Committed(
-        8, 1234, CHAIN, (transactions.PlacedBatch(8, 1, 500, 64), transactions.PlacedBatch(9, 0, 0, 1))
+    "committed": requests.Committed(
+        8, 1234, CHAIN, (requests.PlacedBatch(8, 1, 500, 64), requests.PlacedBatch(9, 0, 0, 1))
     ),
 }  # fmt: skip
 CODECS = {
@@ -143,10 +143,10 @@ CODECS = {
     "settle": (requests.encode_settle, requests.decode_settle),
     "reject": (requests.encode_settle, requests.decode_settle),
     "settled": (requests.encode_settled, requests.decode_settled),
-    "read": (reading.encode_read, reading.decode_read),
-    "batches": (reading.encode_batches, reading.decode_batches),
-    "commit": (transactions.encode_commit, transactions.decode_commit),
-    "committed": (transactions.encode_committed, transactions.decode_committed),
+    "read": (read_requests.encode_read, read_requests.decode_read),
+    "batches": (read_requests.encode_batches, read_requests.decode_batches),
+    "commit": (requests.encode_commit, requests.decode_commit),
+    "committed": (requests.encode_committed, requests.decode_committed),
 }
 
 HANDSHAKES = {
@@ -241,7 +241,7 @@ def samples():
     yield "error", wire_errors.encode_error(busy), decoded_error
     yield "not_leader", wire_errors.encode_error(wire_errors.NotLeader("n3")), decoded_error
     yield "control", cbor.encode(CONTROL), _control
-    yield "forward", joined(forwarding.encode_forward(16, b"rest")), forwarding.decode_forward
+    yield "forward", joined(forward_frames.encode_forward(16, b"rest")), forward_frames.decode_forward
 
 
 ALL = list(samples())

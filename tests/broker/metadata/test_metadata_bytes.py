@@ -11,10 +11,9 @@ from hypothesis import strategies as st
 from metadata_driver import apply_header, create_groups, create_queue, new_machine
 
 from raftq.base.limits import MAX_CBOR_BYTES
-from raftq.base.placement.federation import ClusterRecord, Destination, Layout, QueueRecord
-from raftq.base.placement.shards import ShardMap
-from raftq.base.schedules import ScheduleRecord, Tick
-from raftq.base.security.records import AccessKeyRow, Account, QuotaRow, TokenRow
+from raftq.base.placement.federation_layout import ClusterRecord, Destination, Layout, QueueRecord, ShardMap
+from raftq.base.schedule_records import ScheduleRecord, Tick
+from raftq.base.security.account_rows import AccessKeyRow, Account, QuotaRow, TokenRow
 from raftq.broker.metadata import (
     CreateGroup,
     CreateQueue,
@@ -32,7 +31,7 @@ from raftq.broker.metadata import (
     UpdateQueue,
     commands,
     encode,
-    plain,
+    plain_cbor,
 )
 from raftq.broker.metadata.machine import _HANDLERS
 from raftq.errors import InvalidArgument, RaftqError
@@ -354,15 +353,15 @@ VALUES = st.recursive(
 @settings(deadline=None, max_examples=100, derandomize=True)
 @given(VALUES)
 def test_a_plain_value_comes_back_and_in_one_encoding(value):
-    again = plain.decode(plain.encode(value), 100)
+    again = plain_cbor.decode(plain_cbor.encode(value), 100)
     assert msgspec.to_builtins(again, builtin_types=(bytes,)) == value
-    assert plain.encode(again) == plain.encode(plain.decode(plain.encode(again), 100))
+    assert plain_cbor.encode(again) == plain_cbor.encode(plain_cbor.decode(plain_cbor.encode(again), 100))
 
 
 def test_the_order_of_keys_is_forgotten():
-    one = plain.decode(plain.encode({"b": {"y": 1, "x": 2}, "a": []}), 9)
-    other = plain.decode(plain.encode({"a": [], "b": {"x": 2, "y": 1}}), 9)
-    assert plain.encode(one) == plain.encode(other)
+    one = plain_cbor.decode(plain_cbor.encode({"b": {"y": 1, "x": 2}, "a": []}), 9)
+    other = plain_cbor.decode(plain_cbor.encode({"a": [], "b": {"x": 2, "y": 1}}), 9)
+    assert plain_cbor.encode(one) == plain_cbor.encode(other)
     assert list(one) == ["a", "b"]
 
 

@@ -3,8 +3,8 @@
 import pytest
 from metadata_driver import apply, create_groups, create_queue, do_group_work, new_machine
 
-from raftq.base.placement.federation import Destination
-from raftq.broker.metadata import ActivateLevel, DeleteQueue, Drop, UpdateQueue, departures
+from raftq.base.placement.federation_layout import Destination
+from raftq.broker.metadata import ActivateLevel, DeleteQueue, Drop, UpdateQueue, partition_moves
 from raftq.broker.metadata.commands import CloseQueue, EndMove, ExportQueue, ImportQueue, MoveFollowed
 from raftq.errors import InvalidArgument, QueueNotFound, UnsupportedVersion
 
@@ -37,7 +37,7 @@ def test_closing_needs_feature_level_3():
 
 
 def test_only_the_last_deleted_queues_are_remembered(machine, monkeypatch):
-    monkeypatch.setattr(departures, "KEPT_MAX", 2)
+    monkeypatch.setattr(partition_moves, "KEPT_MAX", 2)
     for number, name in enumerate("abcd", 1):
         apply(machine, CloseQueue(name, number, west()))
         apply(machine, DeleteQueue(name=name, force=True))

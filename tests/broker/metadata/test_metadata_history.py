@@ -6,8 +6,8 @@ from metadata_driver import apply, create_groups, create_queue, do_group_work, n
 
 from raftq.broker.metadata import ActivateLevel, CreateQueue, DeleteQueue, Drop, PartitionDropped, encode
 from raftq.broker.metadata.commands import ForgetQueues, RecordQueues
-from raftq.broker.metadata.history import known_queues
-from raftq.broker.metadata.records import QueueHistory
+from raftq.broker.metadata.queue_history import known_queues
+from raftq.broker.metadata.table_rows import QueueHistory
 from raftq.errors import UnsupportedVersion
 
 

@@ -11,14 +11,14 @@ from metadata_driver import all_work, apply, create_groups, do_node_work, new_ma
 
 from raftq.base import levels
 from raftq.base.limits import FEATURE_LEVEL, SNAPSHOT_MAX_BYTES
-from raftq.base.placement.federation import Destination
+from raftq.base.placement.federation_layout import Destination
 from raftq.base.reserved_names import MOVE_LABEL
-from raftq.base.security.records import Account
-from raftq.broker.metadata import Configure, Drop, encode, plain
+from raftq.base.security.account_rows import Account
+from raftq.broker.metadata import Configure, Drop, encode, plain_cbor
 from raftq.broker.metadata import commands as c
-from raftq.broker.metadata.queues import MAX_ALL_CONFIG_BYTES
+from raftq.broker.metadata.queue_lifecycle import MAX_ALL_CONFIG_BYTES
 from raftq.broker.metadata.replies import Unfinished
-from raftq.broker.metadata.watched import ABSENT, CopyOnWriteDict, WatchedDict
+from raftq.broker.metadata.watched_dict import ABSENT, CopyOnWriteDict, WatchedDict
 from raftq.broker.server.metadata_view import MetadataView
 from raftq.errors import Throttled
 from raftq.log.machine import finish
@@ -89,7 +89,7 @@ def check_against_rows(machine):
     assert tables.colocation_bases == {
         each.queue: base for each in queues if (base := each.config.get("colocate_with"))
     }
-    sizes = [(each.creator, len(plain.encode(each.config))) for each in queues]
+    sizes = [(each.creator, len(plain_cbor.encode(each.config))) for each in queues]
     assert tables.config_bytes == sum(size for _, size in sizes)
     by_creator = sum((Counter({creator: size}) for creator, size in sizes if creator), Counter())
     assert tables.config_bytes_by_creator == by_creator
@@ -192,7 +192,7 @@ def test_the_rows_that_a_snapshot_replaces_are_freed_in_steps():
 
 @pytest.mark.parametrize(("level", "left"), [(levels.QUEUE_HISTORY.level, [0]), (FEATURE_LEVEL, [3, 1, 0])])
 def test_a_deleted_users_queues_are_released_in_steps_from_level_4(monkeypatch, level, left):
-    monkeypatch.setattr("raftq.broker.metadata.shares.FORGOTTEN_AT_ONCE", 2)
+    monkeypatch.setattr("raftq.broker.metadata.accounts.FORGOTTEN_AT_ONCE", 2)
     machine = secured()
     for command in c.ActivateLevel(level), c.CreateUser("ann", "v"):
         apply(machine, command)
@@ -211,7 +211,7 @@ def test_a_deleted_users_queues_are_released_in_steps_from_level_4(monkeypatch, 
 def test_the_options_of_all_queues_fit_a_snapshot(monkeypatch):
     assert MAX_ALL_CONFIG_BYTES < 0.7 * SNAPSHOT_MAX_BYTES
     config = {"label:x": "x" * 89}  # 100 bytes.
-    monkeypatch.setattr("raftq.broker.metadata.queues.MAX_ALL_CONFIG_BYTES", 300)
+    monkeypatch.setattr("raftq.broker.metadata.queue_lifecycle.MAX_ALL_CONFIG_BYTES", 300)
     machine = secured()
     apply(machine, c.ActivateLevel(FEATURE_LEVEL))
     apply(machine, c.CreateQueue("a", config, creator="admin"))

@@ -25,9 +25,9 @@ from raftq.broker.metadata import (
     PartitionRefused,
     Seal,
     UpdateQueue,
-    queues,
+    queue_lifecycle,
 )
-from raftq.broker.metadata.queues import MAX_CONFIG_BYTES
+from raftq.broker.metadata.queue_lifecycle import MAX_CONFIG_BYTES
 from raftq.errors import Busy, InvalidArgument, InvalidQueueName, QueueExists, QueueNotFound
 
 
@@ -171,7 +171,7 @@ def test_a_good_name_is_taken(machine, name):
         {"partitions": "4"},
         {"partitions": None},
         {"dedicated": 1},
-        {"dedicated": True, "partitions": queues.MAX_DEDICATED_PARTITIONS + 1},
+        {"dedicated": True, "partitions": queue_lifecycle.MAX_DEDICATED_PARTITIONS + 1},
         {"dedicated": True, "colocate_with": "orders"},
         {"label:x": "x" * MAX_CONFIG_BYTES},
     ],
@@ -185,8 +185,8 @@ def test_a_configuration_that_cannot_be_is_refused(machine, config):
 
 
 def test_queues_and_partitions_are_bounded(machine, monkeypatch):
-    monkeypatch.setattr(queues, "MAX_QUEUES", 2)
-    monkeypatch.setattr(queues, "MAX_ALL_PARTITIONS", 10)
+    monkeypatch.setattr(queue_lifecycle, "MAX_QUEUES", 2)
+    monkeypatch.setattr(queue_lifecycle, "MAX_ALL_PARTITIONS", 10)
     assert isinstance(apply(machine, creation("a", partitions=11)), Busy)
     create_queue(machine, "a", partitions=8)
     assert isinstance(apply(machine, creation("b", partitions=3)), Busy)

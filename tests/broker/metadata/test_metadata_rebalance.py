@@ -5,7 +5,7 @@ from metadata_driver import apply, create_groups, create_queue, do_group_work, n
 
 from raftq.broker.metadata import ActivateLevel, DeleteQueue, Drop
 from raftq.broker.metadata.commands import RecordTransaction, ReportRebalance, StartRebalance
-from raftq.broker.metadata.rebalance import PROBLEMS_MAX
+from raftq.broker.metadata.nodes import PROBLEMS_MAX
 from raftq.errors import UnsupportedVersion
 
 

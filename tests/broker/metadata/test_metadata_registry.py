@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from metadata_driver import FOUNDERS, apply, new_machine
 
-from raftq.base.placement.federation import Layout, Move
+from raftq.base.placement.federation_layout import Layout, Move
 from raftq.broker.metadata import commands, encode
 from raftq.errors import QueueNotEmpty
 
@@ -40,7 +40,7 @@ def random_command(rng, machine):
 
 @pytest.mark.parametrize("seed", range(3))
 def test_counts_and_indexes_agree_with_the_rows(seed, monkeypatch):
-    monkeypatch.setattr("raftq.broker.metadata.registry_index.RECENT_CHANGES", 5)
+    monkeypatch.setattr("raftq.broker.metadata.name_indexes.RECENT_CHANGES", 5)
     rng, machine, states, seen = random.Random(seed), secured_machine(), {}, Counter()
     for step in range(300):
         command = random_command(rng, machine)

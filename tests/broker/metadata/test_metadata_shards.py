@@ -11,8 +11,7 @@ import pytest
 from metadata_driver import FOUNDERS, apply_header
 
 from raftq.base.ids import ClusterId
-from raftq.base.placement.federation import Layout
-from raftq.base.placement.shards import ShardMap
+from raftq.base.placement.federation_layout import Layout, ShardMap
 from raftq.broker.metadata import MetadataMachine, commands, encode
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, QueueNotEmpty, RaftqError, UnsupportedVersion
 
@@ -178,7 +177,7 @@ def run_seed(seed):
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
-    monkeypatch.setattr("raftq.base.placement.shards.PAGE_PARTS", 6)
+    monkeypatch.setattr("raftq.base.placement.federation_layout.PAGE_PARTS", 6)
 
 
 @pytest.mark.campaign("seed")

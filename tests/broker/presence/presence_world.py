@@ -2,7 +2,7 @@
 
 from random import Random
 
-from raftq.broker.presence import facts
+from raftq.broker.presence import status_table
 from raftq.broker.presence.replica import TICK_US, StatusReplica
 
 SECOND = 1_000_000
@@ -12,8 +12,8 @@ NAMES = ("n1", "n2", "n3")
 
 def load(connections=0, **changes):
     """What a node would have on the board."""
-    values = facts.NodeLoadFact(connections, 0, 0, 0, 0, 0, 0.0, 0.0, 0.0)._replace(**changes)
-    return {facts.LOAD: list(values)}
+    values = status_table.NodeLoadFact(connections, 0, 0, 0, 0, 0, 0.0, 0.0, 0.0)._replace(**changes)
+    return {status_table.LOAD: list(values)}
 
 
 class PresenceCluster:

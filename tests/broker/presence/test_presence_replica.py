@@ -12,10 +12,10 @@ import pytest
 from presence_world import NAMES, SECOND, PresenceCluster, load
 
 from raftq.base.wire import cbor, presence_messages
-from raftq.broker.presence import facts
-from raftq.broker.presence.library import LOG_ENTRIES
+from raftq.broker.presence import status_table
 from raftq.broker.presence.replica import STALL_TICKS_MAX, TICK_US
-from raftq.broker.presence.table import KEPT_US
+from raftq.broker.presence.status_table import KEPT_US
+from raftq.broker.presence.syncobj_engine import LOG_ENTRIES
 
 BEGIN_SECONDS = 6
 MEND_SECONDS = 45
@@ -61,14 +61,14 @@ def test_nothing_new_costs_a_few_small_frames(world):
 
 
 def test_only_what_changed_is_said(world):
-    many = {facts.key(facts.RATES, queue, 0): [1.0, 2.0, 3.0] for queue in range(300)}
+    many = {status_table.fact_key(status_table.RATES, queue, 0): [1.0, 2.0, 3.0] for queue in range(300)}
     said = load(2) | many
     world.boards["n3"].set_facts(said)
     world.run(8)
     assert world.shown("n1", "n3") == said
     size = world.bytes
-    said = said | {facts.key(facts.RATES, 7, 0): [9.0, 2.0, 3.0]}
-    del said[facts.key(facts.RATES, 8, 0)]
+    said = said | {status_table.fact_key(status_table.RATES, 7, 0): [9.0, 2.0, 3.0]}
+    del said[status_table.fact_key(status_table.RATES, 8, 0)]
     world.boards["n3"].set_facts(said)
     world.run(2)
     assert world.shown("n1", "n3") == said

@@ -4,8 +4,8 @@ import pytest
 from presence_world import SECOND, load
 
 from raftq.base.wire import cbor
-from raftq.broker.presence import facts
-from raftq.broker.presence.table import FACTS_MAX, KEPT_US, StatusTable
+from raftq.broker.presence import status_table
+from raftq.broker.presence.status_table import FACTS_MAX, KEPT_US, StatusTable
 
 
 class Time:
@@ -30,13 +30,13 @@ CONSUMERS = [2, 1, [["10.0.0.1:5", 7, 1_700_000_000_000_000]]]
 
 
 def test_facts_are_set_and_taken_away(table):
-    key = facts.key(facts.CONSUMERS, 1, 4, "default")
+    key = status_table.fact_key(status_table.CONSUMERS, 1, 4, "default")
     table.apply(table.command("n1", load(3) | {key: CONSUMERS}))
     row = table.row("n1")
-    assert facts.load_of(row.facts).connections == 3
-    found = facts.consumers_of(row.facts, 1, 4, "default")
+    assert status_table.load_of(row.facts).connections == 3
+    found = status_table.consumers_of(row.facts, 1, 4, "default")
     assert (found.connected, found.waiting, found.idle[0].session) == (2, 1, 7)
-    assert facts.consumers_of(row.facts, 2, 4, "default") == (0, 0, ())
+    assert status_table.consumers_of(row.facts, 2, 4, "default") == (0, 0, ())
     table.apply(table.command("n1", {key: None}))
     assert table.row("n1").facts == load(3)
     assert table.row("n2") == (None, {})
@@ -63,7 +63,7 @@ def test_facts_are_set_and_taken_away(table):
     ],
 )
 def test_malformed_facts_are_left_out(table, key, value):
-    assert not facts.is_fact(key, value)
+    assert not status_table.is_fact(key, value)
     table.apply(table.command("n1", {key: value, "trouble/3": "damaged"}))
     assert table.row("n1").facts == {"trouble/3": "damaged"}
 
@@ -89,7 +89,7 @@ def test_a_malformed_command_changes_nothing(table, command):
 
 def test_names_that_say_something_else_are_no_rates():
     said = {"rates/1/2": [1, 2, 3], "rates/x/2": [1, 2, 3], "rates/1": [1, 2, 3]} | load(1)
-    assert list(facts.rates_in(said)) == [(1, 2, (1, 2, 3))]
+    assert list(status_table.rates_in(said)) == [(1, 2, (1, 2, 3))]
 
 
 def test_a_node_has_so_many_facts_at_most(table):

@@ -12,9 +12,9 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, offsets
 from raftq.base import levels
 from raftq.base.batch import encode
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
-from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.decoding import decode
 from raftq.broker.queue.replies import HistoryReleased, LogsExpired, Published
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueFull, RaftqError, TransactionAborted
 from raftq.log.machine import RetentionBound

@@ -8,8 +8,8 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, offsets
 from raftq.base.filters.revisions import filter_hash
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration.queries import standings_at
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.chosen import Matches, Redeliver, Skip, encode_redeliver, encode_skip
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.offset_commands import Matches, Redeliver, Skip, encode_redeliver, encode_skip
 from raftq.errors import RaftqError
 
 WAITING = ("ready", "delayed")

@@ -4,11 +4,11 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, check_inva
 
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue.administration import operations, tick
-from raftq.broker.queue.commands import sweep
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.consuming import eviction, fairness, overdue, receive_limit, session_commands
-from raftq.broker.queue.ordering import fair, key_fifos, message_groups, per_key, scan_budget
-from raftq.broker.queue.state import retries, sweeps
+from raftq.broker.queue.commands import subscription_commands
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.consuming import checked_sources, fairness, overflow, session_commands
+from raftq.broker.queue.ordering import fair, key_fifos, message_groups, per_key, traits
+from raftq.broker.queue.state import operation_progress, retries
 from raftq.broker.queue.structures import packed_rows
 from raftq.errors import Busy, RaftqError
 from raftq.log.machine import Meta
@@ -37,7 +37,7 @@ def shrink_bounds(monkeypatch):
         (per_key, "WINDOW", 8),
         (per_key, "_LOOK_AHEAD", 4),
         (per_key, "DEEP", 4),
-        (scan_budget, "SCAN_WORK", 4),
+        (traits, "SCAN_WORK", 4),
         (key_fifos, "LOOSE_MESSAGES", 4),
         (key_fifos, "LOOSE_MAX", 16),
         (message_groups, "FILL_WINDOW", 4),
@@ -45,13 +45,13 @@ def shrink_bounds(monkeypatch):
         (fair, "_MANY_KEYS", 8),
         (fair, "_INDEXED_PER_WORK", 1),
         (fairness, "CONVERTED_BACK", 4),
-        (overdue, "EXPIRED_SPANS_MAX", 3),
-        (receive_limit, "DEAD_SPANS_MAX", 3),
-        (eviction, "EVICTED_SPANS", 3),
+        (checked_sources, "EXPIRED_SPANS_MAX", 3),
+        (checked_sources, "DEAD_SPANS_MAX", 3),
+        (overflow, "EVICTED_SPANS", 3),
         (session_commands, "REQUEUE_WORK", 4),
         (tick, "STEP_WORK", 16),
         (retries, "BEHIND_SPANS", 2),
-        (sweeps, "STEP_SPANS", 6),
+        (operation_progress, "STEP_SPANS", 6),
         (operations, "SORTED_AT_ONCE", 2),
         (operations, "MAX_SUBSCRIBE_RANGES", 4),
         (packed_rows, "CHUNK_ROWS", 8),
@@ -151,8 +151,8 @@ class DeepWorld(CheckedQueue):
 
     def sweep(self, action):
         """Purge or redrive; return the number of messages, or the error."""
-        command = sweep.Sweep(QUEUE, 0, DEFAULT, request=self.index, action=action)
-        while not isinstance(reply := self.apply(sweep.encode_sweep(command)), RaftqError):
+        command = subscription_commands.Sweep(QUEUE, 0, DEFAULT, request=self.index, action=action)
+        while not isinstance(reply := self.apply(subscription_commands.encode_sweep(command)), RaftqError):
             if reply.is_done:
                 return sum(reply.counts.values())
             self.wait()

@@ -3,7 +3,7 @@
 from queue_world import QUEUE, CheckedQueue, Client, offsets
 
 from raftq.base.limits import FEATURE_LEVEL
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 
 
 class Keyed(CheckedQueue):

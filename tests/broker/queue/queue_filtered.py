@@ -5,8 +5,8 @@ from queue_world import QUEUE, CheckedQueue
 from raftq.base.filters import encode_filter
 from raftq.base.filters.revisions import with_filter
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.set_filter import FilterPrecondition, SetFilter, encode_set_filter
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.subscription_commands import FilterPrecondition, SetFilter, encode_set_filter
 
 
 def subscribe(world, name, wanted, **options):

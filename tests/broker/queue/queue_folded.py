@@ -3,7 +3,7 @@
 from queue_twins import MovingTwins
 from queue_world import SECOND, CheckedQueue, Client
 
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import QueueConfig
 from raftq.errors import InvalidArgument
 

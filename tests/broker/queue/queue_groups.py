@@ -7,8 +7,8 @@ from queue_world import NAMES, NOON, copy_of, with_ready
 from raftq.base.batch import PUBLISH, read_stamp
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands import move
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands import move_commands
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving import pieces, state_stream
 from raftq.broker.queue.replies import MoveStep
@@ -108,8 +108,8 @@ class Transfer:
     def command(self, group, action, **fields):
         queue = self.queue if group is self.source else self.new_queue
         is_external = self.queue != self.new_queue
-        step = move.Move(action, queue, self.partition, self.number, is_external, **fields)
-        return move.encode_move(step)
+        step = move_commands.Move(action, queue, self.partition, self.number, is_external, **fields)
+        return move_commands.encode_move(step)
 
     def send(self, group, action, body=b"", rest=(), **fields):
         arguments = self.command(group, action, **fields), body, rest
@@ -129,10 +129,10 @@ class Transfer:
         return self.target.machine.transit(self.new_queue, self.partition)
 
     def begin(self):
-        return self.send(self.target, move.BEGIN)
+        return self.send(self.target, move_commands.BEGIN)
 
     def fence(self):
-        return self.send(self.source, move.FENCE, origin=self.source.origin)
+        return self.send(self.source, move_commands.FENCE, origin=self.source.origin)
 
     def uncopied(self):
         """(batch, the offset after it) of those that the target lacks."""
@@ -146,7 +146,7 @@ class Transfer:
         if batches:
             piece = pieces.decode(pieces.encode([each for each, _ in batches]), self.partition)
             rest = pieces.as_commands(piece, self.new_queue, self.transit.arrival, self.shift)
-            assert self.send(self.target, move.BATCHES, rest=rest).phase
+            assert self.send(self.target, move_commands.BATCHES, rest=rest).phase
 
     def encoded_state(self):
         return b"".join(state_stream.encode(self.export))
@@ -154,13 +154,13 @@ class Transfer:
     def state_steps(self, data, stream=1, size=1 << 18):
         """Send the state, and pause after each command."""
         for at in range(0, len(data), size):
-            yield self.send(self.target, move.STATE, data[at : at + size], stream=stream, position=at)
+            yield self.send(self.target, move_commands.STATE, data[at : at + size], stream=stream, position=at)
 
     def load(self, stream=1):
-        return self.send(self.target, move.LOAD, stream=stream, shift=self.shift)
+        return self.send(self.target, move_commands.LOAD, stream=stream, shift=self.shift)
 
     def verify(self, stream=1):
-        return self.send(self.target, move.VERIFY, stream=stream, shift=self.shift)
+        return self.send(self.target, move_commands.VERIFY, stream=stream, shift=self.shift)
 
     def prepare(self):
         """All steps before the decision."""
@@ -172,17 +172,17 @@ class Transfer:
         return self
 
     def activate(self):
-        return self.send(self.target, move.ACTIVATE)
+        return self.send(self.target, move_commands.ACTIVATE)
 
     def depart(self):
         destination = "" if self.queue == self.new_queue else "elsewhere"
-        return self.send(self.source, move.DEPART, destination=destination)
+        return self.send(self.source, move_commands.DEPART, destination=destination)
 
     def abort(self):
-        return self.send(self.target, move.ABORT)
+        return self.send(self.target, move_commands.ABORT)
 
     def unfence(self):
-        return self.send(self.source, move.UNFENCE)
+        return self.send(self.source, move_commands.UNFENCE)
 
     def run(self):
         self.prepare().activate()

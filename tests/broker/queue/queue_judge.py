@@ -11,7 +11,7 @@ from queue_world import QUEUE, SECOND, CheckedQueue, Client, offsets
 
 from raftq.base.batch import dedup_hash
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.commands.offset_commands import encode_cancel
 from raftq.errors import QueueFull, RaftqError
 
 LIMIT, VISIBILITY, DEDUP = 3, 10 * SECOND, 30 * SECOND

@@ -10,15 +10,15 @@ from raftq.base.filters import encode_filter
 from raftq.base.jumps import FIRST_FLOOR, LAST_FLOOR, NO_JUMPS, floor_at
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import jumping, tick
-from raftq.broker.queue.commands import SESSIONLESS, sweep
-from raftq.broker.queue.commands.jump import at_floor, encode_jump
-from raftq.broker.queue.commands.matches import MatchStored, encode_match_stored
-from raftq.broker.queue.commands.offsets import encode_cancel
-from raftq.broker.queue.commands.removal import encode_remove_messages
+from raftq.broker.queue.commands import SESSIONLESS, subscription_commands
+from raftq.broker.queue.commands.offset_commands import encode_cancel
+from raftq.broker.queue.commands.recovery_commands import at_floor, encode_jump
+from raftq.broker.queue.commands.retention_commands import encode_remove_messages
+from raftq.broker.queue.commands.subscription_commands import MatchStored, encode_match_stored
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.consuming import requeueing
 from raftq.broker.queue.replies import Purged, Swept
-from raftq.broker.queue.state.sweeps import RUNNING
+from raftq.broker.queue.state.operation_progress import RUNNING
 from raftq.broker.queue.structures.ranges import union
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.log.machine import RetentionBound, TruncationBound
@@ -155,21 +155,34 @@ class JumpingTwins(MovingTwins):
 
     def sweep(self):
         queue, name = self._where()
-        fields = (name, self._next(), self.draw.choice((sweep.PURGE, sweep.PURGE_DEAD, sweep.REDRIVE, sweep.REDRIVE)))
+        fields = (
+            name,
+            self._next(),
+            self.draw.choice(
+                (
+                    subscription_commands.PURGE,
+                    subscription_commands.PURGE_DEAD,
+                    subscription_commands.REDRIVE,
+                    subscription_commands.REDRIVE,
+                )
+            ),
+        )
 
         def send(site, phase):
-            return site.send(sweep.encode_sweep(sweep.Sweep(site.queues[queue], 0, *fields, phase)))
+            return site.send(
+                subscription_commands.encode_sweep(subscription_commands.Sweep(site.queues[queue], 0, *fields, phase))
+            )
 
         sites = self.original, self.copy
-        replies = [send(site, sweep.START) for site in sites]
+        replies = [send(site, subscription_commands.START) for site in sites]
         while any(isinstance(each, Swept) and not each.is_done for each in replies):
             self.clock.now += 1
             self.catch_up()
-            replies = [send(site, sweep.POLL) for site in sites]
+            replies = [send(site, subscription_commands.POLL) for site in sites]
         expected, found = [each.counts if isinstance(each, Swept) else plain(each) for each in replies]
         assert found == expected, (expected, found)
         for site in sites:
-            send(site, sweep.CLOSE)
+            send(site, subscription_commands.CLOSE)
 
     def move(self, **options):
         """A move forgets how far a log was trimmed, which its twin would remember."""
@@ -292,7 +305,7 @@ def _trim(site):
 def _is_sweeping(site):
     subscriptions = [each for queue in range(2) for each in site.partition(queue).subscriptions.values()]
     running = [progress.action for each in subscriptions for progress in each.sweeps if progress.stage == RUNNING]
-    return any(action != sweep.REDRIVE for action in running)  # A redrive may wait for its caller.
+    return any(action != subscription_commands.REDRIVE for action in running)  # A redrive may wait for its caller.
 
 
 def _match_stored(site):

@@ -7,8 +7,8 @@ from queue_world import QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.offset_commands import encode_cancel
 
 KINDS = ({}, {"priorities": 3}, {"backoff": 3}, {"message_ttl": 60}, {"semantics": "sqs"})
 

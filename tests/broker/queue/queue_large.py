@@ -5,8 +5,8 @@ import sys
 
 from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client
 
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.sweep import CLOSE, START, Sweep, encode_sweep
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.subscription_commands import CLOSE, START, Sweep, encode_sweep
 from raftq.log.machine import Meta
 
 HOUR = 3_600 * SECOND

@@ -3,7 +3,7 @@
 from queue_world import QUEUE
 
 from raftq.base.subscription_policy import changed
-from raftq.broker.queue.commands.set_policy import SetPolicy, encode_set_policy
+from raftq.broker.queue.commands.subscription_commands import SetPolicy, encode_set_policy
 from raftq.broker.queue.config import read_policy_options
 
 

@@ -16,7 +16,7 @@ from queue_world import QUEUE, SECOND, CheckedQueue, Client, replay
 
 from raftq.base.batch import encode
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
 from raftq.broker.queue.machine import QueueMachine
 
 PARTITIONS = 3

@@ -1,6 +1,6 @@
 """Commands of a seek for the tests of the queue machine."""
 
-from raftq.broker.queue.commands.seek import Seek, encode_seek
+from raftq.broker.queue.commands.subscription_commands import Seek, encode_seek
 
 
 def seek_command(partition, name, target):

@@ -6,9 +6,9 @@ sessions are their clients, and deliveries are numbered in the order of their cr
 
 from raftq.base.batch import encode, encode_stamp
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands import leases
-from raftq.broker.queue.commands.commit import encode_commit
-from raftq.broker.queue.commands.move import OpenGuest, encode_open_guest
+from raftq.broker.queue.commands import lease_commands
+from raftq.broker.queue.commands.core import encode_commit
+from raftq.broker.queue.commands.move_commands import OpenGuest, encode_open_guest
 from raftq.broker.queue.moving.guests import guest_id
 from raftq.broker.queue.replies import Committed, PartlySettled
 from raftq.errors import RaftqError
@@ -180,8 +180,8 @@ class Site:
 
     def lease(self, queue, subscription, messages, visibility, request):
         key = b"%16d" % self.group.origin
-        command = leases.TakeLeases(self.queues[queue], subscription, messages, visibility, request, key)
-        reply = self.send(leases.encode_take(command))
+        command = lease_commands.TakeLeases(self.queues[queue], subscription, messages, visibility, request, key)
+        reply = self.send(lease_commands.encode_take(command))
         if isinstance(reply, RaftqError):
             return reply
         return [
@@ -191,11 +191,11 @@ class Site:
 
     def settle_leases(self, queue, subscription, changes):
         rows = [
-            leases.LeaseChange(0, self._deliveries[number], self.offset(queue, offset), action)
+            lease_commands.LeaseChange(0, self._deliveries[number], self.offset(queue, offset), action)
             for number, offset, action in changes
         ]
-        command = leases.SettleLeases(self.queues[queue], subscription, tuple(rows))
-        return self.send(leases.encode_settle(command))
+        command = lease_commands.SettleLeases(self.queues[queue], subscription, tuple(rows))
+        return self.send(lease_commands.encode_settle(command))
 
     # --- State --------------------------------------------------------------------------------
 

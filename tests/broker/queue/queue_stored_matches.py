@@ -9,10 +9,10 @@ from support.books import apply_commands, audited
 
 from raftq.base.batch import PUBLISH, Batch, read_stamp
 from raftq.base.limits import FEATURE_LEVEL
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.matches import MatchStored, encode_match_stored
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.subscription_commands import MatchStored, encode_match_stored
 from raftq.broker.queue.structures.ranges import union
-from raftq.past.accounting.filters import wants
+from raftq.past.accounting.queue_rules import wants
 from raftq.past.accounting.stretches import History
 
 KINDS = (

@@ -17,15 +17,15 @@ from xxhash import xxh3_64_intdigest
 from raftq.base.batch import Batch
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import operations, tick
-from raftq.broker.queue.commands import SESSIONLESS, leases, move, sweep
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
-from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
-from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
+from raftq.broker.queue.commands import SESSIONLESS, lease_commands, move_commands, subscription_commands
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.offset_commands import encode_cancel, encode_set_cursor
+from raftq.broker.queue.commands.retention_commands import SetHold, encode_set_hold
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.consuming import eviction, requeueing, session_commands
-from raftq.broker.queue.ordering import key_fifos, turns
+from raftq.broker.queue.consuming import overflow, requeueing, session_commands
+from raftq.broker.queue.ordering import key_fifos, message_groups
 from raftq.broker.queue.replies import Published, Swept
-from raftq.broker.queue.state import deliveries, sweeps
+from raftq.broker.queue.state import deliveries, operation_progress
 from raftq.broker.queue.state.transit import VERIFIED
 from raftq.broker.queue.structures import packed_rows
 from raftq.errors import Busy, RaftqError
@@ -50,10 +50,10 @@ def use_small_steps(monkeypatch):
         (deliveries, "LOOSE_ROWS", 2),
         (deliveries, "LOOSE_SPANS", 2),
         (key_fifos, "LOOSE_MESSAGES", 4),
-        (turns, "LOOSE_TURNS", 2),
+        (message_groups, "LOOSE_TURNS", 2),
         (tick, "STEP_WORK", 8),
-        (sweeps, "STEP_SPANS", 2),
-        (eviction, "EVICTED_SPANS", 2),
+        (operation_progress, "STEP_SPANS", 2),
+        (overflow, "EVICTED_SPANS", 2),
         (session_commands, "REQUEUE_WORK", 2),
         (operations, "SORTED_AT_ONCE", 2),
     ):
@@ -261,7 +261,7 @@ class Twins:
     def settle_leases(self):
         if self.leases:
             where, found = self.draw.choice(self.leases)
-            action = self.draw.choice((leases.ACK, leases.ACK, leases.PURGE, 0, 5 * SECOND))
+            action = self.draw.choice((lease_commands.ACK, lease_commands.ACK, lease_commands.PURGE, 0, 5 * SECOND))
             changes = [(*each[:2], action) for each in found if self.draw.random() < 0.7]
             self.both(lambda site: site.settle_leases(*where, changes))
 
@@ -342,14 +342,26 @@ class Twins:
     def sweep(self):
         draw = self.draw
         if not self.sweeps or draw.random() < 0.5:
-            action = draw.choice((sweep.PURGE, sweep.PURGE_DEAD, sweep.COUNT_DEAD, *[sweep.REDRIVE] * 3))
+            action = draw.choice(
+                (
+                    subscription_commands.PURGE,
+                    subscription_commands.PURGE_DEAD,
+                    subscription_commands.COUNT_DEAD,
+                    *[subscription_commands.REDRIVE] * 3,
+                )
+            )
             self.sweeps = [*self.sweeps[-2:], (*self._where(), self._next(), action)]
-            (queue, *fields), phase = self.sweeps[-1], sweep.START
+            (queue, *fields), phase = self.sweeps[-1], subscription_commands.START
         else:
-            (queue, *fields), phase = (draw.choice(self.sweeps), draw.choice((sweep.POLL, sweep.CLOSE)))
+            (queue, *fields), phase = (
+                draw.choice(self.sweeps),
+                draw.choice((subscription_commands.POLL, subscription_commands.CLOSE)),
+            )
 
         def request(site):
-            reply = site.send(sweep.encode_sweep(sweep.Sweep(site.queues[queue], 0, *fields, phase)))
+            reply = site.send(
+                subscription_commands.encode_sweep(subscription_commands.Sweep(site.queues[queue], 0, *fields, phase))
+            )
             if isinstance(reply, Swept):
                 # Adjacent ranges may or may not be joined.
                 return reply[:2], [[at for span in each.ranges for at in range(*span)] for each in reply.redriven]
@@ -529,7 +541,7 @@ class MovingTwins(Twins):
         self.outcomes.append("cancelled" if self._fenced_at is None else "unfenced")
         steps = [step for each in transfers for step in (each.abort, each.unfence)]
         if self.draw.random() < 0.5:
-            steps.insert(0, lambda: transfers[0].send(transfers[0].source, move.LOAD))
+            steps.insert(0, lambda: transfers[0].send(transfers[0].source, move_commands.LOAD))
         for step in self.draw.sample(steps, len(steps)):
             assert step().phase
             self.disturb()

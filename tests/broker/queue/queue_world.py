@@ -11,8 +11,7 @@ from raftq.base import levels
 from raftq.base.batch import encode, encode_stamp
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.commit import encode_commit
+from raftq.broker.queue.commands.core import encode_activate_level, encode_commit
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.machine import QueueMachine
@@ -20,7 +19,7 @@ from raftq.broker.queue.snapshots.encoding import capture
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import RaftqError
 from raftq.log.machine import Admitted, Meta, RetentionBound, TruncationBound
-from raftq.sim.checks.offset_bounds import check_offset_bounds
+from raftq.sim.checks.queue_model import check_offset_bounds
 
 NOON = 1_760_000_000_000_000
 SECOND = 1_000_000

@@ -14,22 +14,21 @@ from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import operations, removal, trimming
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
-from raftq.broker.queue.commands.losses import DiscardLost, encode_discard_lost
-from raftq.broker.queue.commands.offsets import encode_cancel
-from raftq.broker.queue.commands.removal import encode_remove_messages
-from raftq.broker.queue.commands.retention import encode_age_out
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.offset_commands import encode_cancel
+from raftq.broker.queue.commands.recovery_commands import DiscardLost, encode_discard_lost
+from raftq.broker.queue.commands.retention_commands import encode_age_out, encode_remove_messages
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.consuming import requeueing
-from raftq.broker.queue.ordering.outstanding_keys import OutstandingKeys
+from raftq.broker.queue.ordering.key_fifos import OutstandingKeys
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.producing import delivery_options
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.offset_bounds import OffsetBounds
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.throttle import Throttle
+from raftq.broker.queue.state.subscription import Throttle
 from raftq.log.machine import RetentionBound
 from raftq.past.accounting.balance import Balance
 from raftq.past.accounting.stretches import History

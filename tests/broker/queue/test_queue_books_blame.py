@@ -10,9 +10,9 @@ from support.books import apply_commands, audited
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.queue import commands, machine
 from raftq.broker.queue.administration import tick
-from raftq.broker.queue.commands import leases
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.consuming import deliver, lease_changes, requeueing, session_commands, settle
+from raftq.broker.queue.commands import lease_commands
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.consuming import deliver, leases, requeueing, session_commands, settle
 from raftq.broker.queue.state import deliveries
 from raftq.broker.queue.state.in_flight import InFlight
 from raftq.broker.queue.state.sessions import Session
@@ -44,13 +44,13 @@ class World(CheckedQueue):
         self.admission.applied(self.index)
         return reply
 
-    def lease(self, count=1, visibility=leases.QUEUE_VISIBILITY, request=0):
-        command = leases.TakeLeases(QUEUE, "default", count, visibility, request.to_bytes(16), b"k" * 16)
-        return getattr(self.apply(leases.encode_take(command)), "leases", ())
+    def lease(self, count=1, visibility=lease_commands.QUEUE_VISIBILITY, request=0):
+        command = lease_commands.TakeLeases(QUEUE, "default", count, visibility, request.to_bytes(16), b"k" * 16)
+        return getattr(self.apply(lease_commands.encode_take(command)), "leases", ())
 
     def change_leases(self, *changes):
-        rows = tuple(leases.LeaseChange(0, lease.delivery, lease.offset, action) for lease, action in changes)
-        return self.apply(leases.encode_settle(leases.SettleLeases(QUEUE, "default", rows)))
+        rows = tuple(lease_commands.LeaseChange(0, lease.delivery, lease.offset, action) for lease, action in changes)
+        return self.apply(lease_commands.encode_settle(lease_commands.SettleLeases(QUEUE, "default", rows)))
 
     def findings(self, every=WHOLE):
         entries = [list(entry) for _, entry in groupby(self.log, lambda command: command[0].index)]
@@ -109,11 +109,13 @@ class UnreliableConsumers:
         self.retries.append(self.world.log[-1][1])
 
     def lease(self, draw):
-        visibility = draw.choice([leases.QUEUE_VISIBILITY, 0, 3 * SECOND])
+        visibility = draw.choice([lease_commands.QUEUE_VISIBILITY, 0, 3 * SECOND])
         self.leases = [*self.leases[-5:], *self.world.lease(draw.randrange(1, 4), visibility, draw.randrange(6))]
 
     def change_leases(self, draw):
-        actions = draw.choice([(leases.ACK,), (leases.PURGE,), (0, SECOND, 8 * SECOND), (0, SECOND, 8 * SECOND)])
+        actions = draw.choice(
+            [(lease_commands.ACK,), (lease_commands.PURGE,), (0, SECOND, 8 * SECOND), (0, SECOND, 8 * SECOND)]
+        )
         if self.leases:
             self.world.change_leases(*((each, draw.choice(actions)) for each in draw.choices(self.leases, k=3)))
 
@@ -217,12 +219,12 @@ def leased_twice():
     [first] = world.lease()
     world.tick(7)
     world.lease(request=1)
-    world.change_leases((first, leases.ACK))
+    world.change_leases((first, lease_commands.ACK))
     return world
 
 
 def any_lease(state, item):
-    return lease_changes.find_delivery(state, item._replace(delivery=item.delivery + 1))
+    return leases.find_delivery(state, item._replace(delivery=item.delivery + 1))
 
 
 def without_attachment(state, meta, command):
@@ -242,7 +244,7 @@ BUGS = {
     "1000000 microseconds later": (extended_twice_by_one_command, Session, "answer", lambda *_: None),
     "8000000 microseconds earlier": (leaderless, InFlight, "postpone", lambda *_: False),
     "were confirmed to their consumer": (acked_too_late, settle, "stale_parts", lambda *_: []),
-    "with the handle of delivery 1": (leased_twice, lease_changes, "_later_lease", any_lease),
+    "with the handle of delivery 1": (leased_twice, leases, "_later_lease", any_lease),
 }
 
 

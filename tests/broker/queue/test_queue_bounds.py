@@ -9,9 +9,8 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, o
 from raftq.base.batch import encode
 from raftq.base.endings import DEAD_LETTER_REASONS
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.core import encode_subscribe, encode_unsubscribe
-from raftq.broker.queue.consuming import eviction
+from raftq.broker.queue.commands.core import encode_activate_level, encode_subscribe, encode_unsubscribe
+from raftq.broker.queue.consuming import overflow
 from raftq.errors import InvalidArgument
 from raftq.log.machine import Admitted, Later
 
@@ -116,7 +115,7 @@ def lowered_limit(level, subscriptions, **options):
     ],
 )
 def test_the_excess_over_a_lowered_limit_is_evicted_in_steps(subscriptions, options, monkeypatch):
-    monkeypatch.setattr(eviction, "EVICTED_SPANS", 8)
+    monkeypatch.setattr(overflow, "EVICTED_SPANS", 8)
     counts, world = lowered_limit(3, subscriptions, **options)
     at_once, expected = lowered_limit(2, subscriptions, **options)
     assert at_once == [10] == counts[-1:]
@@ -128,7 +127,7 @@ def test_the_excess_over_a_lowered_limit_is_evicted_in_steps(subscriptions, opti
 
 
 def test_admission_does_not_search_all_of_a_lowered_limits_excess(monkeypatch):
-    monkeypatch.setattr(eviction, "EVICTED_SPANS", 8)
+    monkeypatch.setattr(overflow, "EVICTED_SPANS", 8)
 
     def work(messages):
         world = Unchecked(max_bytes=1 << 20, overflow="drop_oldest")

@@ -7,8 +7,8 @@ from queue_world import QUEUE, SECOND, CheckedQueue, Client, copy_of, offsets
 
 from raftq.base import levels
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.offset_commands import encode_cancel
 from raftq.broker.queue.state import deliveries
 from raftq.errors import UnsupportedVersion
 

@@ -13,17 +13,16 @@ from support.books import apply_commands, audited
 from raftq.base.batch import encode
 from raftq.base.limits import MAX_CHOSEN_MESSAGES
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration import chosen, redelivery, skipping
-from raftq.broker.queue.commands import SESSIONLESS, leases
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.chosen import Redeliver, encode_redeliver
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
-from raftq.broker.queue.commands.offsets import encode_cancel
-from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.administration import chosen_messages
+from raftq.broker.queue.commands import SESSIONLESS, lease_commands
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.offset_commands import Redeliver, encode_cancel, encode_redeliver
 from raftq.broker.queue.consuming.requeueing import ACKED_AFTER_SKIP
 from raftq.broker.queue.producing import filtering
-from raftq.broker.queue.state import chosen_requests
-from raftq.broker.queue.state.marks import NO_MARKS, DeliveryMarks
+from raftq.broker.queue.state import operation_progress
+from raftq.broker.queue.state.in_flight import NO_MARKS, DeliveryMarks
 from raftq.errors import Busy, InvalidArgument, QueueFull, UnsupportedVersion
 from raftq.log.machine import Admitted, Meta
 
@@ -177,7 +176,7 @@ def test_a_repeated_request_does_not_act_again():
 
 
 def test_only_the_latest_requests_are_remembered(monkeypatch):
-    monkeypatch.setattr(chosen_requests, "KEPT_BYTES", 60)
+    monkeypatch.setattr(operation_progress, "KEPT_BYTES", 60)
     world = new_log()
     for request in range(1, 9):
         skip(world, 0, request=request)
@@ -297,14 +296,14 @@ def test_a_seek_keeps_only_the_skips_below_its_target():
 
 
 def lease(world):
-    command = leases.TakeLeases(QUEUE, DEFAULT, 1, SECOND, b"%16d" % world.index, b"k" * 16)
-    [found] = world.apply(leases.encode_take(command)).leases
+    command = lease_commands.TakeLeases(QUEUE, DEFAULT, 1, SECOND, b"%16d" % world.index, b"k" * 16)
+    [found] = world.apply(lease_commands.encode_take(command)).leases
     return found
 
 
 def settle_lease(world, found, action):
-    change = leases.LeaseChange(0, found.delivery, found.offset, action)
-    return world.apply(leases.encode_settle(leases.SettleLeases(QUEUE, DEFAULT, (change,)))).results
+    change = lease_commands.LeaseChange(0, found.delivery, found.offset, action)
+    return world.apply(lease_commands.encode_settle(lease_commands.SettleLeases(QUEUE, DEFAULT, (change,)))).results
 
 
 @pytest.mark.parametrize("options", [{}, {"semantics": "sqs"}])
@@ -312,9 +311,9 @@ def test_an_old_receipt_handle_does_not_settle_a_redelivered_message(options):
     world = new_log(**options)
     world.publish()
     first = lease(world)
-    settle_lease(world, first, leases.ACK)
+    settle_lease(world, first, lease_commands.ACK)
     redeliver(world, 0)
-    assert settle_lease(world, first, leases.ACK) == ("expired",)
+    assert settle_lease(world, first, lease_commands.ACK) == ("expired",)
     assert lease(world).offset == 0
 
 
@@ -323,9 +322,9 @@ def test_a_purged_lease_takes_its_mark_along():
     world.publish()
     first = lease(world)
     skip(world, 0)
-    settle_lease(world, first, leases.PURGE)
+    settle_lease(world, first, lease_commands.PURGE)
     redeliver(world, 0)
-    settle_lease(world, lease(world), leases.ACK)
+    settle_lease(world, lease(world), lease_commands.ACK)
     assert standings(world, DEFAULT) == {0: ("settled", "")}
     assert audit(world) == []
 
@@ -355,7 +354,7 @@ def test_random_commands_keep_order_counts_and_replicas(seed, options):
 
 @pytest.mark.parametrize(
     ("owner", "name", "bug"),
-    [(DeliveryMarks, "with_skipped", lambda marks, _: marks), (redelivery, "_give_again", lambda *_: None)],
+    [(DeliveryMarks, "with_skipped", lambda marks, _: marks), (chosen_messages, "_give_again", lambda *_: None)],
 )
 def test_the_random_run_finds_a_planted_bug(owner, name, bug, monkeypatch):
     monkeypatch.setattr(owner, name, bug)
@@ -377,11 +376,11 @@ def test_the_books_agree_with_a_run_of_all_commands(seed):
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "finding"),
     [
-        (skipping, "is_unfinished", lambda *_: False, "were skipped, but are no dead letters"),
+        (chosen_messages, "is_unfinished", lambda *_: False, "were skipped, but are no dead letters"),
         (DeliveryMarks, "with_skipped", lambda marks, _: marks, "were skipped, but are no dead letters"),
         (DeliveryMarks, "with_repeated", lambda marks, _: marks, "were to come again, but do not wait"),
-        (redelivery, "_give_again", lambda *_: None, "were to come again, but do not wait"),
-        (chosen, "outcomes_of", lambda *_: None, "were given to it again, but no command asks for that"),
+        (chosen_messages, "_give_again", lambda *_: None, "were to come again, but do not wait"),
+        (chosen_messages, "outcomes_of", lambda *_: None, "were given to it again, but no command asks for that"),
     ],
 )
 def test_the_books_find_a_planted_bug(owner, name, bug, finding, monkeypatch):

@@ -3,8 +3,7 @@
 import cbor2
 import pytest
 
-from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, read_item
-from raftq.broker.queue.snapshots.reader import SliceReader
+from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, SliceReader, read_item
 from raftq.broker.queue.structures.chunks import SnapshotChunks, as_array, encode_rows
 from raftq.errors import Corrupted
 from raftq.log.machine import finish

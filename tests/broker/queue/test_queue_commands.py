@@ -14,60 +14,89 @@ from raftq.base.batch import PUBLISH, STAMP_BYTES, Stamp, encode_stamp
 from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_RECEIVE_MESSAGES, VISIBILITY_US_MAX
 from raftq.base.queue_options import SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands import CommandSender, layout, leases, reader, removal
-from raftq.broker.queue.commands.activate import ActivateLevel, encode_activate_level
-from raftq.broker.queue.commands.chosen import Matches, Redeliver, Skip, encode_redeliver, encode_skip
-from raftq.broker.queue.commands.claim import Claim, encode_claim
-from raftq.broker.queue.commands.cleanup import CleanUp, encode_clean_up
-from raftq.broker.queue.commands.commit import Commit, encode_commit
-from raftq.broker.queue.commands.core import MatchCount
-from raftq.broker.queue.commands.forward import (
+from raftq.broker.queue.commands import CommandSender, decoding, layout, lease_commands, retention_commands
+from raftq.broker.queue.commands.core import (
+    ActivateLevel,
+    Claim,
+    Commit,
+    MatchCount,
+    SetLead,
+    Tenant,
+    encode_activate_level,
+    encode_claim,
+    encode_commit,
+    encode_open_as,
+    encode_set_lead,
+)
+from raftq.broker.queue.commands.dead_letter_commands import (
+    AnnounceDeath,
     DeadLetterShipment,
     Forward,
-    SetMissingTarget,
-    encode_forward,
-    encode_missing_target,
-)
-from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
-from raftq.broker.queue.commands.jump import JumpGroup, at_floor, encode_jump
-from raftq.broker.queue.commands.lead import SetLead, encode_set_lead
-from raftq.broker.queue.commands.losses import DiscardLost, encode_discard_lost
-from raftq.broker.queue.commands.matches import MatchStored, encode_match_stored
-from raftq.broker.queue.commands.move import Move, OpenGuest, encode_move, encode_open_guest
-from raftq.broker.queue.commands.offsets import (
-    Cancel,
-    SetCursor,
-    encode_cancel,
-    encode_cancel_filtered,
-    encode_set_cursor,
-)
-from raftq.broker.queue.commands.reader import check, decode
-from raftq.broker.queue.commands.reports import (
-    AnnounceDeath,
     ListedDeath,
     ReportDeaths,
+    SetMissingTarget,
     encode_announce_death,
+    encode_forward,
+    encode_missing_target,
     encode_report_deaths,
 )
-from raftq.broker.queue.commands.restart import RestartPartition, encode_restart_partition
-from raftq.broker.queue.commands.retention import (
+from raftq.broker.queue.commands.decoding import check, decode
+from raftq.broker.queue.commands.move_commands import Move, OpenGuest, encode_move, encode_open_guest
+from raftq.broker.queue.commands.offset_commands import (
+    Cancel,
+    Matches,
+    Redeliver,
+    SetCursor,
+    Skip,
+    Wake,
+    encode_cancel,
+    encode_cancel_filtered,
+    encode_redeliver,
+    encode_set_cursor,
+    encode_skip,
+    encode_wake,
+)
+from raftq.broker.queue.commands.recovery_commands import (
+    DiscardLost,
+    JumpGroup,
+    RestartPartition,
+    at_floor,
+    encode_discard_lost,
+    encode_jump,
+    encode_restart_partition,
+)
+from raftq.broker.queue.commands.retention_commands import (
     AgeOut,
+    CleanUp,
     DiscardUnasked,
     Expire,
     OutcomeCount,
     ReleasedRange,
     ReleaseHistory,
+    SetHold,
     encode_age_out,
+    encode_clean_up,
     encode_discard_unasked,
     encode_expire,
     encode_release_history,
+    encode_set_hold,
 )
-from raftq.broker.queue.commands.seek import OrderSeek, Seek, encode_order_seek, encode_seek
-from raftq.broker.queue.commands.set_filter import FilterPrecondition, SetFilter, encode_set_filter
-from raftq.broker.queue.commands.set_policy import SetPolicy, encode_set_policy, with_policy
-from raftq.broker.queue.commands.sweep import Sweep, encode_sweep
-from raftq.broker.queue.commands.tenant import Tenant, encode_open_as
-from raftq.broker.queue.commands.wake import Wake, encode_wake
+from raftq.broker.queue.commands.subscription_commands import (
+    FilterPrecondition,
+    MatchStored,
+    OrderSeek,
+    Seek,
+    SetFilter,
+    SetPolicy,
+    Sweep,
+    encode_match_stored,
+    encode_order_seek,
+    encode_seek,
+    encode_set_filter,
+    encode_set_policy,
+    encode_sweep,
+    with_policy,
+)
 from raftq.broker.queue.config import QueueConfig
 from raftq.errors import InvalidArgument, ProtocolError, RaftqError, UnsupportedVersion
 from raftq.log.machine import Admitted, ClockLead, Meta, RetentionBound
@@ -81,8 +110,10 @@ TAKERS = [
     commands.DeliverRequest(9, 0, 1, 1, 7, "billing", 1, 1_000, 5_000_000, (0, 3)),
     commands.DeliverRequest(10, 1, 2, 1, 8, "billing", 5, 64, 0, (1,)),
 ]
-LEASE = leases.TakeLeases(7, "billing", 10, -1, b"r" * 16, b"k" * 16)
-SETTLE_LEASES = leases.SettleLeases(7, "default", (leases.LeaseChange(3, 5, 2**40, leases.ACK),))
+LEASE = lease_commands.TakeLeases(7, "billing", 10, -1, b"r" * 16, b"k" * 16)
+SETTLE_LEASES = lease_commands.SettleLeases(
+    7, "default", (lease_commands.LeaseChange(3, 5, 2**40, lease_commands.ACK),)
+)
 LIMITED = QueueConfig.from_user(
     {"partitions": 4, "max_messages": 100, "visibility_timeout": 1.5, "labels": {"team": "ä"}}
 )
@@ -107,7 +138,7 @@ STAMPS = [(7, 3, 2**41, 10), (9, 0, 0, 1)]
 SHIPMENT = DeadLetterShipment(9, 1, 2**33)
 
 PAST = RELEASE._replace(ranges=(ReleasedRange(7, 2, 0, 9, OUTCOMES, 2**41, 3),), passes=True)
-REMOVAL = removal.RemoveMessages(7, 3, 2, "key_deleted", 4, 2**40, 2**41, ((5, 9), (2**40, 2**41)))
+REMOVAL = retention_commands.RemoveMessages(7, 3, 2, "key_deleted", 4, 2**40, 2**41, ((5, 9), (2**40, 2**41)))
 NINE = ("default", *"abcdefgh")
 POLICY = SubscriptionPolicy(2, '{"paused":true}')
 SET_POLICY = SetPolicy(7, 3, "a", 2**40, SubscriptionPolicy(1, '{"backoff_us":5}'), POLICY)
@@ -161,8 +192,8 @@ HEADERS = {
     ),
     "release_past": encode_release_history(PAST),
     "discard_lost": encode_discard_lost(DiscardLost(((2, 1, 5, 9),))),
-    "remove_messages": removal.encode_remove_messages(*REMOVAL),
-    "forget_keys": removal.encode_forget_keys(7, 3, 2, [(2**63, 2**40), (5, 6)]),
+    "remove_messages": retention_commands.encode_remove_messages(*REMOVAL),
+    "forget_keys": retention_commands.encode_forget_keys(7, 3, 2, [(2**63, 2**40), (5, 6)]),
     "subscribe_filtered": commands.encode_subscribe(
         BY, queue=7, partition=3, subscription="a", start="latest", filter='{"h":[1]}'
     ),
@@ -184,11 +215,11 @@ HEADERS = {
     ),
     "match_stored": encode_match_stored(MATCH_STORED),
     "wake": encode_wake(Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1)))),
-    "set_erasure": removal.encode_set_erasure(2**40),
+    "set_erasure": retention_commands.encode_set_erasure(2**40),
     "clean_up": encode_clean_up(CleanUp(((2, 9),))),
     "release_history": encode_release_history(RELEASE),
-    "lease": leases.encode_take(LEASE),
-    "settle_leases": leases.encode_settle(SETTLE_LEASES),
+    "lease": lease_commands.encode_take(LEASE),
+    "settle_leases": lease_commands.encode_settle(SETTLE_LEASES),
     "missing_target": encode_missing_target(SetMissingTarget(7, 3, "failed")),
     "move": encode_move(Move(7, 7, 3, 2**50, True, 2**63, 2**62, 4_096, -5)),
     "open_guest": encode_open_guest(OpenGuest(7, 3, 2**63, 4_097, 2, 9)),
@@ -244,7 +275,7 @@ MEANINGS = {
     "release_past": PAST,
     "discard_lost": DiscardLost(((2, 1, 5, 9),)),
     "remove_messages": REMOVAL,
-    "forget_keys": removal.ForgetKeys(7, 3, 2, ((2**63, 2**40), (5, 6))),
+    "forget_keys": retention_commands.ForgetKeys(7, 3, 2, ((2**63, 2**40), (5, 6))),
     "subscribe_filtered": commands.Subscribe(BY, 7, 3, "a", "latest", 0, '{"h":[1]}'),
     "set_filter": SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6)),
     "set_policy": SET_POLICY,
@@ -258,7 +289,7 @@ MEANINGS = {
     "subscribe_stored": commands.Subscribe(BY, 7, 3, "a", 5, 0, '{"h":[1]}', matches=COUNTED),
     "match_stored": MATCH_STORED,
     "wake": Wake(7, 3, "billing", 2, ((5, 7), (2**40, 2**40 + 1))),
-    "set_erasure": removal.SetErasure(2**40),
+    "set_erasure": retention_commands.SetErasure(2**40),
     "clean_up": CleanUp(((2, 9),)),
     "release_history": RELEASE,
     "lease": LEASE,
@@ -465,6 +496,6 @@ def test_the_package_docstring_lists_every_command_with_its_feature_level():
     rows = re.findall(r"^ +(\d+) ([A-Z_]+)  +(?:\[(\d+)\])?", raftq.broker.queue.__doc__, re.MULTILINE)
     listed = [(int(kind), name, int(level or 1)) for kind, name, level in rows]
     names = {kind: name for name, kind in vars(layout).items() if isinstance(kind, int)}
-    assert names.keys() == reader._READERS.keys()
+    assert names.keys() == decoding._READERS.keys()
     names[PUBLISH] = "PUBLISH"
     assert listed == [(kind, name, layout.NEEDS.get(kind, levels.BASE).level) for kind, name in sorted(names.items())]

@@ -5,8 +5,7 @@ from queue_world import NOON, QUEUE, CheckedQueue, Client
 
 from raftq.base.batch import dedup_hash, encode, encode_stamp, key_hash, read_header
 from raftq.base.batch.conditions import NONE, AppendCondition, decode_conditions, encode_conditions
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.commit import encode_commit
+from raftq.broker.queue.commands.core import encode_activate_level, encode_commit
 from raftq.errors import ProtocolError
 from raftq.log.machine import Admitted, Later
 

@@ -13,10 +13,10 @@ from raftq.base import levels
 from raftq.base.batch import dedup_hash, encode
 from raftq.base.endings import KEY_DELETED
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
-from raftq.broker.queue.commands.offsets import encode_cancel
-from raftq.broker.queue.commands.removal import encode_remove_messages
-from raftq.broker.queue.commands.sweep import PURGE, PURGE_DEAD, REDRIVE
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.offset_commands import encode_cancel
+from raftq.broker.queue.commands.retention_commands import encode_remove_messages
+from raftq.broker.queue.commands.subscription_commands import PURGE, PURGE_DEAD, REDRIVE
 from raftq.broker.queue.replies import Published, Subscribed
 from raftq.errors import Busy, QueueFull
 

@@ -8,7 +8,7 @@ from queue_world import NOON, QUEUE, CheckedQueue, Client, all_bytes, copy_of, r
 from raftq.base.batch import encode
 from raftq.base.limits import UNNAMED_PRODUCER_EXPIRES_US
 from raftq.broker.queue.commands import core as commands
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.replies import Published
 from raftq.errors import Busy, SessionExpired
 from raftq.log.machine import Admitted, DuplicateOf, Later

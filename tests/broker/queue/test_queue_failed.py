@@ -10,8 +10,8 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, r
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import legacy, operations
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.sweep import (
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.subscription_commands import (
     CLOSE,
     COUNT_DEAD,
     HAND_OVER,
@@ -25,7 +25,7 @@ from raftq.broker.queue.commands.sweep import (
 from raftq.broker.queue.consuming import settle
 from raftq.broker.queue.producing import admit
 from raftq.broker.queue.replies import DropWaits, Published, Subscribed, Unsubscribed
-from raftq.broker.queue.state import retries, sweeps
+from raftq.broker.queue.state import operation_progress, retries
 from raftq.broker.queue.structures import packed_rows
 from raftq.errors import Busy, InvalidArgument, QueueFull, UnsupportedVersion
 from raftq.log.machine import Meta
@@ -33,7 +33,7 @@ from raftq.log.machine import Meta
 
 @pytest.fixture
 def small_steps(monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 3)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 3)
     monkeypatch.setattr(packed_rows, "CHUNK_ROWS", 4)
     monkeypatch.setattr(retries, "BEHIND_SPANS", 1)
 
@@ -289,7 +289,7 @@ def test_a_retry_with_its_own_delay_and_error_takes_at_most_64_bytes():
 
 @pytest.mark.parametrize("nack", [{"reject": True}, {"delay_us": 60 * SECOND}], ids=str)
 def test_no_step_or_query_reads_all_rows(nack, monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 100)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 100)
     monkeypatch.setattr(packed_rows, "CHUNK_ROWS", 16)
     options = {"max_bytes": 120_000, "overflow": "drop_oldest"}
     world = failed_world(12_000, kind=Unchecked, options=options, **nack)

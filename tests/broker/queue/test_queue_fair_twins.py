@@ -7,7 +7,7 @@ from queue_twins import MovingTwins, use_same_draws, use_small_steps
 
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.consuming import fairness
-from raftq.broker.queue.ordering import fair, key_backlog
+from raftq.broker.queue.ordering import fair, fair_state
 from raftq.errors import InvalidArgument
 
 KINDS = (
@@ -128,7 +128,7 @@ def run(seed, steps, monkeypatch):
     if seed % 3:
         use_small_steps(monkeypatch)
         monkeypatch.setattr(fairness, "CONVERTED_BACK", 20)
-        for module, name in (fair, "_BACKLOG"), (fair, "_STALE_MIN"), (key_backlog, "_SLACK_MIN"):
+        for module, name in (fair, "_BACKLOG"), (fair, "_STALE_MIN"), (fair_state, "_SLACK_MIN"):
             monkeypatch.setattr(module, name, 3)
         monkeypatch.setattr(fair, "_MANY_KEYS", 4)
         monkeypatch.setattr(fair, "_INDEXED_PER_WORK", 1)

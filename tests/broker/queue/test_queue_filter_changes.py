@@ -4,14 +4,21 @@ import pytest
 from queue_filtered import by_type, filter_command, partition_of, send, subscribe, topic
 from queue_world import QUEUE, copy_of
 
-from raftq.base.filters.periods import MAX_PERIOD_BYTES, FilterPeriod, with_period
-from raftq.base.filters.revisions import MAX_FORMER_FILTERS, filter_hash, has_had, newest, with_filter
+from raftq.base.filters.revisions import (
+    MAX_FORMER_FILTERS,
+    MAX_PERIOD_BYTES,
+    FilterPeriod,
+    filter_hash,
+    has_had,
+    newest,
+    with_filter,
+    with_period,
+)
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration import filter_rules
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.core import encode_add_partition
-from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.administration import subscription_changes
+from raftq.broker.queue.commands.core import encode_activate_level, encode_add_partition
+from raftq.broker.queue.commands.decoding import decode
 from raftq.broker.queue.moving import state_stream
 from raftq.broker.queue.replies import FilterSet
 from raftq.errors import Busy, InvalidArgument, UnsupportedVersion
@@ -58,7 +65,7 @@ def test_a_repeated_or_late_command_changes_nothing(world):
 
 
 def test_the_replaced_filter_does_not_count_against_the_limits(world, monkeypatch):
-    monkeypatch.setattr(filter_rules, "MAX_QUEUE_FILTER_BYTES", len('{"type":["a"]}'))
+    monkeypatch.setattr(subscription_changes, "MAX_QUEUE_FILTER_BYTES", len('{"type":["a"]}'))
     assert world.apply(filter_command(world, "a", {"type": "b"})) == FilterSet()
     assert isinstance(world.apply(filter_command(world, "a", {"type": "bb"})), InvalidArgument)
     assert world.apply(filter_command(world, "a", {"type": "bb"}, checks_limits=False)) == FilterSet()

@@ -8,7 +8,7 @@ import pytest
 
 from raftq.base.batch import decode_headers, encode_headers
 from raftq.base.filters import Exact, Matcher, decode_filter, describe_filter, encode_filter
-from raftq.broker.queue.state.batch_matcher import BatchMatcher
+from raftq.broker.queue.state.partition_filters import BatchMatcher
 from raftq.errors import InvalidArgument, ProtocolError
 
 

@@ -13,7 +13,7 @@ from queue_world import copy_of, replay
 
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import operations
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.producing import filtering
 

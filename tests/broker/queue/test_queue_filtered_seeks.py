@@ -18,10 +18,10 @@ from queue_stored_matches import (
 from queue_subscription_twins import seeds
 from queue_world import QUEUE, Client, copy_of
 
-from raftq.broker.queue.commands.matches import encode_match_stored
-from raftq.broker.queue.commands.retention import encode_age_out
+from raftq.broker.queue.commands.retention_commands import encode_age_out
+from raftq.broker.queue.commands.subscription_commands import encode_match_stored
 from raftq.broker.queue.producing import filtering
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state import operation_progress
 from raftq.log.machine import RetentionBound
 
 
@@ -115,7 +115,7 @@ def test_the_audit_finds_a_wrong_match(wanted, says):
 
 @pytest.mark.parametrize("seed", seeds(len(KINDS), soak=300))
 def test_it_gets_what_a_new_subscription_with_its_filter_gets(seed, monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 4)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 4)
     monkeypatch.setattr(filtering, "KEPT_RANGES", (1, 4_096)[seed % 2])
     draw = Random(seed)
     world = filtered_log(dedup_window=60, visibility_timeout=5, **KINDS[seed % len(KINDS)] | {"retain": "log"})

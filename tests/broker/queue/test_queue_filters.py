@@ -11,15 +11,14 @@ from raftq.base.filters import encode_filter
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import operations
-from raftq.broker.queue.administration.unsettled import undelivered
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.core import encode_add_partition
-from raftq.broker.queue.commands.offsets import encode_cancel, encode_cancel_filtered
-from raftq.broker.queue.commands.restart import encode_restart_partition
+from raftq.broker.queue.administration.undelivered import undelivered
+from raftq.broker.queue.commands.core import encode_activate_level, encode_add_partition
+from raftq.broker.queue.commands.offset_commands import encode_cancel, encode_cancel_filtered
+from raftq.broker.queue.commands.recovery_commands import encode_restart_partition
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.producing import filtering
-from raftq.broker.queue.producing.state_budget import state_bytes
-from raftq.broker.queue.state import filters
+from raftq.broker.queue.producing.admission_budgets import state_bytes
+from raftq.broker.queue.state import partition_filters
 from raftq.broker.queue.structures import schedule
 from raftq.errors import Busy, InvalidArgument, ProtocolError, UnsupportedVersion
 from raftq.log.machine import RetentionBound
@@ -88,7 +87,7 @@ def test_a_new_partition_gets_its_filters_from_level_7(restarts):
 
 
 def test_deleted_filters_are_remembered(monkeypatch):
-    monkeypatch.setattr(filters, "MAX_DELETED_NAMES", 1)
+    monkeypatch.setattr(partition_filters, "MAX_DELETED_NAMES", 1)
     world = topic(by_type("abc") | {"all": None})
 
     def remembered_after_deleting(name):

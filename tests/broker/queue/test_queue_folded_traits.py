@@ -11,8 +11,8 @@ from queue_world import SECOND
 
 from raftq.broker.queue import commands
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.moving import delta
-from raftq.broker.queue.ordering import per_key, sparse_values, traits
+from raftq.broker.queue.moving import state_stream
+from raftq.broker.queue.ordering import per_key, traits
 from raftq.broker.queue.ordering.traits import MessageColumn
 from raftq.broker.queue.structures.chunks import run
 from raftq.broker.queue.structures.ranges import union
@@ -20,8 +20,8 @@ from raftq.broker.queue.structures.ranges import union
 
 @pytest.fixture
 def _small_pages(monkeypatch):
-    monkeypatch.setattr(sparse_values, "PAGE_VALUES", 6)
-    monkeypatch.setattr(sparse_values, "PAGE_RUNS", 3)
+    monkeypatch.setattr(traits, "PAGE_VALUES", 6)
+    monkeypatch.setattr(traits, "PAGE_RUNS", 3)
     monkeypatch.setattr(traits, "MOVED_VALUES", 20)
 
 
@@ -106,7 +106,9 @@ def test_scattered_dead_letters_cost_only_their_own_values(kind):
     folded = b"".join(group.machine.snapshot())
     assert site.partition(0).traits.size < 20 * len(dead)
     assert len(folded) < len(unfolded) - 3 * every
-    assert [delta.expand(each, [unfolded]) for each in delta.encode(folded, unfolded)] == [folded]
+    assert [state_stream.expand_delta(each, [unfolded]) for each in state_stream.encode_delta(folded, unfolded)] == [
+        folded
+    ]
 
     site.group = Group(2, group.clock, skew=900 * SECOND)
     Transfer(1, group, site.group, queue).run()

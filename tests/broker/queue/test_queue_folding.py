@@ -10,9 +10,9 @@ from queue_world import QUEUE, SECOND, CheckedQueue, Client, all_bytes, check_in
 from raftq.base import levels
 from raftq.base.batch import encode
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration import cleanup, idle_state, tick
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
+from raftq.broker.queue.administration import cleanup, tick
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.retention_commands import SetHold, encode_set_hold
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.state.producers import EPOCH_MAX
 from raftq.errors import InvalidArgument, ProducerFenced
@@ -176,7 +176,7 @@ def test_a_replica_that_restarts_during_a_cancelled_move_has_the_same_state():
 
 def stay_idle(world, seconds):
     """Returns the number of commands that the leader proposed."""
-    scan, proposed = idle_state.IdleScan(), 0
+    scan, proposed = cleanup.IdleScan(), 0
     for _ in range(seconds):
         world.now += SECOND
         if header := world.machine.idle_cleanup_command(scan, world.now):
@@ -188,7 +188,7 @@ def stay_idle(world, seconds):
 
 
 def test_a_passed_backlog_folds_once_it_is_drained(monkeypatch):
-    monkeypatch.setattr(idle_state, "_SEARCHED_RECORDS", 2)
+    monkeypatch.setattr(cleanup, "_SEARCHED_RECORDS", 2)
     world, client = behind_a_dead_letter(ordering="key")
     world.publish(500, keys=[b"%d" % at for at in range(500)])
     for _ in range(5):

@@ -16,12 +16,12 @@ from raftq.base.batch.returned import marker_for
 from raftq.base.reserved_names import RETURNED_HEADER
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.offset_commands import encode_cancel
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving import backups, state_stream
-from raftq.broker.queue.producing import foreign
+from raftq.broker.queue.producing import filtering
 from raftq.log.machine import Meta
 
 LEVEL = levels.FOREIGN_DISCARDS.level
@@ -108,7 +108,7 @@ def test_in_doubt_the_leader_leaves_the_letters_to_clients(monkeypatch):
     mixed = [marker("billing", world.now), marker("billing", world.now, queue="other")]
     world.publish(2, headers=mixed, times=world.now)
     with monkeypatch.context() as patch:
-        patch.setattr(foreign, "MAX_STEPS", 10)
+        patch.setattr(filtering, "MAX_STEPS", 10)
         send(world, "billing")
     with monkeypatch.context() as patch:
         body = letters(world, "billing")
@@ -276,7 +276,7 @@ def test_the_books_and_a_restarting_replica_agree_on_random_commands(seed):
 
 
 def test_the_books_notice_a_letter_that_was_not_discarded(monkeypatch):
-    monkeypatch.setattr(foreign, "discard", lambda *_, **__: None)
+    monkeypatch.setattr(filtering, "discard", lambda *_, **__: None)
     world = fan_out()
     send(world, "billing")
     [finding] = findings_of(world)

@@ -8,10 +8,10 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, all_bytes,
 
 from raftq.base.batch import encode
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.ordering.priorities import PriorityFifo
-from raftq.broker.queue.producing import header_options
+from raftq.broker.queue.producing import delivery_options
 from raftq.log.machine import Admitted, Meta, one_by_one
 
 QUEUES = (
@@ -95,13 +95,13 @@ def test_runs_leave_the_same_snapshots_as_single_publishes(options, seed, monkey
     for name, value in SMALL_LIMITS.items():
         monkeypatch.setattr(name, value)
     run_lengths = []
-    apply_together = header_options.apply_together
+    apply_together = delivery_options.apply_together
 
     def counted(state, partition, batches, now):
         run_lengths.append(len(batches))
         apply_together(state, partition, batches, now)
 
-    monkeypatch.setattr(header_options, "apply_together", counted)
+    monkeypatch.setattr(delivery_options, "apply_together", counted)
     draw = Random(seed)
     world = CheckedQueue(configure=False)
     world.apply(encode_activate_level())

@@ -4,9 +4,9 @@ import pytest
 from queue_world import QUEUE, SECOND, CheckedQueue, Client, copy_of, items_of
 
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration.retention import MAX_HOLDS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
+from raftq.broker.queue.administration.truncation import MAX_HOLDS
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.retention_commands import SetHold, encode_set_hold
 from raftq.errors import InvalidArgument, UnsupportedVersion
 
 

@@ -4,7 +4,7 @@ import pytest
 from queue_groups import Group
 
 from raftq.base.batch import IMPORTED, encode, encode_stamp
-from raftq.broker.queue.commands import move
+from raftq.broker.queue.commands import move_commands
 from raftq.log.machine import Meta, one_by_one
 
 
@@ -12,9 +12,9 @@ from raftq.log.machine import Meta, one_by_one
 def test_runs_of_imported_batches_equal_single_ones(offsets):
     group, entry = Group(), []
     for partition in 0, 1:
-        group.send(move.encode_move(move.Move(move.BEGIN, 7, partition, 1)))
+        group.send(move_commands.encode_move(move_commands.Move(move_commands.BEGIN, 7, partition, 1)))
         data = encode([b"a", b"b"], queue=7, partition=partition)
-        entry.append((move.encode_move(move.Move(move.BATCHES, 7, partition, 1)), b""))
+        entry.append((move_commands.encode_move(move_commands.Move(move_commands.BATCHES, 7, partition, 1)), b""))
         entry += [(encode_stamp(7, partition, at, 2, IMPORTED | 1, 5), data) for at in offsets]
     meta = Meta(group.index + 1, 1, group.now, 0)
     assert group.machine.apply_all(meta, entry) == one_by_one(group.follower.apply, meta, entry)

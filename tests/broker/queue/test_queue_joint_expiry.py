@@ -13,12 +13,12 @@ from support.books import apply_commands, audited
 
 from raftq.base import levels
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration import joint_expiry
-from raftq.broker.queue.consuming import overdue
-from raftq.broker.queue.state import expiry_slack
+from raftq.broker.queue.administration import message_expiry
+from raftq.broker.queue.consuming import checked_sources
+from raftq.broker.queue.state import partition
 from raftq.log.machine import Meta
 from raftq.sim.checks.queue_model import QueueModel
-from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.replicated_log import ViolationError
 
 NAMES = ["default", *(f"s{number}" for number in range(15))]
 SLACK_US = 80_000
@@ -103,7 +103,7 @@ def test_a_message_that_awaits_its_tick_is_not_delivered_and_hurries_that(option
 
 
 def test_the_model_catches_the_delivery_of_a_message_that_awaits_its_tick(monkeypatch):
-    monkeypatch.setattr(overdue, "has_gathered_expiries", lambda *_: False)
+    monkeypatch.setattr(checked_sources, "has_gathered_expiries", lambda *_: False)
     world = topic()
     client = Client(world)
     world.publish(1, expire=[NOON + SECOND])
@@ -139,8 +139,8 @@ def test_nothing_gathers_with_few_subscriptions_or_at_level_9():
 
 @pytest.mark.parametrize("seed", range(len(KINDS)))
 def test_random_commands_add_up(seed, monkeypatch):
-    monkeypatch.setattr(expiry_slack, "MANY_SUBSCRIPTIONS", 1)
-    monkeypatch.setattr(joint_expiry, "_ENTRIES_VISITED", 3)
+    monkeypatch.setattr(partition, "MANY_SUBSCRIPTIONS", 1)
+    monkeypatch.setattr(message_expiry, "_ENTRIES_VISITED", 3)
     run = RandomRun(seed)
     run.world.activate(levels.JOINT_EXPIRY)
     for _ in range(200):

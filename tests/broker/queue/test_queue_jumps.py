@@ -9,11 +9,11 @@ from raftq.base.batch import encode, encode_stamp
 from raftq.base.batch.conditions import AppendCondition, encode_conditions
 from raftq.base.jumps import FIRST_FLOOR, LAST_FLOOR, Jumps, floor_at
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration.statuses import UNKNOWN, statuses
-from raftq.broker.queue.commands import move
-from raftq.broker.queue.commands.commit import encode_commit
-from raftq.broker.queue.commands.jump import at_floor, encode_jump
-from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.administration.message_status import UNKNOWN, statuses
+from raftq.broker.queue.commands import move_commands
+from raftq.broker.queue.commands.core import encode_commit
+from raftq.broker.queue.commands.offset_commands import encode_cancel
+from raftq.broker.queue.commands.recovery_commands import at_floor, encode_jump
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.moving import backups, state_stream
 from raftq.broker.queue.structures import message_bytes
@@ -166,7 +166,9 @@ def test_an_import_keeps_the_floor_of_the_partition_that_it_replaces(is_cancelle
 
 def test_a_standby_does_not_jump():
     group = with_queue(1, floor=FLOOR)
-    assert group.send(move.encode_move(move.Move(move.FOLLOW, QUEUE, 0, 1, is_external=True, stream=7))).phase
+    assert group.send(
+        move_commands.encode_move(move_commands.Move(move_commands.FOLLOW, QUEUE, 0, 1, is_external=True, stream=7))
+    ).phase
     group.send(encode_jump(FLOOR + 50))
     assert group.machine.transit(QUEUE, 0).copied == 0
 

@@ -12,12 +12,12 @@ from queue_world import DEFAULT, QUEUE, SECOND, Client, copy_of, offsets, replay
 
 from raftq.base.batch import encode
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands import sweep
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands import subscription_commands
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving import state_stream
-from raftq.broker.queue.ordering import key_fifos, outstanding_keys, per_key, scan_budget
+from raftq.broker.queue.ordering import key_fifos, per_key, traits
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.ordering.priorities import PriorityScheduler
 
@@ -69,7 +69,7 @@ def test_each_delivery_is_that_of_a_queue_which_sees_all_messages(seed):
         elif choice < 0.15:
             world.wait(10)
         elif choice < 0.2:
-            assert world.sweep(sweep.REDRIVE) == len(dead)
+            assert world.sweep(subscription_commands.REDRIVE) == len(dead)
             waiting, dead = waiting | dead, set()
         elif choice < 0.5 and held:
             offset = draw.choice(list(held))
@@ -105,7 +105,7 @@ def test_no_decision_depends_on_storage_restores_or_shortcuts(kind, round_, monk
     expected = list(outcomes(restarts=False))
     monkeypatch.setattr(PerKeyQueue, "_stores_new", lambda _: True)
     monkeypatch.setattr(key_fifos, "LOOSE_MESSAGES", 1)
-    monkeypatch.setattr(outstanding_keys, "LOOSE_KEYS", 1)
+    monkeypatch.setattr(key_fifos, "LOOSE_KEYS", 1)
     assert list(outcomes(restarts=True)) == expected
     monkeypatch.setattr(PerKeyQueue, "take", lambda *_: 0)
     assert list(outcomes(restarts=False)) == expected
@@ -123,7 +123,11 @@ def test_a_redrive_gives_a_late_subscription_nothing_from_before_its_start(kind)
     world.send(5)
     world.join("late", "latest")
     dead_on_arrival = world.send(expire=lambda _: world.now - 1)
-    world.apply(sweep.encode_sweep(sweep.Sweep(QUEUE, 0, "late", request=1, action=sweep.REDRIVE)))
+    world.apply(
+        subscription_commands.encode_sweep(
+            subscription_commands.Sweep(QUEUE, 0, "late", request=1, action=subscription_commands.REDRIVE)
+        )
+    )
     assert world.consume("late") == dead_on_arrival
 
 
@@ -138,7 +142,7 @@ def test_the_level_frees_a_message_that_an_earlier_redrive_stranded(kind, later,
     with monkeypatch.context() as broken:
         broken.setattr("queue_world.check_invariants", lambda *_: None)
         stranded = world.send(2, expire=lambda _: world.now - 1)
-        assert world.sweep(sweep.REDRIVE) == 2
+        assert world.sweep(subscription_commands.REDRIVE) == 2
         assert world.client.receive() == []
         following = world.send(later)
     world.apply(encode_activate_level(8))
@@ -151,7 +155,11 @@ def test_a_stranded_message_is_freed_in_the_group_that_it_moves_to(level):
     config = QueueConfig.from_user({"ordering": "key", "on_expiry": "dead_letter"})
     source.send(commands.encode_configure(QUEUE, 0, 1, config))
     source.send(b"\x01", encode([b"x"], queue=QUEUE, partition=0, expire=[source.now - 1]))
-    source.send(sweep.encode_sweep(sweep.Sweep(QUEUE, 0, DEFAULT, request=1, action=sweep.REDRIVE)))
+    source.send(
+        subscription_commands.encode_sweep(
+            subscription_commands.Sweep(QUEUE, 0, DEFAULT, request=1, action=subscription_commands.REDRIVE)
+        )
+    )
     assert not source.machine.has_ready(QUEUE, DEFAULT)
     Transfer(1, source, target, QUEUE).run()
     if level == 7:
@@ -221,7 +229,7 @@ def test_a_short_scan_does_not_wait_for_a_long_one():
 
 @pytest.mark.parametrize("priorities", [1, 2])
 def test_the_work_of_a_command_or_query_does_not_grow_with_the_backlog(priorities, monkeypatch):
-    monkeypatch.setattr(scan_budget, "SCAN_WORK", 32)
+    monkeypatch.setattr(traits, "SCAN_WORK", 32)
 
     def work(count):
         world = ordered(level=7, priorities=priorities)
@@ -265,7 +273,7 @@ def test_the_level_finds_a_message_that_a_lower_one_could_miss(situation):
         expire=lambda _: world.now - 1 if situation == "dead on arrival" else 0,
     )
     world.apply(encode_activate_level(8))
-    world.sweep(sweep.REDRIVE)
+    world.sweep(subscription_commands.REDRIVE)
     assert world.next_offset() == wanted
 
 

@@ -10,18 +10,18 @@ from queue_large import HOUR, Unchecked, deep_size, most_calls_in_a_step, sweep
 from queue_world import DEFAULT, QUEUE, Client, all_bytes, copy_of, offsets, replay
 
 from raftq.broker.queue.administration import tick
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.sweep import PURGE, REDRIVE
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.subscription_commands import PURGE, REDRIVE
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.ordering import key_fifos, outstanding_keys, turns
+from raftq.broker.queue.ordering import key_fifos, message_groups
 from raftq.broker.queue.ordering.traits import MessageColumn
 from raftq.broker.queue.structures import chunks, offset_index, packed_rows
 
 
 def keep_loose(monkeypatch, count):
     monkeypatch.setattr(key_fifos, "LOOSE_MESSAGES", count)
-    monkeypatch.setattr(outstanding_keys, "LOOSE_KEYS", count)
-    monkeypatch.setattr(turns, "LOOSE_TURNS", count)
+    monkeypatch.setattr(key_fifos, "LOOSE_KEYS", count)
+    monkeypatch.setattr(message_groups, "LOOSE_TURNS", count)
 
 
 def test_an_offset_index_finds_the_lowest_offset_of_a_value(monkeypatch):

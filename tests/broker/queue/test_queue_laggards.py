@@ -8,7 +8,7 @@ from queue_random import KINDS, RandomRun
 from queue_world import CheckedQueue, Client, all_bytes, copy_of, replay
 
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state import backlog

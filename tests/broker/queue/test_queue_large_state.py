@@ -9,9 +9,10 @@ from queue_large import most_calls_in_a_step
 from queue_random import KINDS, RandomRun
 from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of, replay
 
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.state import dedup, incremental_snapshot
+from raftq.broker.queue.snapshots import incremental
+from raftq.broker.queue.state import dedup
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.structures import chunks, ranges
 from raftq.broker.queue.structures.chunks import SnapshotChunks, run
@@ -24,7 +25,7 @@ def use_tiny_chunks(monkeypatch):
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 32)
     monkeypatch.setattr(chunks, "BATCH_ROWS", 2)
     monkeypatch.setattr(ranges, "_BLOCK_EDGES", 2)
-    monkeypatch.setattr(incremental_snapshot, "_SLICE_ITEMS", 3)
+    monkeypatch.setattr(incremental, "_SLICE_ITEMS", 3)
     monkeypatch.setattr(dedup, "_STORED_TABLE_IDS", 4)
     monkeypatch.setattr(dedup, "_CHUNK_BUCKETS", 2)
     monkeypatch.setattr(dedup, "_BUCKET_SLOTS", 2)
@@ -154,7 +155,7 @@ def test_the_work_of_a_step_does_not_grow_with_the_state(level, monkeypatch):
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 4_096)
     monkeypatch.setattr(chunks, "BATCH_ROWS", 128)
     monkeypatch.setattr("raftq.broker.queue.structures.deadlines._CLEARED_MIN", 100)
-    monkeypatch.setattr(incremental_snapshot, "_SLICE_BYTES", 8_192)
+    monkeypatch.setattr(incremental, "_SLICE_BYTES", 8_192)
     small, large = work_per_step(8_000, level), work_per_step(32_000, level)
     for name, work in large.items():
         assert work < 1.6 * small[name], name

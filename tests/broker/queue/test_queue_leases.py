@@ -6,9 +6,9 @@ import pytest
 from queue_world import DEFAULT, QUEUE, CheckedQueue, copy_of, replay
 
 from raftq.base.limits import SECOND
-from raftq.broker.queue.commands import leases
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.leases import ACK, PURGE
+from raftq.broker.queue.commands import lease_commands
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.lease_commands import ACK, PURGE
 from raftq.errors import ProtocolError, UnsupportedVersion
 
 
@@ -20,7 +20,9 @@ def world_with(count, **options):
 
 
 def take_command(count=10, seconds=10, request=b""):
-    return leases.encode_take(leases.TakeLeases(QUEUE, DEFAULT, count, seconds * SECOND, request, b"k" * 16))
+    return lease_commands.encode_take(
+        lease_commands.TakeLeases(QUEUE, DEFAULT, count, seconds * SECOND, request, b"k" * 16)
+    )
 
 
 def take(world, count=10, seconds=10, request=None):
@@ -28,8 +30,8 @@ def take(world, count=10, seconds=10, request=None):
 
 
 def change(world, action, *taken):
-    changes = tuple(leases.LeaseChange(*lease[:3], action) for lease in taken)
-    return world.apply(leases.encode_settle(leases.SettleLeases(QUEUE, DEFAULT, changes))).results
+    changes = tuple(lease_commands.LeaseChange(*lease[:3], action) for lease in taken)
+    return world.apply(lease_commands.encode_settle(lease_commands.SettleLeases(QUEUE, DEFAULT, changes))).results
 
 
 def offsets(taken):
@@ -42,8 +44,8 @@ def test_level_1_refuses_leases():
 
 def test_truncated_commands_are_refused():
     world = world_with(1)
-    settle = leases.SettleLeases(QUEUE, DEFAULT, (leases.LeaseChange(0, 1, 0, ACK),))
-    for header in (take_command(), leases.encode_settle(settle)):
+    settle = lease_commands.SettleLeases(QUEUE, DEFAULT, (lease_commands.LeaseChange(0, 1, 0, ACK),))
+    for header in (take_command(), lease_commands.encode_settle(settle)):
         for length in range(len(header)):
             assert isinstance(world.apply(header[:length]), ProtocolError)
 

@@ -13,10 +13,10 @@ from raftq.base.batch import encode
 from raftq.base.endings import KEY_DELETED
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import tick
-from raftq.broker.queue.commands import move
-from raftq.broker.queue.commands.removal import encode_remove_messages
+from raftq.broker.queue.commands import move_commands
+from raftq.broker.queue.commands.retention_commands import encode_remove_messages
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.moving import loading, pieces, rewrite
+from raftq.broker.queue.moving import loading, pieces, rebase
 from raftq.broker.queue.replies import Removed
 from raftq.broker.queue.state import deliveries
 from raftq.broker.queue.state.transit import COPYING
@@ -193,7 +193,7 @@ def work_per_command(messages):
         work["load"] = max(work["load"], calls_of(transfer.load))
     fenced = transfer.source.machine.transit(1, 0)
     while fenced.loaded is None:
-        step = calls_of(lambda: transfer.send(transfer.source, move.LOAD))
+        step = calls_of(lambda: transfer.send(transfer.source, move_commands.LOAD))
         work["source load"] = max(work["source load"], step)
     transfer.source.follower = copy_of(transfer.source.follower)
     site.group.clock.now += 1_000
@@ -204,7 +204,7 @@ def work_per_command(messages):
 def test_the_work_of_a_command_does_not_grow_with_the_state(monkeypatch):
     monkeypatch.setattr(chunks, "CHUNK_BYTES", 1_024)
     monkeypatch.setattr(chunks, "BATCH_ROWS", 32)
-    monkeypatch.setattr(rewrite, "STEP_ROWS", 32)
+    monkeypatch.setattr(rebase, "STEP_ROWS", 32)
     monkeypatch.setattr(loading, "LOAD_STEPS", 1)
     monkeypatch.setattr(deliveries, "CROWDED", 0)
     monkeypatch.setattr(deliveries, "LOOSE_ROWS", 16)
@@ -218,7 +218,7 @@ def test_a_guest_receives_only_from_the_partition_that_it_moves_with():
     site = site_with(partitions=2)
     site.send(commands.encode_configure(1, 1, 1, site.partition(0).config))
     site.send(b"\x01", encode([b""], queue=1, partition=1))
-    guest = site.send(move.encode_open_guest(move.OpenGuest(1, 0, 7, 7, 0, 0))).session
+    guest = site.send(move_commands.encode_open_guest(move_commands.OpenGuest(1, 0, 7, 7, 0, 0))).session
     taker = commands.DeliverRequest(guest, 0, 1, 1, 1, "default", 10)
     assert site.send(commands.encode_deliver([taker])).results[0].deliveries == ()
     Transfer(1, site.group, Group(2, site.group.clock), 1).run()

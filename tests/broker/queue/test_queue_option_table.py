@@ -13,9 +13,9 @@ from raftq.base.text.rates import Rate
 from raftq.base.wire.operations import StoredConfig
 from raftq.base.wire.requests import ACKS_NAMES
 from raftq.broker.metadata.commands import CreateQueue
-from raftq.broker.metadata.queues import MAX_DEDICATED_PARTITIONS
+from raftq.broker.metadata.queue_lifecycle import MAX_DEDICATED_PARTITIONS
 from raftq.broker.queue.commands import encode_configure
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import QueueConfig
 from raftq.client.options import QueueOptions
 from raftq.errors import UnsupportedVersion

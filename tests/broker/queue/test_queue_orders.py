@@ -13,7 +13,7 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, o
 
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.commands.offset_commands import encode_cancel
 from raftq.broker.queue.effects import Available
 
 KINDS = {

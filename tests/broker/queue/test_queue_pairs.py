@@ -20,9 +20,9 @@ from raftq.base.endings import KEY_DELETED
 from raftq.base.queue_options import OPTIONS
 from raftq.broker.queue import commands, config
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
-from raftq.broker.queue.commands.offsets import encode_cancel
-from raftq.broker.queue.commands.removal import encode_remove_messages
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.offset_commands import encode_cancel
+from raftq.broker.queue.commands.retention_commands import encode_remove_messages
 from raftq.errors import InvalidArgument, QueueFull
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "GUARANTEES.md"

@@ -13,7 +13,7 @@ from queue_world import QUEUE, SECOND, CheckedQueue, Client
 from raftq.base.batch import encode, encode_stamp
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.commit import encode_commit
+from raftq.broker.queue.commands.core import encode_commit
 from raftq.broker.queue.replies import Delivered
 from raftq.errors import RaftqError
 from raftq.log.machine import Admitted, Later, Meta

@@ -9,7 +9,7 @@ from raftq.base import levels
 from raftq.base.queue_options import NO_POLICY
 from raftq.base.subscription_policy import changed
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.set_policy import with_policy
+from raftq.broker.queue.commands.subscription_commands import with_policy
 from raftq.broker.queue.config import QueueConfig, check_policy_text, read_policy_options
 from raftq.broker.queue.state.partition import Partition
 from raftq.errors import Busy, InvalidArgument, UnsupportedVersion

@@ -9,10 +9,10 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, items_of
 
 from raftq.base.batch import encode
 from raftq.base.limits import FEATURE_LEVEL, SESSION_REPLIES
-from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue import commands, prediction
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import _PREDICTABLE_OPTIONS, QueueConfig
-from raftq.broker.queue.consuming import deliver, overdue, predictions
+from raftq.broker.queue.consuming import checked_sources, deliver
 from raftq.broker.queue.replies import Delivered, Settled
 from raftq.log.machine import Admitted, Meta
 
@@ -213,7 +213,7 @@ class RandomEntries:
 @pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.soak) for each in range(4, 60))])
 @pytest.mark.parametrize("config", [{}, TASK_QUEUE], ids=["plain", "tasks"])
 def test_random_entries_are_predicted_exactly_or_not_at_all(seed, config, monkeypatch):
-    for module in (deliver, overdue, predictions) if seed % 5 == 3 else ():
+    for module in (deliver, checked_sources, prediction) if seed % 5 == 3 else ():
         monkeypatch.setattr(module, "MAX_IN_FLIGHT_MESSAGES", 20)
     entries, seen = RandomEntries(seed, config), Counter()
     for _ in range(250):

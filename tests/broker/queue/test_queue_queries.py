@@ -2,9 +2,9 @@
 
 from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client
 
-from raftq.broker.queue.administration.statuses import statuses
+from raftq.broker.queue.administration.message_status import statuses
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
+from raftq.broker.queue.commands.offset_commands import encode_cancel, encode_set_cursor
 from raftq.broker.queue.structures.ranges import RangeSet
 
 

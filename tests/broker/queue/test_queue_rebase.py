@@ -12,7 +12,7 @@ from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, copy_of
 import raftq.broker.queue
 from raftq.base import levels
 from raftq.base.limits import FEATURE_LEVEL, UNNAMED_PRODUCER_EXPIRES_US
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.moving.rebase import rebase
 from raftq.broker.queue.snapshots import encoding
 from raftq.broker.queue.state import deliveries

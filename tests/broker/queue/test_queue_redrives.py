@@ -7,13 +7,13 @@ from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, copy_of, offs
 from raftq.base.batch import encode
 from raftq.base.endings import KEY_DELETED
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration.unsettled import unsettled
+from raftq.broker.queue.administration.undelivered import unsettled
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.removal import encode_remove_messages
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.retention_commands import encode_remove_messages
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.moving import backups, state_stream
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state import operation_progress
 from raftq.errors import UnsupportedVersion
 
 
@@ -69,7 +69,7 @@ def test_a_redriven_message_below_the_floor_outlasts_a_nack(level, left, delay):
 
 
 def test_a_trim_in_steps_passes_over_redriven_messages(monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 2)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 2)
     world, client = world_at(9, retain="log")
     world.publish(30)
     delivery = client.take(30)
@@ -78,7 +78,7 @@ def test_a_trim_in_steps_passes_over_redriven_messages(monkeypatch):
     redrive(world)
     world.expire((0, 20))
     world.expire((0, 29))
-    assert partition_of(world).subscriptions["default"].is_running(sweeps.RAISE_FLOOR)
+    assert partition_of(world).subscriptions["default"].is_running(operation_progress.RAISE_FLOOR)
     for _ in range(30):
         world.tick(0.001)
     assert received(client) == [*range(0, 30, 3), 29]

@@ -13,17 +13,16 @@ from raftq.base.batch.conditions import NONE, AppendCondition, encode_conditions
 from raftq.base.endings import KEY_DELETED, SUPERSEDED
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import operations, removal, tick
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.commit import encode_commit
-from raftq.broker.queue.commands.move import FENCE, UNFENCE, Move, encode_move
-from raftq.broker.queue.commands.removal import encode_forget_keys, encode_remove_messages
+from raftq.broker.queue.commands.core import encode_activate_level, encode_commit
+from raftq.broker.queue.commands.move_commands import FENCE, UNFENCE, Move, encode_move
+from raftq.broker.queue.commands.retention_commands import encode_forget_keys, encode_remove_messages
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.broker.queue.producing import admit
-from raftq.broker.queue.producing.state_budget import state_bytes
+from raftq.broker.queue.producing.admission_budgets import state_bytes
 from raftq.broker.queue.replies import Forgotten, Removed
-from raftq.broker.queue.state import empties, key_versions, sweeps
+from raftq.broker.queue.state import empties, key_versions, operation_progress
 from raftq.broker.queue.state.key_versions import KeyVersions
 from raftq.broker.queue.structures import message_bytes
 from raftq.broker.queue.structures.chunks import run
@@ -233,7 +232,7 @@ def test_a_joining_subscription_gets_only_what_is_retained(monkeypatch):
 @pytest.fixture
 def short_joins(monkeypatch):
     monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 6)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 6)
 
 
 def is_joining(world):

@@ -5,14 +5,14 @@ from queue_world import QUEUE, CheckedQueue, Client, copy_of
 
 from raftq.base import levels
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.packing import OFFSET_MAX
-from raftq.broker.queue.commands.reports import (
+from raftq.broker.queue.commands.dead_letter_commands import (
     AnnounceDeath,
     ListedDeath,
     ReportDeaths,
     encode_announce_death,
     encode_report_deaths,
 )
+from raftq.broker.queue.commands.layout import OFFSET_MAX
 from raftq.errors import UnsupportedVersion
 
 SOURCE = 99

@@ -8,9 +8,8 @@ from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, offsets
 from raftq.base.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, RECOVERY_TERMS
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.core import encode_add_partition
-from raftq.broker.queue.commands.restart import encode_restart_partition
+from raftq.broker.queue.commands.core import encode_activate_level, encode_add_partition
+from raftq.broker.queue.commands.recovery_commands import encode_restart_partition
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import InvalidArgument, UnsupportedVersion

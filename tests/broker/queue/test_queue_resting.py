@@ -7,11 +7,10 @@ from queue_world import QUEUE, CheckedQueue, Client, copy_of
 from support.allocations import traced
 
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import QueueConfig, shared_config
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.snapshots import encoding
-from raftq.broker.queue.state import incremental_snapshot
+from raftq.broker.queue.snapshots import encoding, incremental
 from raftq.errors import InvalidArgument
 from raftq.log.machine import Meta
 
@@ -125,7 +124,7 @@ def test_a_snapshot_encodes_only_what_has_changed_and_little_at_a_time(monkeypat
 
 @pytest.mark.parametrize("slices", range(6))
 def test_a_change_during_a_snapshot_reaches_only_the_next_one(monkeypatch, slices):
-    monkeypatch.setattr(incremental_snapshot, "_SLICE_ITEMS", 1)
+    monkeypatch.setattr(incremental, "_SLICE_ITEMS", 1)
     world = CheckedQueue(partitions=2)
     world.apply(encode_activate_level(3))
     before, snapshot = world.machine.digest(), world.machine.snapshot()

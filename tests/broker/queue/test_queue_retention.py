@@ -8,9 +8,9 @@ from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, check_retenti
 from raftq.base.batch import dedup_hash, encode
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.offsets import encode_cancel
-from raftq.broker.queue.commands.reader import decode
-from raftq.broker.queue.commands.retention import OutcomeCount, encode_release_history
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.offset_commands import encode_cancel
+from raftq.broker.queue.commands.retention_commands import OutcomeCount, encode_release_history
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import HistoryReleased, LogsExpired

@@ -6,7 +6,7 @@ import pytest
 from queue_world import QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.base.batch import encode
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.log.machine import Later
 
 

@@ -8,13 +8,13 @@ from queue_large import Unchecked, most_calls_in_a_step
 from queue_world import QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of, offsets, replay
 
 from raftq.broker.queue.commands import encode_ack
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.decoding import decode
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.ordering.priorities import PriorityQueue, PriorityScheduler
 from raftq.broker.queue.ordering.traits import MessageTraits
 from raftq.broker.queue.structures import chunks
-from raftq.broker.queue.structures.deferred import read_bytes
+from raftq.broker.queue.structures.chunks import read_bytes
 from raftq.broker.queue.structures.message_bytes import MessageBytes
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.queue.structures.spans import MessageSpan
@@ -85,7 +85,7 @@ def test_a_delivery_of_mixed_priorities_costs_few_calls(monkeypatch):
     for line in world.log[:-2]:
         replay(machine, *line)
     built = []
-    monkeypatch.setattr("raftq.broker.queue.state.scattered.as_spans", built.append)
+    monkeypatch.setattr("raftq.broker.queue.state.deliveries.as_spans", built.append)
     sys.setprofile(lambda _frame, event, _argument: calls.append(event))
     try:
         for line in world.log[-2:]:

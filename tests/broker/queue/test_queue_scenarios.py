@@ -12,8 +12,8 @@ import pytest
 from queue_world import DEFAULT, NOON, SECOND, CheckedQueue, Client
 
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
-from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.decoding import decode
 from raftq.errors import RaftqError
 from raftq.log.machine import DuplicateOf, RetentionBound
 

@@ -10,12 +10,12 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, o
 from support.books import apply_commands, audited
 
 from raftq.base.limits import FEATURE_LEVEL
-from raftq.broker.queue.administration import reopening, seeking
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
-from raftq.broker.queue.commands.retention import encode_age_out
-from raftq.broker.queue.commands.seek import OrderSeek, encode_order_seek
-from raftq.broker.queue.consuming import overtaken
+from raftq.broker.queue.administration import seeking
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.retention_commands import encode_age_out
+from raftq.broker.queue.commands.subscription_commands import OrderSeek, encode_order_seek
+from raftq.broker.queue.consuming import requeueing
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.moving import backups, state_stream
 from raftq.broker.queue.replies import Sought
@@ -290,10 +290,10 @@ def test_random_seeks_add_up_and_survive_snapshots(seeds, monkeypatch):
 @pytest.mark.parametrize(
     ("module", "name", "bug", "finding"),
     [
-        (overtaken, "coming_again", lambda *_: [], "were to come again, but do not wait"),
-        (reopening, "reopenable", lambda *_, **__: [], "the seek did not repeat them"),
+        (requeueing, "coming_again", lambda *_: [], "were to come again, but do not wait"),
+        (seeking, "reopenable", lambda *_, **__: [], "the seek did not repeat them"),
         (seeking, "first_affected", lambda *_: 8, "the seek did not repeat them"),
-        (overtaken, "skip_or_renew", lambda _partition, _subscription, span: [span], "sought past, but wait again"),
+        (requeueing, "skip_or_renew", lambda _partition, _subscription, span: [span], "sought past, but wait again"),
     ],
 )
 def test_the_books_catch_a_planted_bug(monkeypatch, module, name, bug, finding):

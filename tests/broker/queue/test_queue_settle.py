@@ -4,7 +4,7 @@ import pytest
 from queue_world import DEFAULT, NOON, QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
 from raftq.broker.queue.effects import Available, DeadLettered, Expired
 from raftq.broker.queue.replies import Dropped, DropWaits, Purged, Range, Redriven, Settled
 from raftq.broker.queue.snapshots.encoding import capture

@@ -12,17 +12,16 @@ from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client
 from raftq.base.batch import dedup_hash
 from raftq.broker.queue.administration import tick
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.core import encode_redrive, encode_tick
-from raftq.broker.queue.commands.offsets import encode_cancel, encode_set_cursor
-from raftq.broker.queue.commands.sweep import REDRIVE, Sweep, encode_sweep
+from raftq.broker.queue.commands.core import encode_activate_level, encode_redrive, encode_tick
+from raftq.broker.queue.commands.offset_commands import encode_cancel, encode_set_cursor
+from raftq.broker.queue.commands.subscription_commands import REDRIVE, Sweep, encode_sweep
 from raftq.broker.queue.consuming import session_commands
 from raftq.broker.queue.replies import Delivered, Delivery, Range, Settled
 from raftq.broker.queue.structures.ranges import union
 from raftq.log.machine import Meta
-from raftq.sim.checks import statuses
+from raftq.sim.checks import status_checks
 from raftq.sim.checks.queue_model import QueueModel
-from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.replicated_log import ViolationError
 
 
 class Watched(CheckedQueue):
@@ -402,7 +401,7 @@ def test_a_takers_answer_may_be_repeated():
 
 def test_a_released_message_may_be_in_flight_only_while_a_step_is_pending(monkeypatch):
     monkeypatch.setattr(session_commands, "REQUEUE_WORK", 1)
-    monkeypatch.setattr(statuses, "_EVERY_ENTRIES", 1)
+    monkeypatch.setattr(status_checks, "_EVERY_ENTRIES", 1)
     world = Watched()
     world.apply(encode_activate_level(3))
     world.publish(2)
@@ -410,7 +409,7 @@ def test_a_released_message_may_be_in_flight_only_while_a_step_is_pending(monkey
     client.take(1)
     client.take(1)
     assert client.release().messages == 1
-    check = statuses.StatusCheck()
+    check = status_checks.StatusCheck()
     check.after_entry(world.machine, world.model.partitions)
     check.finish()
     monkeypatch.setattr(type(world.machine), "next_deadline", lambda _: None)

@@ -9,12 +9,12 @@ from queue_world import NOON, QUEUE, CheckedQueue, Client, all_bytes, copy_of, r
 
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
-from raftq.broker.queue.commands.offsets import encode_set_cursor
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.offset_commands import encode_set_cursor
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.snapshots import encoding as snapshot
-from raftq.broker.queue.state import incremental_snapshot
+from raftq.broker.queue.snapshots import incremental
 from raftq.errors import Corrupted, UnsupportedVersion
 from raftq.log.machine import Meta
 
@@ -51,7 +51,7 @@ def test_every_prefix_restored_goes_on_alike(seed):
 @pytest.mark.parametrize("seed", range(3))
 def test_an_incremental_snapshot_is_unaffected_by_later_commands(seed, monkeypatch):
     """One transaction over two partitions must be whole in a snapshot, or not in it at all."""
-    monkeypatch.setattr(incremental_snapshot, "_SLICE_ITEMS", 2)
+    monkeypatch.setattr(incremental, "_SLICE_ITEMS", 2)
     run = RandomRun(seed)
     for _ in range(120):
         run.step()

@@ -5,8 +5,8 @@ from queue_random import RandomRun
 from queue_world import Client, all_bytes, copy_of
 
 from raftq.broker.queue.commands import encode_configure, encode_subscribe
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.move import BEGIN, FOLLOW, STAGE, Move, encode_move
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.move_commands import BEGIN, FOLLOW, STAGE, Move, encode_move
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.snapshots.encoding import DERIVED
 from raftq.broker.queue.state.partition import FoldProgress

@@ -6,7 +6,7 @@ from random import Random
 import cbor2
 import pytest
 
-from raftq.broker.queue.ordering.waiting import WaitingSpans
+from raftq.broker.queue.ordering.ready_queue import WaitingSpans
 from raftq.broker.queue.structures import packed_rows
 from raftq.broker.queue.structures.chunks import SnapshotChunks, run
 from raftq.broker.queue.structures.schedule import OffsetSchedule

@@ -10,9 +10,12 @@ from raftq.base.endings import KEY_DELETED
 from raftq.base.limits import SECOND
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands.core import encode_renew_subscription
-from raftq.broker.queue.commands.removal import encode_remove_messages
-from raftq.broker.queue.commands.retention import encode_age_out, encode_discard_unasked
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.commands.retention_commands import (
+    encode_age_out,
+    encode_discard_unasked,
+    encode_remove_messages,
+)
+from raftq.broker.queue.state import operation_progress
 from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.log.machine import RetentionBound
 
@@ -115,7 +118,7 @@ def test_a_bound_takes_spared_messages_except_redriven_ones():
 
 
 def test_a_bound_that_takes_several_steps_stops_at_its_offset(monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 2)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 2)
     world = asked_log(priorities=2)
     world.publish(100)
     age_out(world, 90)

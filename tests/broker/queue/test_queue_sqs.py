@@ -8,17 +8,17 @@ from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, o
 
 from raftq.base.batch import KEEPS_AGE, dedup_hash
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands import leases
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.forward import (
+from raftq.broker.queue.commands import lease_commands
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.dead_letter_commands import (
     DeadLetterShipment,
     SetMissingTarget,
     encode_forward,
     encode_missing_target,
 )
-from raftq.broker.queue.commands.leases import ACK
+from raftq.broker.queue.commands.lease_commands import ACK
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.consuming.receive_limit import DEAD_SPANS_MAX
+from raftq.broker.queue.consuming.checked_sources import DEAD_SPANS_MAX
 from raftq.broker.queue.effects import DeadLettered
 from raftq.errors import UnsupportedVersion
 from raftq.log.machine import Later, Meta
@@ -48,8 +48,8 @@ class Sqs(CheckedQueue):
 
     def lease(self, most=10, seconds=10):
         request = b"%d" % self.index
-        command = leases.TakeLeases(QUEUE, DEFAULT, most, seconds * SECOND, request, b"k" * 16)
-        return self.apply(leases.encode_take(command)).leases
+        command = lease_commands.TakeLeases(QUEUE, DEFAULT, most, seconds * SECOND, request, b"k" * 16)
+        return self.apply(lease_commands.encode_take(command)).leases
 
     def received(self, most=10, seconds=10):
         return [each.offset for each in self.lease(most, seconds)]
@@ -67,8 +67,8 @@ class Sqs(CheckedQueue):
 
 
 def settle_command(action, *taken):
-    changes = tuple(leases.LeaseChange(*lease[:3], action) for lease in taken)
-    return leases.encode_settle(leases.SettleLeases(QUEUE, DEFAULT, changes))
+    changes = tuple(lease_commands.LeaseChange(*lease[:3], action) for lease in taken)
+    return lease_commands.encode_settle(lease_commands.SettleLeases(QUEUE, DEFAULT, changes))
 
 
 @pytest.mark.parametrize("level", [1, 2])

@@ -7,11 +7,11 @@ from queue_world import copy_of
 
 from raftq.base.ids import Index, Micros, Term
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands import move
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands import move_commands
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.moving import delta
+from raftq.broker.queue.moving import state_stream
 from raftq.errors import Corrupted, ProducerFenced, QueueInStandby, QueueNotEmpty
 from raftq.log.machine import Meta
 
@@ -34,19 +34,19 @@ class Group:
         return reply
 
     def step(self, action, run, body=b"", **fields):
-        return self.apply(move.encode_move(move.Move(action, STANDBY, 0, run, True, **fields)), body)
+        return self.apply(move_commands.encode_move(move_commands.Move(action, STANDBY, 0, run, True, **fields)), body)
 
     def follow(self, run, committed):
-        return self.step(move.FOLLOW, run, origin=committed, stream=PRIMARY)
+        return self.step(move_commands.FOLLOW, run, origin=committed, stream=PRIMARY)
 
     def save(self, run, generation, committed, state=None):
-        (data,) = delta.encode(state or state_with(f"run-{run}-{generation}"), b"")
-        self.step(move.STAGE, run, data, stream=generation)
-        return self.step(move.SAVE, run, stream=generation, origin=committed)
+        (data,) = state_stream.encode_delta(state or state_with(f"run-{run}-{generation}"), b"")
+        self.step(move_commands.STAGE, run, data, stream=generation)
+        return self.step(move_commands.SAVE, run, stream=generation, origin=committed)
 
     def promote(self, generation):
         """Returns the label of the state that is in service."""
-        self.step(move.ACTIVATE, 1_000, origin=generation + 1)
+        self.step(move_commands.ACTIVATE, 1_000, origin=generation + 1)
         (partition,) = self.machine.partitions_of(STANDBY)
         return next(iter(partition.cursors), None)
 
@@ -115,18 +115,18 @@ def test_no_run_reaches_a_promoted_partition(group, was_followed):
 @pytest.mark.parametrize("seed", range(5))
 def test_a_delta_is_small_and_expands_to_its_data(seed):
     random = Random(seed)
-    base = random.randbytes(random.randrange(2 * delta.PART_BYTES, 3 * delta.PART_BYTES))
+    base = random.randbytes(random.randrange(2 * state_stream.PART_BYTES, 3 * state_stream.PART_BYTES))
     data = bytearray(base)
     for _ in range(10):
         at = random.randrange(len(data))
         data[at : at + random.randrange(5_000)] = random.randbytes(random.randrange(100))
-    parts = [delta.expand(each, []) for each in delta.encode(base, b"")]
-    deltas = list(delta.encode(bytes(data), base))
-    assert b"".join(delta.expand(each, parts) for each in deltas) == data
+    parts = [state_stream.expand_delta(each, []) for each in state_stream.encode_delta(base, b"")]
+    deltas = list(state_stream.encode_delta(bytes(data), base))
+    assert b"".join(state_stream.expand_delta(each, parts) for each in deltas) == data
     assert sum(map(len, deltas)) < 10_000
     for damaged, known in (deltas[0][:-1], parts), (deltas[-1], parts[:1]), (deltas[0] * 2, parts):
         with pytest.raises(Corrupted):
-            delta.expand(damaged, known)
+            state_stream.expand_delta(damaged, known)
 
 
 def test_a_new_run_does_not_need_what_an_uncommitted_state_had_settled():

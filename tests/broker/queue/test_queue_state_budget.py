@@ -9,9 +9,9 @@ from queue_world import QUEUE, SECOND, CheckedQueue, Client
 
 from raftq.base.batch import encode, read_header
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.producing import state_budget
+from raftq.broker.queue.producing import admission_budgets
 from raftq.broker.queue.replies import Published
 from raftq.errors import QueueFull, RaftqError
 
@@ -24,8 +24,8 @@ def _small_limit(monkeypatch):
     # These visit every message after each command.
     for check in "check_invariants", "check_digest":
         monkeypatch.setattr(queue_world, check, lambda _: None)
-    monkeypatch.setattr(state_budget, "MAX_STATE_BYTES", LIMIT)
-    monkeypatch.setattr(state_budget, "STATE_CEILING_BYTES", LIMIT * 3 // 2)
+    monkeypatch.setattr(admission_budgets, "MAX_STATE_BYTES", LIMIT)
+    monkeypatch.setattr(admission_budgets, "STATE_CEILING_BYTES", LIMIT * 3 // 2)
 
 
 def world_with(partitions=1, **options):

@@ -21,12 +21,12 @@ from queue_world import QUEUE, SECOND, Client, copy_of
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
 from raftq.broker.queue.commands.core import MatchCount
-from raftq.broker.queue.commands.matches import MatchStored, encode_match_stored
-from raftq.broker.queue.commands.offsets import encode_cancel
-from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.offset_commands import encode_cancel
+from raftq.broker.queue.commands.subscription_commands import MatchStored, encode_match_stored
 from raftq.broker.queue.moving.state_stream import level_for
 from raftq.broker.queue.producing import filtering
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state import operation_progress
 from raftq.errors import Busy, InvalidArgument, QueueFull, UnsupportedVersion
 
 A = {"type": "a"}
@@ -125,7 +125,7 @@ def test_malformed_ranges_are_refused(wanted):
 
 @pytest.mark.parametrize("seed", seeds(len(KINDS), soak=200))
 def test_it_gets_the_matches_of_an_unfiltered_twin_through_sends_and_restarts(seed, monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 4)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 4)
     monkeypatch.setattr(filtering, "KEPT_RANGES", (1, 4_096)[seed % 2])
     draw = Random(seed)
     world = log_world(dedup_window=60, **KINDS[seed % len(KINDS)])

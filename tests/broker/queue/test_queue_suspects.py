@@ -6,7 +6,7 @@ from queue_world import CheckedQueue, Client, copy_of, offsets
 from raftq.base.limits import SECOND
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import tick
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.state import deliveries
 
 

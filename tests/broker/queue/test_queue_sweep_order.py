@@ -8,16 +8,16 @@ from queue_world import SECOND, CheckedQueue, Client, copy_of
 
 from raftq.broker.queue.administration import operations, tick
 from raftq.broker.queue.administration.sweeps import TURN_US
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.sweep import COUNT_DEAD, POLL, PURGE, PURGE_DEAD, REDRIVE
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.subscription_commands import COUNT_DEAD, POLL, PURGE, PURGE_DEAD, REDRIVE
 from raftq.broker.queue.consuming import deliver, session_commands
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state import operation_progress
 from raftq.errors import Busy
 
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 3)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 3)
 
 
 def holding_world(messages=24, **options):
@@ -107,7 +107,7 @@ def test_a_redrive_does_not_wait_for_a_backlog_of_timers(monkeypatch):
 def test_a_purge_takes_the_messages_of_a_client_that_has_just_closed(monkeypatch):
     monkeypatch.setattr(session_commands, "REQUEUE_WORK", 2)
     monkeypatch.setattr(tick, "STEP_WORK", 2)
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 500)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 500)
     world, client, delivery = holding_world()
     client.ack(delivery, *[(at, at + 1) for at in range(0, 24, 2)])
     client.release(goodbye=True)
@@ -117,7 +117,7 @@ def test_a_purge_takes_the_messages_of_a_client_that_has_just_closed(monkeypatch
 
 def test_a_purge_takes_the_messages_of_a_delivery_that_is_expiring(monkeypatch):
     monkeypatch.setattr(tick, "STEP_WORK", 2)
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 500)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 500)
     world, client, delivery = holding_world()
     client.ack(delivery, *[(at, at + 1) for at in range(0, 24, 2)])
     world.tick(31)

@@ -9,8 +9,7 @@ from queue_world import QUEUE, CheckedQueue, Client, all_bytes, copy_of
 from raftq.base.limits import PRODUCER_EXPIRES_US, SECOND
 from raftq.base.security.permissions import NODE_USER
 from raftq.broker.queue import commands
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.tenant import Tenant, encode_open_as
+from raftq.broker.queue.commands.core import Tenant, encode_activate_level, encode_open_as
 from raftq.broker.queue.replies import ProducerOpened, SessionOpened
 from raftq.errors import Busy, Throttled, UnsupportedVersion
 

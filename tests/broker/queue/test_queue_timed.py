@@ -13,10 +13,10 @@ from queue_world import DEFAULT, NOON, QUEUE, SECOND, CheckedQueue, Client, copy
 from raftq.base.batch import encode, encode_stamp
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import operations, tick
-from raftq.broker.queue.commands import leases
-from raftq.broker.queue.commands.activate import encode_activate_level
+from raftq.broker.queue.commands import lease_commands
+from raftq.broker.queue.commands.core import encode_activate_level
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.consuming import overdue, session_commands
+from raftq.broker.queue.consuming import checked_sources, session_commands
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.producing import admit
 from raftq.broker.queue.state import deliveries
@@ -40,7 +40,7 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(tick, "STEP_WORK", 4)
     monkeypatch.setattr(session_commands, "REQUEUE_WORK", 2)
     monkeypatch.setattr(operations, "SORTED_AT_ONCE", 2)
-    monkeypatch.setattr(overdue, "EXPIRED_SPANS_MAX", 3)
+    monkeypatch.setattr(checked_sources, "EXPIRED_SPANS_MAX", 3)
 
 
 def world_with(**options):
@@ -50,8 +50,8 @@ def world_with(**options):
 
 
 def lease_command(messages, seconds, request, queue=QUEUE):
-    take = leases.TakeLeases(queue, DEFAULT, messages, seconds * SECOND, request, b"k" * 16)
-    return leases.encode_take(take)
+    take = lease_commands.TakeLeases(queue, DEFAULT, messages, seconds * SECOND, request, b"k" * 16)
+    return lease_commands.encode_take(take)
 
 
 def catch_up(world):
@@ -78,10 +78,10 @@ class LeasingRun(RandomRun):
             take = lease_command(draw.randint(1, 6), draw.choice([0, 2, 30]), b"%d" % draw.randrange(9))
             self.leases += getattr(self.world.apply(take), "leases", ())
         elif self.leases and draw.random() < 0.1:
-            actions = [leases.ACK, leases.PURGE, 0, 9 * SECOND]
+            actions = [lease_commands.ACK, lease_commands.PURGE, 0, 9 * SECOND]
             chosen = draw.choices(self.leases[-12:], k=2)
-            changes = tuple(leases.LeaseChange(*each[:3], draw.choice(actions)) for each in chosen)
-            self.world.apply(leases.encode_settle(leases.SettleLeases(QUEUE, DEFAULT, changes)))
+            changes = tuple(lease_commands.LeaseChange(*each[:3], draw.choice(actions)) for each in chosen)
+            self.world.apply(lease_commands.encode_settle(lease_commands.SettleLeases(QUEUE, DEFAULT, changes)))
         else:
             super().step()
 
@@ -224,7 +224,7 @@ def test_a_leader_change_postpones_stored_leases_once():
 
 def test_the_limits_refuse_and_lose_nothing(monkeypatch):
     monkeypatch.setattr(admit, "MAX_TIMED_SPANS", 10)
-    monkeypatch.setattr(overdue, "MAX_IN_FLIGHT_MESSAGES", 3)
+    monkeypatch.setattr(checked_sources, "MAX_IN_FLIGHT_MESSAGES", 3)
     monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
     world = world_with(max_messages=100)
     world.publish(20, due=[at % 2 * (world.now + 1 + at) for at in range(20)])

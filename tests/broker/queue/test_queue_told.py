@@ -10,12 +10,12 @@ from queue_random import PARTITIONS, random_log
 from queue_world import QUEUE
 
 from raftq.broker.queue.machine import QueueMachine
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.log.log_replay import AppliedCommand
 from raftq.log.machine import Applied
-from raftq.past.moves import Stay
-from raftq.past.record import BEGINNING
-from raftq.past.tracker import MessageTracker
+from raftq.past.message_tracker import MessageTracker
+from raftq.past.partition_routes import Stay
+from raftq.past.recorded_log import BEGINNING
 
 LEADS_TO = {
     "published": "ready",

@@ -9,7 +9,7 @@ from queue_world import NOON, QUEUE, SECOND, CheckedQueue, Client, copy_of, item
 from raftq.base.batch import encode, encode_stamp, read_stamp
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.commit import encode_commit
+from raftq.broker.queue.commands.core import encode_commit
 from raftq.broker.queue.replies import Committed, Published
 from raftq.errors import (
     Busy,

@@ -5,7 +5,7 @@ from pathlib import Path
 from queue_folded import CHURNED, behind_a_dead_letter, churn
 from queue_world import QUEUE
 
-from raftq.broker.queue.administration.statuses import statuses
+from raftq.broker.queue.administration.message_status import statuses
 from raftq.broker.queue.moving import backups, state_stream
 
 UNFOLDED = (Path(__file__).parent / "stored" / "unfolded_state.bin").read_bytes()

@@ -4,8 +4,8 @@ import pytest
 from queue_world import QUEUE, CheckedQueue, Client, copy_of
 
 from raftq.broker.queue.commands import SESSIONLESS, encode_purge
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.offsets import encode_cancel
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.offset_commands import encode_cancel
 
 WINDOW_SECONDS = 100
 

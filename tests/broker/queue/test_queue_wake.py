@@ -8,12 +8,11 @@ from queue_filtered import partition_of, standings, subscribe
 from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, all_bytes, copy_of, offsets, replay
 
 from raftq.base.limits import MAX_WOKEN_MESSAGES
-from raftq.broker.queue.administration.key_waits import behind_their_keys
+from raftq.broker.queue.administration.message_status import behind_their_keys
 from raftq.broker.queue.administration.queries import standings_at
 from raftq.broker.queue.commands import SESSIONLESS
-from raftq.broker.queue.commands.activate import encode_activate_level
-from raftq.broker.queue.commands.offsets import encode_cancel
-from raftq.broker.queue.commands.wake import Wake, encode_wake
+from raftq.broker.queue.commands.core import encode_activate_level
+from raftq.broker.queue.commands.offset_commands import Wake, encode_cancel, encode_wake
 from raftq.errors import InvalidArgument, UnsupportedVersion
 
 HOUR = 3_600 * SECOND

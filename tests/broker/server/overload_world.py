@@ -9,7 +9,7 @@ from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 from raftq.base.limits import KIB, MIB
 from raftq.client.client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 CAPACITY = 2 * MIB
 """The bytes per second of a slow link between two nodes."""

@@ -6,7 +6,7 @@ from support.server_moves import held_at_fence
 from support.server_world import bodies_of
 
 from raftq.base import batch
-from raftq.base.wire import requests, transactions
+from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
 
 
@@ -103,18 +103,16 @@ class Caller:
     def ask_commit(self, delivered, *outputs, **changes):
         """`outputs` are pairs of a queue and a partition, which get one message each."""
         session = self.session
-        acks = (
-            (transactions.SubscriptionAcks(self.queue["id"], "default", tuple(delivered.items())),) if delivered else ()
-        )
+        acks = (requests.SubscriptionAcks(self.queue["id"], "default", tuple(delivered.items())),) if delivered else ()
         batches = tuple(batch.encode([b"out"], queue=queue["id"], partition=at) for queue, at in outputs)
-        commit = transactions.Commit(
+        commit = requests.Commit(
             session.group, session.id, session.attachment, session.number, 0, acks, batches
         )._replace(**changes)
         session.number += 1
-        return self.wire.ask(FrameKind.COMMIT, *transactions.encode_commit(commit))
+        return self.wire.ask(FrameKind.COMMIT, *requests.encode_commit(commit))
 
     def committed(self, heard):
-        return transactions.decode_committed(self.wire.reply(heard)[1])
+        return requests.decode_committed(self.wire.reply(heard)[1])
 
     def commit(self, delivered, *outputs, **changes):
         return self.committed(self.ask_commit(delivered, *outputs, **changes))

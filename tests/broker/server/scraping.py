@@ -6,8 +6,7 @@ from unittest.mock import Mock
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftq.base.observability.admin_port import AdminPort
-from raftq.embedded.metrics import metrics_page
-from raftq.embedded.security_metrics import SecurityCollector
+from raftq.embedded.admin_port import SecurityCollector, metrics_page
 
 
 class Scraper:

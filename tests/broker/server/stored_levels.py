@@ -3,7 +3,7 @@
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from raftq.broker.server.controller.feature_level import activation
+from raftq.broker.server.controller.level_activation import activation
 
 
 @contextmanager

@@ -11,10 +11,10 @@ from support.small_segments import SMALL
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.broker.metadata import work
 from raftq.broker.server.controller import reconcile
+from raftq.broker.server.controller.lost_groups import GroupRestarts
 from raftq.broker.server.controller.partition_moves import PartitionMover
-from raftq.broker.server.controller.restart import GroupRestarts
-from raftq.broker.server.replicas import manifest
-from raftq.broker.server.replicas.store import ReplicaStore
+from raftq.broker.server.replicas import replica_manifest
+from raftq.broker.server.replicas.replica_store import ReplicaStore
 from raftq.errors import Busy, InvalidArgument, OffsetOutOfRange, StaleReceipt
 
 
@@ -100,7 +100,7 @@ def test_a_node_that_was_declared_lost_keeps_its_copy_when_it_returns(world):
     world.leader(world.lost_group)
     world.start(world.node)
     world.check_works(without=[b"0"])
-    (name,) = manifest.moved_aside(world.machines[world.node].disk)
+    (name,) = replica_manifest.moved_aside(world.machines[world.node].disk)
     assert name.startswith(f"group-{world.lost_group}.forgot-")
 
 

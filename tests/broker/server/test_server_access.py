@@ -12,7 +12,7 @@ from support.stopped_cluster import stored_entries
 
 from raftq import AccessDenied, AuthenticationFailed, Busy, Quota, RaftqError, Throttled
 from raftq.base.jumps import FIRST_FLOOR
-from raftq.base.wire import handshake, reading
+from raftq.base.wire import handshake, read_requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import MetadataMachine
 from raftq.client.producing.send_queue import SendQueue
@@ -381,8 +381,8 @@ def test_a_recovery_that_loses_all_users_admits_nobody_until_there_is_a_password
 
 def test_a_long_poll_ends_when_another_request_notices_the_revocation_first(world, monkeypatch):
     shop = world.login("shop")
-    read = reading.ReadRequest(world.queue["id"], 0, 0, 100, 20 * SECOND)
-    heard = shop.ask(FrameKind.READ, *reading.encode_read(read))
+    read = read_requests.ReadRequest(world.queue["id"], 0, 0, 100, 20 * SECOND)
+    heard = shop.ask(FrameKind.READ, *read_requests.encode_read(read))
     with monkeypatch.context() as patch:
         patch.setattr(world.nodes["n1"].access, "_review", lambda: True)
         world.login().control(do="revoke", user="shop", permissions="receive", queues="*")

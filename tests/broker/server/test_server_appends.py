@@ -10,7 +10,7 @@ import raftq
 from raftq import Conflict, InvalidArgument
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
-from raftq.client.transport.session import GroupSession
+from raftq.client.transport.group_session import GroupSession
 
 
 def with_log(**options):

@@ -8,7 +8,7 @@ from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq.base.batch import PUBLISH
 from raftq.broker.queue.commands import Nack, layout
-from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.decoding import decode
 from raftq.broker.queue.replies import Delivered
 from raftq.client.client import AsyncClient
 from raftq.log.raft.entry import COMMANDS, commands

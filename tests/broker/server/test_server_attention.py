@@ -12,9 +12,9 @@ from support.waiting import until_async
 
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.state import retries
-from raftq.broker.server.stats.failures import is_failing
+from raftq.broker.server.stats.recent_failures import is_failing
 from raftq.client.client import AsyncClient
-from raftq.embedded.metrics import metrics_page
+from raftq.embedded.admin_port import metrics_page
 from raftq.sim.environment.hardware import SimProcessInfo
 
 ERROR = "ConnectionError: \x1b[2J mail is down"
@@ -103,7 +103,7 @@ def test_a_few_messages_that_fail_again_and_again_need_attention(world, options)
 
 @pytest.mark.parametrize("ending", ["redrive", "time"])
 def test_deaths_without_a_retry_need_attention(world, monkeypatch, ending):
-    monkeypatch.setattr("raftq.broker.server.stats.failures.DIED_WITHIN_MINUTES", 0.25)
+    monkeypatch.setattr("raftq.broker.server.stats.recent_failures.DIED_WITHIN_MINUTES", 0.25)
 
     async def scenario(client):
         await client.create_queue("q", partitions=2)
@@ -134,7 +134,7 @@ async def forwarded(client, count):
 
 
 def test_deaths_need_attention_after_they_were_forwarded(world, monkeypatch):
-    monkeypatch.setattr("raftq.broker.server.stats.failures.DIED_WITHIN_MINUTES", 0.25)
+    monkeypatch.setattr("raftq.broker.server.stats.recent_failures.DIED_WITHIN_MINUTES", 0.25)
     leader = world.nodes[world.leader(1)]
 
     async def scenario(client):

@@ -14,8 +14,8 @@ from raftq.base.wire import cbor, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.server.handlers import awaited
-from raftq.client.internal.waiting import WAIT_SECONDS, MessageWaits
+from raftq.broker.server.handlers import awaited_messages
+from raftq.client.internal.message_waits import WAIT_SECONDS, MessageWaits
 from raftq.log.raft import replication
 from raftq.log.raft.core import APPLY_ENTRIES
 
@@ -179,7 +179,7 @@ def test_waiters_join_and_leave_a_request(world):
 
 
 def test_an_ending_during_the_pause_after_a_long_comparison_is_seen(world, monkeypatch):
-    monkeypatch.setattr(awaited, "_PAUSE_SECONDS_PER_STEP", 0.001)
+    monkeypatch.setattr(awaited_messages, "_PAUSE_SECONDS_PER_STEP", 0.001)
 
     async def scenario(client):
         receipts, tasks = await start(client, "scattered", 400)
@@ -198,7 +198,7 @@ def test_waiters_share_a_poller_until_the_node_holds_requests(world, asked, monk
 
     async def scenario(client):
         with monkeypatch.context() as patch:
-            patch.setattr(awaited, "OFFSETS_MAX", 10)
+            patch.setattr(awaited_messages, "OFFSETS_MAX", 10)
             _, tasks = await start(client, name, 100)
             assert held(world) == 0
             assert asked.count("await_messages") + asked.count("message_status") < 50

@@ -14,7 +14,7 @@ from raftq.base.limits import KIB, MIB
 from raftq.log.host.background import BackgroundAllowance
 from raftq.log.host.snapshots.kept_files import KeptFileMaintainer
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 
 TUNING = Tuning(snapshot_entries=20, retention_us=SECOND, sizes=Sizes(segment_bytes_first=MIB, segment_bytes_max=MIB))
 

@@ -11,7 +11,7 @@ import pytest
 from support.server_world import NAMES, SECOND, ServerCluster
 
 from raftq.base.limits import DISK_RESERVE_BYTES, MIB
-from raftq.broker.server.controller.leader_balance import RECOVERY_CALMS
+from raftq.broker.server.controller.leader_transfers import RECOVERY_CALMS
 from raftq.log.host.tuning import Tuning
 
 CALM = 2.0

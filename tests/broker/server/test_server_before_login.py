@@ -14,7 +14,7 @@ from raftq import AuthenticationFailed, Throttled
 from raftq.base.limits import SECOND
 from raftq.base.security import scram
 from raftq.base.security.pending_connections import PendingConnections, Stage
-from raftq.broker.server.access.login_throttle import CHECKS_PER_ROUND, ROUND_SECONDS
+from raftq.broker.server.access.login import CHECKS_PER_ROUND, ROUND_SECONDS
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from collections import deque
 import pytest
 
 from raftq.base.limits import KIB, MIB
-from raftq.broker.server.buffers.responses import MemoryNeed, Reservation, ResponseMemory, ResponseRecipient
+from raftq.broker.server.response_memory import MemoryNeed, Reservation, ResponseMemory, ResponseRecipient
 
 LIMIT = 128 * MIB
 SMALL = 64 * KIB

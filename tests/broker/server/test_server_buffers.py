@@ -8,17 +8,16 @@ from support.server_world import ServerCluster, bodies_of, read_bodies
 
 from raftq.base import batch
 from raftq.base.limits import KIB, MIB, SECOND
-from raftq.base.wire import cbor, reading, requests
+from raftq.base.wire import cbor, read_requests, requests
 from raftq.base.wire import operations as ops
-from raftq.base.wire.connection import GOODBYE
-from raftq.base.wire.frames import FrameKind
+from raftq.base.wire.frames import GOODBYE, FrameKind
+from raftq.broker.server import dead_letter_reader as letter_reading
 from raftq.broker.server import read_buffer_memory
-from raftq.broker.server.buffers.responses import ResponseRecipient
-from raftq.broker.server.dead_letters import read as letter_reading
-from raftq.broker.server.replicas.batches import batch_at
-from raftq.client.internal.requests import ControlRequests
+from raftq.broker.server.response_memory import ResponseRecipient
+from raftq.broker.server.stats.hosted_partitions import batch_at
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.errors import Busy, InvalidArgument
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 BUDGET = 4 * MIB
 HALF = BUDGET // 2
@@ -55,8 +54,8 @@ class Scene:
         return client, client.open_session(self.group)
 
     def ask_read(self, client, offset=0, wait_us=0, max_bytes=8 * MIB):
-        read = reading.ReadRequest(self.queue["id"], 0, offset, max_bytes, wait_us)
-        return client.ask(FrameKind.READ, *reading.encode_read(read))
+        read = read_requests.ReadRequest(self.queue["id"], 0, offset, max_bytes, wait_us)
+        return client.ask(FrameKind.READ, *read_requests.encode_read(read))
 
     def stall(self, count, name=None, reads=4):
         """Clients that ask for the backlog and read nothing."""
@@ -133,7 +132,7 @@ def test_one_message_for_many_waiting_consumers_and_readers_stays_within_the_bud
     three.until(lambda: all(receives) and all(reads))
     for (client, _), receive, read in zip(fleet, receives, reads, strict=True):
         assert bodies_of(client.delivered(receive)) == [body]
-        assert read_bodies(reading.decode_batches(client.reply(read)[1])) == [body]
+        assert read_bodies(read_requests.decode_batches(client.reply(read)[1])) == [body]
     three.assert_bounded_and_freed()
 
 
@@ -343,9 +342,9 @@ def test_two_nodes_that_forward_to_each_other_do_not_wait_for_each_other():
         asked = []
         for name in world.names:
             for partition in list(range(3)) * 3:
-                read = reading.ReadRequest(queue["id"], partition, 0, MIB, 0)
+                read = read_requests.ReadRequest(queue["id"], partition, 0, MIB, 0)
                 asked.append((world.connect(name), read))
-        heard = [client.ask(FrameKind.READ, *reading.encode_read(read)) for client, read in asked]
+        heard = [client.ask(FrameKind.READ, *read_requests.encode_read(read)) for client, read in asked]
         world.until(lambda: all(heard))
         assert {each[0][0] for each in heard} == {FrameKind.BATCHES}
 

@@ -8,7 +8,7 @@ from support.server_world import QUIET, ServerCluster, read_bodies
 from raftq.base.wire.errors import decode_error
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.requests import decode_published
-from raftq.broker.server.handlers.coalesce import CoalescedPublishes
+from raftq.broker.server.handlers.publish import CoalescedPublishes
 from raftq.errors import (
     InvalidArgument,
     MessageTooLarge,

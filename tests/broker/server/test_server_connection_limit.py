@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from support.server_world import ServerCluster
 
-from raftq.broker.server.connection_limit import connection_limit
+from raftq.broker.server.access.quotas import connection_limit
 from raftq.errors import Busy
 
 

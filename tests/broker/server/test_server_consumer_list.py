@@ -13,8 +13,8 @@ from support.server_world import CLIENT_PORT, NAMES, SECOND, ServerCluster
 from raftq.base.env.process import RealProcessInfo
 from raftq.base.wire import handshake
 from raftq.broker.queue.state import deliveries
-from raftq.broker.server.admin.holders import LEASE_CLIENT
-from raftq.broker.server.stats import consumers, lease_clients, node_stats
+from raftq.broker.server.admin.consumer_list import LEASE_CLIENT
+from raftq.broker.server.stats import consumer_activity, node_stats
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueNotFound, UnsupportedVersion
 
@@ -133,7 +133,7 @@ def test_every_holder_behind_another_node_is_named(world):
 
 
 def test_a_lease_is_named_by_the_leader_that_granted_it(world, monkeypatch):
-    monkeypatch.setattr(lease_clients, "_HOLDERS_MAX", 3)
+    monkeypatch.setattr(consumer_activity, "_HOLDERS_MAX", 3)
 
     async def scenario(client):
         await client.create_queue("q", partitions=1, visibility_timeout=600)
@@ -170,7 +170,7 @@ def test_deliveries_in_compressed_chunks_are_counted_and_have_an_oldest(world, m
 
 
 def test_every_subscription_of_a_connection_has_its_consumer(world, monkeypatch):
-    monkeypatch.setattr(consumers, "MISSING_MAX", 2)
+    monkeypatch.setattr(consumer_activity, "MISSING_MAX", 2)
     monkeypatch.setattr(node_stats, "_CONSUMER_FACTS_MAX", 3)
     names = [f"s{number}" for number in range(12)]
 
@@ -194,7 +194,7 @@ def test_every_subscription_of_a_connection_has_its_consumer(world, monkeypatch)
 
 
 def test_a_connection_forgets_deleted_subscriptions(world, monkeypatch):
-    monkeypatch.setattr(consumers, "MISSING_MAX", 2)
+    monkeypatch.setattr(consumer_activity, "MISSING_MAX", 2)
 
     async def scenario(client):
         await client.create_queue("q", partitions=1)

@@ -10,11 +10,10 @@ from support.server_world import SHORT_LOGS
 
 from raftq.client.client import AsyncClient
 from raftq.errors import ClusterMismatch
-from raftq.log.host.copies import rival
-from raftq.log.host.copies.store import PATH
-from raftq.log.host.copies.tracker import PAUSE_SECONDS
-from raftq.sim.environment.disk import SimulatedCrash
-from raftq.sim.environment.loop import SimLoop
+from raftq.log.host import copy_guard
+from raftq.log.host.generations import PATH, PAUSE_SECONDS
+from raftq.sim.environment.sim_disk import SimulatedCrash
+from raftq.sim.environment.virtual_loop import SimLoop
 from raftq.sim.operators.site import SimSite
 
 NAMES = ("n1", "n2", "n3")
@@ -181,11 +180,11 @@ def test_moving_a_rivals_data_aside_survives_a_power_loss_at_every_step():
             site.restore("n1", files)
             disk.crash_at = disk.operations + step
             try:
-                rival.set_aside(disk)
+                copy_guard.set_rival_aside(disk)
             except SimulatedCrash:
                 disk.power_loss()
             disk.crash_at = 0
-            assert rival.set_aside(disk)
+            assert copy_guard.set_rival_aside(disk)
             kept = {path.partition("/")[2] for path in disk.paths() if path.startswith("rival-")}
             assert data <= kept
             assert not data & set(disk.paths())

@@ -6,14 +6,14 @@ import pytest
 from support.server_world import ServerCluster
 from xxhash import xxh3_64_intdigest
 
-from raftq.broker.server.replicas import copying
-from raftq.broker.server.replicas.copying import copy_log
+from raftq.broker.server.replicas import salvaged_log
+from raftq.broker.server.replicas.salvaged_log import copy_log
 from raftq.log.raft import Membership
 from raftq.log.raft.entry import COMMANDS, Command, build
 from raftq.log.raft.ready import SnapshotMeta, Write
 from raftq.log.storage.group_log import Condition, GroupLog
 from raftq.log.storage.salvage import SalvagedLog
-from raftq.log.storage.snapshots import encode_header, snapshot_name
+from raftq.log.storage.snapshot_store import encode_header, snapshot_name
 
 MEMBERS = Membership((4, 5, 6))
 META = SnapshotMeta(100, 7, b"c" * 16, 1_000, MEMBERS)
@@ -94,7 +94,7 @@ class Offline:
 
 @pytest.mark.parametrize("behind_snapshot", [False, True])
 def test_the_copy_has_every_entry_that_verifies(offline, behind_snapshot, monkeypatch):
-    monkeypatch.setattr(copying, "CHUNK_BYTES", 5_000)
+    monkeypatch.setattr(salvaged_log, "CHUNK_BYTES", 5_000)
 
     def work():
         index, chain = offline.fill(30, behind_snapshot=behind_snapshot)

@@ -9,7 +9,7 @@ from support.server_world import NAMES, ServerCluster
 from raftq.base.limits import SECOND
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.server.admin.create_pacing import BURST, SPACING_US, WAIT_US_MAX, CreatePacer
+from raftq.broker.server.admin.queue_operations import BURST, SPACING_US, WAIT_US_MAX, CreatePacer
 from raftq.broker.server.controller.members import MembershipController
 from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.errors import Busy
@@ -36,7 +36,7 @@ def test_users_share_the_rate_equally(users):
 
 @pytest.fixture
 def waits(monkeypatch):
-    monkeypatch.setattr("raftq.broker.server.admin.create_pacing.BURST", 1)
+    monkeypatch.setattr("raftq.broker.server.admin.queue_operations.BURST", 1)
     found, reserve = [], CreatePacer.reserve
     monkeypatch.setattr(CreatePacer, "reserve", lambda *args: found.append(reserve(*args)) or found[-1])
     return found

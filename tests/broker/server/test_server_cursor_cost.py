@@ -8,7 +8,7 @@ from support.server_world import ServerCluster
 
 from raftq.base.reserved_names import READS_ALL_CURSOR_PREFIX
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration import skipped
+from raftq.broker.queue.administration import skipped_offsets
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.state.partition import Partition
 
@@ -81,15 +81,15 @@ def test_a_listing_of_one_cursor_has_nothing_of_the_others():
 def test_a_read_finds_the_markers_of_skipped_offsets_without_visiting_other_cursors():
     async def find():
         partition.cursors["reader-0"] += 1
-        assert skipped.markers(partition) == [(5, 9)]
+        assert skipped_offsets.markers(partition) == [(5, 9)]
 
     partition = Partition(1, 0, 1, QueueConfig())
     partition.cursors["reader-0"] = 0
-    assert skipped.markers(partition) == []
-    partition.cursors[skipped.marker(5, 9)] = 0
+    assert skipped_offsets.markers(partition) == []
+    partition.cursors[skipped_offsets.marker(5, 9)] = 0
     alone = asyncio.run(calls_of(find))
     for number in range(OTHERS):
         partition.cursors[f"reader-{number}"] = 0
     assert asyncio.run(calls_of(find)) == alone
-    del partition.cursors[skipped.marker(5, 9)]
-    assert skipped.markers(partition) == []
+    del partition.cursors[skipped_offsets.marker(5, 9)]
+    assert skipped_offsets.markers(partition) == []

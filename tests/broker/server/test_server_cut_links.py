@@ -11,10 +11,10 @@ from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
 from support.small_segments import SMALL
 
 from raftq.base.limits import MIB
-from raftq.base.wire.tunnels import WINDOW_BYTES, TunnelMessage, TunnelStep, decode_tunnel, encode_tunnel
+from raftq.base.wire.tunnel_frames import WINDOW_BYTES, TunnelMessage, TunnelStep, decode_tunnel, encode_tunnel
 from raftq.embedded.readiness import not_ready
 from raftq.errors import AccessDenied, Busy, ProtocolError
-from raftq.gateway.ui.health import problems
+from raftq.gateway.ui.attention import cluster_problems
 from raftq.log.host.transport.tunnels import Tunnels
 
 FIVE = (*NAMES, "n4", "n5")
@@ -89,7 +89,7 @@ def test_everything_works_through_every_node_within_five_seconds(shape, user):
         pairs = sorted({tuple(sorted(pair)) for pair in blocks})
         for status in statuses():
             assert [tuple(each["nodes"]) for each in status["cut_links"]] == pairs
-            assert "between {} and {} is cut".format(*pairs[0]) in next(problems(status)).text
+            assert "between {} and {} is cut".format(*pairs[0]) in next(cluster_problems(status)).text
 
         world.fabric.heal()
         world.run(7)

@@ -9,8 +9,8 @@ from support.damaged_world import FIVE, Damaged
 from support.growing_world import Growing
 from support.recovery_world import Disaster
 
-from raftq.broker.server.replicas.store import amnesia_path
-from raftq.cli.cluster.commands import unavailable
+from raftq.broker.server.replicas.replica_store import amnesia_path
+from raftq.cli.cluster.cluster_status import unavailable
 from raftq.embedded.readiness import not_ready
 from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError
 from raftq.log.storage import small_file

@@ -6,7 +6,7 @@ import pytest
 from support.server_world import ServerCluster
 
 from raftq.broker.queue.administration import operations, tick
-from raftq.broker.server.subscriptions import copies
+from raftq.broker.server.subscriptions import subscription_copies
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def world():
 def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, options, way):
     monkeypatch.setattr(operations, "MAX_SUBSCRIBE_RANGES", 4)
     if way == "without markers":
-        monkeypatch.setattr(copies, "MAX_CURSORS", 0)
+        monkeypatch.setattr(subscription_copies, "MAX_CURSORS", 0)
 
     async def scenario(client):
         await client.create_queue("jobs", partitions=2, **options)

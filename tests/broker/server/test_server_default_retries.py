@@ -15,7 +15,7 @@ import raftq
 from raftq.base import retry_defaults
 from raftq.base.backoff import Backoff
 from raftq.base.wire import operations as ops
-from raftq.copies.backup import manifest
+from raftq.copies.backup import repository as manifest
 from raftq.copies.backup.restore import restore
 
 HALF_AN_HOUR = 1_800

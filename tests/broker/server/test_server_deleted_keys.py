@@ -9,12 +9,11 @@ from support.waiting import until_async
 
 import raftq
 from raftq.base.limits import MAX_CURSORS
-from raftq.broker.queue.administration import leftovers
-from raftq.broker.server import deleted_data
-from raftq.broker.server.dead_letters import forwarder
-from raftq.broker.server.keys import delete
-from raftq.federation.mirrors.mirror import Mirror
-from raftq.spark.logs.absent import absent_from
+from raftq.broker.queue.administration import removal
+from raftq.broker.server import dead_letter_forwarder, erasure
+from raftq.broker.server.keys import key_removal
+from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.spark.logs.absent_offsets import absent_from
 
 SUBSCRIPTIONS = ("default", "billing")
 
@@ -68,8 +67,8 @@ def warnings(caplog):
 
 @pytest.mark.parametrize("earlier", ["nothing", "deletion", "trim", "keep_last", "no log"])
 def test_dead_letters_are_purged_in_every_subscription(world, monkeypatch, caplog, earlier):
-    monkeypatch.setattr(delete, "_PAGE_MESSAGES", 20)
-    monkeypatch.setattr(leftovers, "_STEP_LOOKUPS", 30)
+    monkeypatch.setattr(key_removal, "_PAGE_MESSAGES", 20)
+    monkeypatch.setattr(removal, "_STEP_LOOKUPS", 30)
 
     async def scenario(client):
         await client.create_queue("log", retain="log", index_keys=True)
@@ -192,16 +191,16 @@ def test_the_removals_in_a_backlog_do_not_slow_the_search_for_leftovers(world):
         await client.receive("log", max_messages=1)
         await client.delete_key("log", b"a")
         _, partition = world.leading("log")
-        first_step = leftovers.next_leftovers(partition, 0, 6_000)
+        first_step = removal.next_leftovers(partition, 0, 6_000)
         assert first_step.offsets == [0]
-        assert leftovers.next_leftovers(partition, 1_000, 6_000) == ([], 6_000)
+        assert removal.next_leftovers(partition, 1_000, 6_000) == ([], 6_000)
 
     world.play(scenario)
 
 
 def test_the_description_finds_a_dead_letter_behind_many_others(world, monkeypatch):
-    monkeypatch.setattr(leftovers, "_STEP_LOOKUPS", 4)
-    monkeypatch.setattr(deleted_data, "_EXAMINED_RANGES_MAX", 4)
+    monkeypatch.setattr(removal, "_STEP_LOOKUPS", 4)
+    monkeypatch.setattr(erasure, "_EXAMINED_RANGES_MAX", 4)
 
     async def scenario(client):
         await client.create_queue("log", retain="log", index_keys=True)
@@ -245,7 +244,7 @@ def test_a_dead_letter_that_is_being_forwarded_causes_a_warning(world, monkeypat
         await is_forwarding.wait()
         await client.delete_key("log", b"a", dead_letters=True)
 
-    monkeypatch.setattr(forwarder._SubscriptionForwarder, "_publish", stalled_publish)
+    monkeypatch.setattr(dead_letter_forwarder._SubscriptionForwarder, "_publish", stalled_publish)
     world.play(scenario)
     [warning] = warnings(caplog)
     assert "being forwarded" in warning

@@ -5,13 +5,13 @@ import asyncio
 import pytest
 from support.secured_world import SecuredWorld
 
-from raftq.client.transport import sweeper
+from raftq.client.transport import router_cache
 from raftq.errors import QueueNotFound
 
 
 @pytest.fixture
 def world(monkeypatch):
-    monkeypatch.setattr(sweeper, "KEYS_MIN", 2)
+    monkeypatch.setattr(router_cache, "KEYS_MIN", 2)
     with SecuredWorld(groups=1) as world:
         world.add_user("ann", send="reply-*")
         yield world

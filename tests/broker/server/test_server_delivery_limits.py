@@ -7,7 +7,7 @@ from support.default_retries import RETRY_OPTIONS
 from support.server_world import ServerCluster
 
 import raftq
-from raftq.broker.server.admin import keys, queues
+from raftq.broker.server.admin import fair_keys, queue_operations
 
 STILL_SECONDS = 7
 """The rates that `why` reads are 0 again after this long."""
@@ -169,7 +169,7 @@ def test_the_largest_keys_are_merged_over_partitions(world, monkeypatch):
         found = await client.largest_keys("keys", limit=3)
         assert [(each.key, each.ready) for each in found] == [(b"a", 20), (None, 8), (b"\xff", 4)]
         assert [bool(each.key_hash) for each in found] == [True, False, True]
-        monkeypatch.setattr(keys, "_READ_BYTES_MAX", 0)
+        monkeypatch.setattr(fair_keys, "_READ_BYTES_MAX", 0)
         assert await client.largest_keys("keys", limit=1) == [raftq.KeyBacklog(None, found[0].key_hash, 20, 0)]
         for wrong in ({"subscription": "none"}, {"limit": 0}, {"limit": 101}):
             with pytest.raises(raftq.InvalidArgument):
@@ -179,7 +179,7 @@ def test_the_largest_keys_are_merged_over_partitions(world, monkeypatch):
 
 
 def test_only_deliveries_and_retries_keep_an_ordered_queue_from_becoming_fair(world, monkeypatch):
-    for module in (keys, queues):
+    for module in (fair_keys, queue_operations):
         monkeypatch.setattr(module, "MAX_ADOPTED_MESSAGES", 10)
 
     async def scenario(client):

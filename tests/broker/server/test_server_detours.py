@@ -13,7 +13,7 @@ from raftq.base.wire import cbor
 from raftq.base.wire.frames import FORWARDED_REPLY, FrameKind
 from raftq.base.wire.handshake import FORWARDED_REPLIES
 from raftq.broker.server.routing.router import Router
-from raftq.sim.environment.network import Latency
+from raftq.sim.environment.sim_network import Latency
 
 PASSED_ON = 2.0
 """Seconds until nothing goes by way of another node any more; usually it is a third of one."""

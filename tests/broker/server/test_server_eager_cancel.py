@@ -3,7 +3,7 @@
 import asyncio
 import gc
 
-from raftq.broker.server.routing.eager import EagerTasks
+from raftq.broker.server.routing.eager_tasks import EagerTasks
 
 
 def test_cancelling_a_gather_ends_its_tasks_and_reports_no_error():

@@ -7,10 +7,10 @@ from support.server_world import ServerCluster, bodies_of
 
 from raftq.base.wire import requests
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.server.connection.writer import ResponseWriter
+from raftq.broker.server.connection_parts import ResponseWriter
 from raftq.errors import ConnectionFailed
-from raftq.jobs.core.settings import Settings
-from raftq.jobs.core.wanted import QueueUse, new_queue
+from raftq.jobs.core.app_settings import Settings
+from raftq.jobs.core.workload import QueueUse, new_queue
 from raftq.sim.faults.mutations import planted
 
 LONG = 20_000_000

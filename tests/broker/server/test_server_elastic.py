@@ -9,7 +9,7 @@ import asyncio
 import pytest
 from support.server_world import ServerCluster
 
-from raftq.broker.server.stats.elastic import MESSAGE_BYTES
+from raftq.broker.server.stats.message_rates import MESSAGE_BYTES
 from raftq.errors import InvalidArgument
 from raftq.log.host.tuning import Tuning
 

@@ -14,13 +14,13 @@ from support.standby_world import Sites, sync
 from raftq.base.ids import NEVER
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import partition_moves
-from raftq.broker.metadata.history import MOVES_KEPT
+from raftq.broker.metadata.queue_history import MOVES_KEPT
 from raftq.broker.partition_copy import PartitionCopy
-from raftq.broker.server.keys.proposing import KeyRemoval
+from raftq.broker.server.keys.key_removal import KeyRemoval
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.embedded.metrics import metrics_page
+from raftq.embedded.admin_port import metrics_page
+from raftq.log.storage.disk_space import Sizes
 from raftq.log.storage.segment import segment_name, spare_name
-from raftq.log.storage.sizes import Sizes
 
 PERIOD = 4
 ERASING = replace(SHORT_LOGS, erase_within_us=PERIOD * SECOND)

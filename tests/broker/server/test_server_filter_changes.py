@@ -8,11 +8,11 @@ from support.recovery_world import Disaster
 from support.server_moves import finished, held_at_fence, start_move
 from support.server_world import ServerCluster
 
-from raftq.base.filters import encode_filter, periods
+from raftq.base.filters import encode_filter, revisions
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration import filter_rules
+from raftq.broker.queue.administration import subscription_changes
 from raftq.broker.queue.producing import filtering
-from raftq.broker.server.subscriptions import filter_changes
+from raftq.broker.server.subscriptions import revisions as filter_changes
 from raftq.client import client as client_module
 from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError
 
@@ -162,7 +162,7 @@ def test_a_refusal_a_dry_run_or_the_same_filter_changes_nothing(world, monkeypat
         await change(client, "b", dry_run=True)
         assert not (await change(client, "a")).changed
 
-    monkeypatch.setattr(filter_rules, "MAX_QUEUE_FILTER_BYTES", 30)
+    monkeypatch.setattr(subscription_changes, "MAX_QUEUE_FILTER_BYTES", 30)
     world.carry_out(scenario)
 
 
@@ -188,7 +188,7 @@ def test_of_two_changes_that_fit_only_alone_one_is_refused_everywhere(world, mon
         assert sum(isinstance(each, InvalidArgument) for each in results) == 1
         assert sorted(each.revision for each in {*specs(world), *specs(world, "other")}) == [0, 1]
 
-    monkeypatch.setattr(filter_rules, "MAX_QUEUE_FILTER_BYTES", 40)
+    monkeypatch.setattr(subscription_changes, "MAX_QUEUE_FILTER_BYTES", 40)
     world.carry_out(scenario)
 
 
@@ -300,7 +300,7 @@ def test_the_new_filter_is_not_applied_to_earlier_messages(world, monkeypatch, k
         assert await client.cancel("q", [later], ready=True) == 1
 
     monkeypatch.setattr(filtering, "KEPT_RANGES", kept_ranges)
-    monkeypatch.setattr(periods, "MAX_PERIODS", kept_periods)
+    monkeypatch.setattr(revisions, "MAX_PERIODS", kept_periods)
     world.carry_out(scenario)
 
 

@@ -7,11 +7,11 @@ from support.recovery_world import Disaster
 from support.server_world import ServerCluster
 from support.waiting import until_async
 
-from raftq.base.labels import OwnLabels
 from raftq.base.queue_options import FILTERS_KEY
+from raftq.base.reserved_names import OwnLabels
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.producing import admit, filter_admission, filtering
-from raftq.broker.server.subscriptions import copies, filter_label
+from raftq.broker.server.subscriptions import filter_checks, subscription_copies
 from raftq.client.producing import outgoing
 from raftq.errors import (
     Busy,
@@ -165,7 +165,7 @@ def test_elastic_partitions_have_the_filter(world):
 
 @pytest.mark.parametrize("writes", [1, 3, 5, 7])
 def test_a_coordinator_that_dies_leaves_no_copy_without_the_filter(world, monkeypatch, writes):
-    apply, left, coordinators = copies._apply, [writes], []
+    apply, left, coordinators = subscription_copies._apply, [writes], []
 
     async def failing(call, headers):
         left[0] -= bool(headers)
@@ -175,7 +175,7 @@ def test_a_coordinator_that_dies_leaves_no_copy_without_the_filter(world, monkey
 
     async def begin(client):
         await client.create_queue("q", partitions=6)
-        monkeypatch.setattr(copies, "_apply", failing)
+        monkeypatch.setattr(subscription_copies, "_apply", failing)
         with pytest.raises(RaftqError):
             await client.subscribe("q", "billing", filter=PAID)
         coordinators.append((await client.describe_queue("q")).partitions[0].leader)
@@ -238,7 +238,7 @@ def test_the_label_is_hidden_and_survives_changes_of_the_queue(world):
         await client.update_queue("q", labels=OwnLabels({"raftq:filters": "é"}))
         with pytest.raises(InvalidArgument, match="room for 63 labels"):
             await client.update_queue("q", labels=OwnLabels({str(number): "" for number in range(64)}))
-        assert filter_label.has_name((await client.get_queue("q")).config, "billing")
+        assert filter_checks.label_has_name((await client.get_queue("q")).config, "billing")
 
     world.carry_out(scenario)
 
@@ -246,8 +246,8 @@ def test_the_label_is_hidden_and_survives_changes_of_the_queue(world):
 def test_the_label_misses_no_name_and_mistakes_few():
     config = {}
     for number in range(100):
-        config = filter_label.with_name(config, f"s{number}")
-    found = [filter_label.has_name(config, f"s{number}") for number in range(5_000)]
+        config = filter_checks.label_with_name(config, f"s{number}")
+    found = [filter_checks.label_has_name(config, f"s{number}") for number in range(5_000)]
     assert all(found[:100])
     assert sum(found[100:]) < 15
 
@@ -447,9 +447,9 @@ def test_a_mirror_does_not_keep_updating_a_target_with_filters_of_its_own(world)
         client.current_queue = lambda name: client._router.queue(name, 5, refresh=True)
         client.lacks_newer_options_until = 0
         await create_topic(client)
-        source = filter_label.with_name({}, "shipping")
+        source = filter_checks.label_with_name({}, "shipping")
         target = await follow(client, await client.current_queue("q"), source)
-        assert filter_label.has_name(target.config, "shipping")
+        assert filter_checks.label_has_name(target.config, "shipping")
         client.update_queue = lambda *_, **changes: pytest.fail(f"it changes {changes}")
         for config in source, {}:
             assert await follow(client, target, config) is target

@@ -11,9 +11,8 @@ from support.stopped_cluster import StoppedCluster, force, leaderless, stored_en
 
 from raftq.base.wire import cbor
 from raftq.broker.server.replicas.small_files import correct_small_files
-from raftq.log.storage import small_file
-from raftq.log.storage.keys import index
-from raftq.log.storage.unit import UNIT_HEADER_BYTES
+from raftq.log.storage import key_index, small_file
+from raftq.log.storage.segment import UNIT_HEADER_BYTES
 
 KEYS = [b"key %d" % (number % 7) for number in range(300)]
 KEY_BODIES = [b"%d" % number for number in range(len(KEYS))]
@@ -52,7 +51,7 @@ def stopped(size, *, is_packed=False):
 
 def filled(names, seed):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(index, "TAIL_ROWS", 270)
+        patch.setattr(key_index, "TAIL_ROWS", 270)
         cluster = StoppedCluster(names, fill, tuning=TUNING, seed=seed)
     for files in cluster.files.values():
         files["master-keys"] = small_file.encode(cbor.encode({"print": b"k" * 32}))

@@ -216,7 +216,7 @@ def test_the_messages_of_one_key_cost_one_entry_each(world):
 @pytest.mark.parametrize("seconds", [0, 0.008])
 def test_credit_moves_to_the_group_that_has_a_job(world, workers, seconds, monkeypatch):
     """The leader's timer is put off, so a lost notification would strand its job."""
-    monkeypatch.setattr("raftq.broker.server.handlers.dispatch._RETRY_SECONDS", 60)
+    monkeypatch.setattr("raftq.broker.server.handlers.receive_dispatch._RETRY_SECONDS", 60)
 
     async def scenario(client):
         async with crew_of(world, client, partitions=6) as crew:

@@ -5,7 +5,7 @@ from support.server_world import NAMES, SECOND, ServerCluster, bodies_of, read_b
 
 from raftq.base import batch
 from raftq.base.limits import DELAY_US_MAX, MAX_PARTITIONS
-from raftq.base.wire import reading, requests
+from raftq.base.wire import read_requests, requests
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
 from raftq.errors import (
@@ -286,14 +286,14 @@ def test_a_new_subscription_sees_what_it_should(client, queue):
 
 def test_a_reader_at_the_end_waits_for_the_next_publish(world, client, queue):
     reader = world.connect("n2")
-    read = reading.ReadRequest(queue["id"], 0, 0, 1_000_000, 20_000_000)
-    heard = reader.ask(FrameKind.READ, *reading.encode_read(read))
+    read = read_requests.ReadRequest(queue["id"], 0, 0, 1_000_000, 20_000_000)
+    heard = reader.ask(FrameKind.READ, *read_requests.encode_read(read))
     world.run(1)
     assert heard == []
     client.publish(queue, [b"x"])
-    found = reading.decode_batches(reader.reply(heard)[1])
+    found = read_requests.decode_batches(reader.reply(heard)[1])
     assert read_bodies(found) == [b"x"]
-    behind = client.read(queue, reading.LATEST)
+    behind = client.read(queue, read_requests.LATEST)
     assert (behind.end_offset, behind.batches) == (1, ())
     begun = world.loop.now
     assert client.read(queue, 1, wait_us=2_000_000).batches == ()

@@ -104,7 +104,7 @@ def test_forwarding_counts_against_quotas_and_usage(world, subject):
 def test_forwarding_that_was_stored_without_a_user_is_exempt(monkeypatch):
     with SecuredWorld(groups=1) as world:
         with monkeypatch.context() as patch:
-            patch.setattr("raftq.broker.server.admin.queues._forwarding_user", lambda *_: UNSET)
+            patch.setattr("raftq.broker.server.admin.queue_operations._forwarding_user", lambda *_: UNSET)
             name, inbox = forwarding_user(world)
         world.call(lambda admin: admin.delete_user(name))
         send(world, name, 3)

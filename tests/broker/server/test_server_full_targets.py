@@ -5,9 +5,9 @@ from support.growing_world import Growing
 from support.recovery_world import Disaster
 
 from raftq.base.ids import METADATA_GROUP, GroupId
-from raftq.base.placement.plan import NodeState
-from raftq.broker.metadata.records import Group, Replica, Settings
-from raftq.broker.server.controller.planning import ClusterView, plan
+from raftq.base.placement.replica_planner import NodeState
+from raftq.broker.metadata.table_rows import Group, Replica, Settings
+from raftq.broker.server.controller.replica_plan import ClusterView, plan
 from raftq.errors import MoveFailed
 
 TO_N4 = ("n1", "n2", "n4")

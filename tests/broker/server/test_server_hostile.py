@@ -10,8 +10,8 @@ from support.server_world import ServerCluster, Wire
 
 from raftq.base import batch
 from raftq.base.limits import KIB, MAX_FRAME_BYTES, MAX_STREAMS, MIB
-from raftq.base.observability.repeats import LogRateLimiter
-from raftq.base.wire import cbor, handshake, reading, requests
+from raftq.base.observability.logs import LogRateLimiter
+from raftq.base.wire import cbor, handshake, read_requests, requests
 from raftq.base.wire.frames import CHUNK_BYTES_MIN, FrameKind, encode_frame
 from raftq.errors import Corrupted, InvalidArgument, ProtocolError, RaftqError
 
@@ -249,8 +249,8 @@ def draw_request(choose, queue):
         )  # fmt: skip
         return FrameKind.SETTLE, requests.encode_settle(settle)
     if kind == 2:
-        read = reading.ReadRequest(number, short(), long(), short(), choose.choice([0, 1]))
-        return FrameKind.READ, reading.encode_read(read)
+        read = read_requests.ReadRequest(number, short(), long(), short(), choose.choice([0, 1]))
+        return FrameKind.READ, read_requests.encode_read(read)
     options = {"producer": long(), "epoch": short(), "sequence": long()}
     return FrameKind.PUBLISH, publish_parts(choose, number, options)
 
@@ -409,7 +409,7 @@ def test_a_client_that_asks_for_more_than_it_reads_gets_no_more(world):
     leader = world.leader(queue["partitions"][0]["group"])
     client = world.connect(leader)
     client.publish(queue, [bytes(MIB)])
-    read = reading.encode_read(reading.ReadRequest(queue["id"], 0, 0, 8 * MIB, 0))
+    read = read_requests.encode_read(read_requests.ReadRequest(queue["id"], 0, 0, 8 * MIB, 0))
     frames = [b"".join(encode_frame(FrameKind.READ, 1 + n, *read)) for n in range(1_500)]
     client.transport.pause_reading()
     tracemalloc.start()

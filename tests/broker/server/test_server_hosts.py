@@ -12,7 +12,7 @@ from support.server_world import SHORT_LOGS
 from raftq.base.limits import SECOND
 from raftq.broker.metadata import CreateGroup, MoveGroup, ReplicaCreated, ReplicaLost, ReplicasPromoted
 from raftq.broker.server import Address, NodeConfig
-from raftq.broker.server.controller.cluster import ClusterController
+from raftq.broker.server.controller.cluster_controller import ClusterController
 from raftq.broker.server.controller.reconcile import Reconciler
 from raftq.client.client import AsyncClient
 from raftq.log.host import Member

@@ -7,7 +7,7 @@ import asyncio
 
 from support.server_world import SECOND, ServerCluster
 
-from raftq.broker.server.subscriptions import upkeep
+from raftq.broker.server.subscriptions import subscription_upkeep
 
 NAMES = [f"s{number}" for number in range(10)]
 EXPIRES_SECONDS = 16
@@ -15,8 +15,10 @@ INTERVAL_SECONDS = EXPIRES_SECONDS // 4
 
 
 def test_waiting_subscriptions_are_renewed_together_and_expire_once_they_stop(monkeypatch):
-    searches, with_copy = [], upkeep._with_copy
-    monkeypatch.setattr(upkeep, "_with_copy", lambda *arguments: searches.append(1) or with_copy(*arguments))
+    searches, with_copy = [], subscription_upkeep._with_copy
+    monkeypatch.setattr(
+        subscription_upkeep, "_with_copy", lambda *arguments: searches.append(1) or with_copy(*arguments)
+    )
 
     async def scenario(client):
         async def consume(name):

@@ -9,7 +9,7 @@ from support.server_world import ServerCluster
 
 from raftq.base.addresses import Address
 from raftq.broker.server import ignored_settings
-from raftq.broker.server.given_settings import GivenSettings
+from raftq.broker.server.context import GivenSettings
 from raftq.cli.servers.node import OPTIONS
 from raftq.cli.servers.node_settings import NodeSettings
 from raftq.embedded import Node

@@ -8,7 +8,7 @@ from support.small_segments import SMALL
 from raftq.base.jumps import floor_at
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import commands
-from raftq.broker.queue.commands.jump import encode_jump
+from raftq.broker.queue.commands.recovery_commands import encode_jump
 from raftq.broker.server.stats.queue_metrics import QueueMetrics
 from raftq.errors import Conflict
 

@@ -8,7 +8,7 @@ from support.server_world import CLIENT_PORT, NAMES, SECOND, ServerCluster, read
 
 from raftq import AsyncClient
 from raftq.errors import StorageFull
-from raftq.log.storage.kept.format import PlacementKey
+from raftq.log.storage.kept.kept_format import PlacementKey
 
 
 def check_as_leader(world, name, check=check_all_is_there):

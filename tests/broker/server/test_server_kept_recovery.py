@@ -13,10 +13,10 @@ from support.server_world import ServerCluster
 from support.standby_world import Sites, sync
 
 from raftq.broker.partition_copy import copy_partitions
-from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
-from raftq.broker.server.admin.status import group_status
+from raftq.broker.queue.commands.retention_commands import SetHold, encode_set_hold
+from raftq.broker.server.admin.cluster_status import group_status
 from raftq.broker.server.controller import partition_moves
-from raftq.broker.server.replicas import manifest, recover
+from raftq.broker.server.replicas import recover, replica_manifest
 from raftq.cli.cluster.recover import recover as command
 from raftq.errors import OffsetOutOfRange
 
@@ -40,8 +40,8 @@ async def events_with_gaps(client):
 def test_a_copied_replica_has_the_kept_files_even_without_their_manifest():
     def work(environment):
         identity, _ = recover.examine(environment)
-        manifest.move_aside(environment.disk, 1, 7)
-        reports = [recover.examine_aside(environment, 1, name := manifest.aside(1, 7))]
+        replica_manifest.move_aside(environment.disk, 1, 7)
+        reports = [recover.examine_aside(environment, 1, name := replica_manifest.aside(1, 7))]
         recover.check(identity, reports, [1])
         recover.decide(environment, identity, reports, [1], source=name)
         recover.finish(environment)

@@ -17,25 +17,25 @@ from raftq.broker.queue.administration import removal
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.producing import admit
 from raftq.broker.queue.state import key_versions
-from raftq.broker.server.keys import forgetting, indexer, lookup, proposing, read, superseded
+from raftq.broker.server.keys import indexer, key_removal, key_search, read_key
 from raftq.client.reading import by_key
-from raftq.client.reading.requests import QueueReads
+from raftq.client.reading.queue_reads import QueueReads
 from raftq.errors import NotInstalled, ProtocolError
 from raftq.log.host import Group
-from raftq.log.storage.keys import index
-from raftq.log.storage.keys.runs import PAGE_BYTES
+from raftq.log.storage import key_index
+from raftq.log.storage.key_index import PAGE_BYTES
 
 LOG = {"retain": "log", "index_keys": True}
 
 
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
-    monkeypatch.setattr(index, "TAIL_ROWS", 270)
+    monkeypatch.setattr(key_index, "TAIL_ROWS", 270)
     monkeypatch.setattr(key_versions, "_PAGE_ROWS", 16)
-    monkeypatch.setattr(lookup, "STEP_MESSAGES", 64)
-    monkeypatch.setattr(read, "_REMOVED_ROWS", 32)
+    monkeypatch.setattr(key_search, "STEP_MESSAGES", 64)
+    monkeypatch.setattr(read_key, "_REMOVED_ROWS", 32)
     monkeypatch.setattr(removal, "_STEP_RANGES", 8)
-    monkeypatch.setattr(forgetting, "_CANDIDATES_MAX", 20)
+    monkeypatch.setattr(key_search, "_CANDIDATES_MAX", 20)
 
 
 @pytest.fixture
@@ -263,7 +263,7 @@ def test_bad_deletions_are_refused(world):
 
 @pytest.mark.parametrize(("count", "window", "key_count"), [(1, 10_000, 900), (3, 200, 150)])
 def test_keep_last_agrees_with_a_model(world, monkeypatch, count, window, key_count):
-    monkeypatch.setattr(superseded, "WINDOW_MESSAGES", window)
+    monkeypatch.setattr(key_search, "WINDOW_MESSAGES", window)
     draw = random.Random(1)
     names = [b"hot"] * 20 + [None] * 5 + [b"%d" % number for number in range(key_count)]
     keys = []
@@ -311,7 +311,7 @@ def test_keep_last_can_be_set_and_lowered_without_new_writes(world):
 
 def test_keep_last_rests_between_entries(world, monkeypatch):
     keys = [key for number in range(40) for key in (b"hot", b"%d" % number)]
-    real = proposing.KeyRemoval._propose
+    real = key_removal.KeyRemoval._propose
     began = []
 
     async def scenario(client):
@@ -321,7 +321,7 @@ def test_keep_last_rests_between_entries(world, monkeypatch):
 
         await client.create_queue("log", **LOG)
         await client.send_many("log", [b""] * len(keys), keys=keys)
-        monkeypatch.setattr(proposing.KeyRemoval, "_propose", propose)
+        monkeypatch.setattr(key_removal.KeyRemoval, "_propose", propose)
         await client.update_queue("log", keep_last=1)
         await examined(world)
 
@@ -331,7 +331,7 @@ def test_keep_last_rests_between_entries(world, monkeypatch):
 
 def test_no_removal_follows_a_refused_one_in_its_entry(world, monkeypatch):
     keys = [key for number in range(40) for key in (b"hot", b"%d" % number)]
-    real = proposing.KeyRemoval._propose
+    real = key_removal.KeyRemoval._propose
     refused = []
 
     def refuse_once(propose, done):
@@ -356,7 +356,7 @@ def test_no_removal_follows_a_refused_one_in_its_entry(world, monkeypatch):
         after_refusal = asyncio.get_running_loop().create_future()
         await client.create_queue("log", **LOG)
         await client.send_many("log", [b""] * len(keys), keys=keys)
-        monkeypatch.setattr(proposing.KeyRemoval, "_propose", propose)
+        monkeypatch.setattr(key_removal.KeyRemoval, "_propose", propose)
         await client.update_queue("log", keep_last=1)
         assert [await after_refusal] == refused
         await examined(world)
@@ -543,7 +543,7 @@ def between_pages(monkeypatch, change):
         await change()
         return page
 
-    monkeypatch.setattr(read, "PAGE_MESSAGES", 3)
+    monkeypatch.setattr(read_key, "PAGE_MESSAGES", 3)
     monkeypatch.setattr(QueueReads, "key_page", key_page)
 
 
@@ -577,7 +577,7 @@ def test_a_removal_between_pages_leaves_no_hole(world, monkeypatch, reverse, sen
 
 
 def test_a_key_that_is_overwritten_while_its_read_waits_is_not_empty(world, monkeypatch):
-    real_skip = read._skip_removed
+    real_skip = read_key._skip_removed
     waiting = []
 
     def skip_when_overwritten(index, partition, key_hash, wanted):
@@ -590,8 +590,8 @@ def test_a_key_that_is_overwritten_while_its_read_waits_is_not_empty(world, monk
     async def scenario(client):
         await client.create_queue("log", keep_last=1, **LOG)
         await client.send("log", b"", key=b"a")
-        monkeypatch.setattr(read, "_skip_removed", skip_when_overwritten)
-        monkeypatch.setattr(read, "asyncio", type("Slow", (), {"sleep": pause}))
+        monkeypatch.setattr(read_key, "_skip_removed", skip_when_overwritten)
+        monkeypatch.setattr(read_key, "asyncio", type("Slow", (), {"sleep": pause}))
         reading = asyncio.create_task(client.read_key("log", b"a"))
         await until_async(lambda: waiting)
         await client.send("log", b"", key=b"a")
@@ -603,10 +603,10 @@ def test_a_key_that_is_overwritten_while_its_read_waits_is_not_empty(world, monk
 
 
 def test_removed_rows_cost_no_pages(world, monkeypatch):
-    monkeypatch.setattr(index.KeyIndex, "merge_step", lambda *_: False)
+    monkeypatch.setattr(key_index.KeyIndex, "merge_step", lambda *_: False)
     pages = []
-    real_fill = read._fill_page
-    monkeypatch.setattr(read, "_fill_page", lambda *given: pages.append(real_fill(*given)))
+    real_fill = read_key._fill_page
+    monkeypatch.setattr(read_key, "_fill_page", lambda *given: pages.append(real_fill(*given)))
 
     async def scenario(client):
         await client.create_queue("log", keep_last=1, **LOG)

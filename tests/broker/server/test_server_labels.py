@@ -7,11 +7,11 @@ from support.secured_world import SecuredWorld
 
 from raftq import InvalidArgument
 from raftq.base import reserved_names
-from raftq.base.labels import OwnLabels
 from raftq.base.queue_options import labels_of, wants_marked_bodies
+from raftq.base.reserved_names import OwnLabels
 from raftq.base.wire import operations as ops
-from raftq.client.internal.requests import ControlRequests
-from raftq.contrib.kombu import arguments, supported
+from raftq.client.internal.control_requests import ControlRequests
+from raftq.contrib.kombu import declarations
 
 SETTINGS = {"aws:SqsManagedSseEnabled": "true", "kombu-declared": "permanent"}
 RESERVED = [each.text for each in reserved_names.DECLARED if each.kind == "label" and each.text != "raftq-jobs"]
@@ -111,8 +111,8 @@ def test_an_update_of_the_last_release_ends_no_encryption(world):
 def test_every_label_that_celery_writes_is_reserved():
     declared = {"x-expires": 1, "x-message-ttl": 1, "x-max-length": 1, "x-max-length-bytes": 1, "x-delivery-limit": 1}
     declared |= {"x-overflow": "drop-head", "x-dead-letter-exchange": "e", "x-dead-letter-routing-key": "k"}
-    declared |= dict.fromkeys(supported.LIMIT_ARGUMENTS, 1)
-    declaration = arguments.QueueDeclaration("q", declared, {}, auto_delete=False, exclusive=False)
+    declared |= dict.fromkeys(declarations.LIMIT_ARGUMENTS, 1)
+    declaration = declarations.QueueDeclaration("q", declared, {}, auto_delete=False, exclusive=False)
     labels = declaration.new_options("relay")["labels"]
     assert len(labels) > len(declared)
     assert all(map(reserved_names.is_reserved_label, labels))

@@ -7,12 +7,12 @@ from support.server_world import ServerCluster
 from support.small_segments import SMALL, come_and_go, consume, publish
 
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.state import incremental_snapshot
+from raftq.broker.queue.snapshots import incremental
 from raftq.broker.queue.structures import chunks, packed_rows, ranges
-from raftq.log.host.snapshots import stepping
+from raftq.log.host.snapshots import snapshotter
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage import snapshots
-from raftq.sim.run import SimPlan, run_plan
+from raftq.log.storage import snapshot_store
+from raftq.sim.simulation import SimPlan, run_plan
 
 
 @pytest.fixture(autouse=True)
@@ -21,10 +21,10 @@ def tiny_chunks(monkeypatch):
     monkeypatch.setattr(chunks, "BATCH_ROWS", 4)
     monkeypatch.setattr(ranges, "_BLOCK_EDGES", 2)
     monkeypatch.setattr(packed_rows, "CHUNK_ROWS", 4)
-    monkeypatch.setattr(incremental_snapshot, "_SLICE_BYTES", 256)
-    monkeypatch.setattr(snapshots, "WRITE_BYTES", 256)
-    monkeypatch.setattr(snapshots, "SYNC_BYTES", 1_024)
-    monkeypatch.setattr(stepping, "_ITERATION_STEPS", 2)
+    monkeypatch.setattr(incremental, "_SLICE_BYTES", 256)
+    monkeypatch.setattr(snapshot_store, "WRITE_BYTES", 256)
+    monkeypatch.setattr(snapshot_store, "SYNC_BYTES", 1_024)
+    monkeypatch.setattr(snapshotter, "_ITERATION_STEPS", 2)
 
 
 def fall_behind(world):
@@ -63,8 +63,8 @@ def test_a_follower_loads_a_snapshot_in_steps_beside_its_old_state(fault, monkey
         away = fall_behind(world)
         leader = world.leader(1)
         term = world.group(leader, 1).raft.term
-        run = stepping.Stepper.run
-        monkeypatch.setattr(stepping.Stepper, "run", lambda *args: world.loop.call_later(0.001, run, *args))
+        run = snapshotter.Stepper.run
+        monkeypatch.setattr(snapshotter.Stepper, "run", lambda *args: world.loop.call_later(0.001, run, *args))
         monkeypatch.setattr(QueueMachine, "load", slow_load)
         monkeypatch.setattr(QueueMachine, "restore", lambda *_: pytest.fail("loaded at once"))
         world.start(away)

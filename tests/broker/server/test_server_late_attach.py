@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftq.base.wire import cbor
-from raftq.broker.server.connection.sessions import AttachedSessions
+from raftq.broker.server.connection_parts import AttachedSessions
 
 
 @pytest.mark.parametrize("goodbye", [False, True])

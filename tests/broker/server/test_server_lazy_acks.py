@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from support.server_world import ServerCluster, bodies_of
 
-from raftq.base.env.streams import write_vectors
+from raftq.base.env.network import write_vectors
 from raftq.base.limits import LAZY_ACK_US, SESSION_REPLIES
 from raftq.base.wire import requests
 from raftq.base.wire.frames import HEADER, FrameKind, encode_frame
@@ -115,7 +115,7 @@ def test_a_delivery_is_written_before_the_other_responses_of_its_entry(world, mo
         kinds.append(HEADER.unpack_from(vectors[0])[2])
         write_vectors(transport, vectors)
 
-    monkeypatch.setattr("raftq.broker.server.connection.writer.write_vectors", note)
+    monkeypatch.setattr("raftq.broker.server.connection_parts.write_vectors", note)
     sender.publish(site.queue, [b"job"], producer=7)
     assert bodies_of(worker.delivered(waiting, seconds=SOON)) == [b"job"]
     responses = [kind for kind in kinds if kind != FrameKind.PONG]

@@ -11,9 +11,9 @@ from raftq.base.limits import MAX_HEADERS_BYTES
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.wire import cbor, errors, requests
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.queue.commands.forward import DeadLetterShipment, encode_forward
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment, encode_forward
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.server.dead_letters import forwarder
+from raftq.broker.server import dead_letter_forwarder
 from raftq.errors import Busy, InvalidArgument, QueueNotEmpty
 
 
@@ -91,8 +91,8 @@ def redriven(client, queue):
 
 
 def test_existing_dead_letters_are_forwarded_in_several_batches_and_in_order(world, client, monkeypatch):
-    monkeypatch.setattr(forwarder, "_LETTERS_MAX", 4)
-    monkeypatch.setattr(forwarder, "_BYTES_MAX", 1_000)
+    monkeypatch.setattr(dead_letter_forwarder, "_LETTERS_MAX", 4)
+    monkeypatch.setattr(dead_letter_forwarder, "_BYTES_MAX", 1_000)
     end = client.create("order-end")
     queue = client.create("in-order")
     bodies = [b"%d" % number * (300 if number > 20 else 1) for number in range(30)]
@@ -245,7 +245,7 @@ def test_leader_faults_neither_lose_nor_duplicate_dead_letters(whose, fault, str
 
 
 def test_a_letter_stays_until_a_quorum_of_the_other_queue_has_it(monkeypatch):
-    publish = forwarder._SubscriptionForwarder._publish
+    publish = dead_letter_forwarder._SubscriptionForwarder._publish
 
     async def publish_to_stalled_followers(*arguments):
         for name in world.names:
@@ -253,7 +253,7 @@ def test_a_letter_stays_until_a_quorum_of_the_other_queue_has_it(monkeypatch):
                 world.machines[name].disk.stall(2 * SECOND, path_contains=f"group-{target}/")
         return await publish(*arguments)
 
-    monkeypatch.setattr(forwarder._SubscriptionForwarder, "_publish", publish_to_stalled_followers)
+    monkeypatch.setattr(dead_letter_forwarder._SubscriptionForwarder, "_publish", publish_to_stalled_followers)
     with ServerCluster() as world:
         client = world.connect()
         graveyard = client.create("graveyard", partitions=1, acks="leader")

@@ -13,7 +13,7 @@ from support.server_world import SHORT_LOGS, ServerCluster
 from raftq import AccessDenied, InvalidArgument, QueueNotEmpty
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.wire import operations as ops
-from raftq.broker.server.admin import queues
+from raftq.broker.server.admin import queue_operations
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 
@@ -78,7 +78,10 @@ def test_a_send_during_the_deletion_of_a_log_without_subscriptions_keeps_it():
 
         await client.create_queue("events", retain="log")
         await client.unsubscribe("events", "default")
-        with patch.object(queues, "check_nothing_retained", send_after_the_check), pytest.raises(QueueNotEmpty):
+        with (
+            patch.object(queue_operations, "check_nothing_retained", send_after_the_check),
+            pytest.raises(QueueNotEmpty),
+        ):
             await client.delete_queue("events")
         assert [each.body async for each in client.reader("events", follow=False)] == [b"late"]
         await client.trim("events", before=1)

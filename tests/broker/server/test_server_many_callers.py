@@ -8,12 +8,13 @@ import pytest
 from support.server_world import SECOND, ServerCluster
 
 from raftq.base.task_groups import cancel_all
-from raftq.base.wire import connection as wire
+from raftq.base.wire import frames as wire
 from raftq.client.consuming import receive
-from raftq.client.internal.waiting import MessageWaits
-from raftq.client.transport import credit, overflow, stream_quotas
+from raftq.client.internal.message_waits import MessageWaits
+from raftq.client.transport import connection as stream_quotas
+from raftq.client.transport import connection_pool, pending_receives
 from raftq.client.transport.connection import Connection
-from raftq.client.transport.pool import LEADERLESS_US
+from raftq.client.transport.connection_pool import LEADERLESS_US
 from raftq.client.transport.wait_queue import TimedSemaphore, WaitQueue
 from raftq.errors import Busy, InvalidArgument, RaftqError
 
@@ -30,9 +31,9 @@ def world():
 def connections(monkeypatch):
     """Shrinks the streams of a connection at both ends, and lists the connections that are made."""
     monkeypatch.setattr(wire, "MAX_STREAMS", STREAMS)
-    monkeypatch.setattr(overflow, "MAX_STREAMS", STREAMS)
+    monkeypatch.setattr(connection_pool, "MAX_STREAMS", STREAMS)
     monkeypatch.setattr(stream_quotas, "STREAMS_PER_CLASS", STREAMS // 4)
-    monkeypatch.setattr(credit, "CLIENT_CREDITS_MAX", STREAMS // 8)
+    monkeypatch.setattr(pending_receives, "CLIENT_CREDITS_MAX", STREAMS // 8)
     return calls_of(monkeypatch, Connection, "connection_made")
 
 

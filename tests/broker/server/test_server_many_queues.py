@@ -11,15 +11,14 @@ from support.server_world import ServerCluster
 
 from raftq.base.wire import cbor
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.queue.administration import retention as queue_retention
-from raftq.broker.server.admin import queue_stats
-from raftq.broker.server.admin import queues as queue_operations
-from raftq.broker.server.backup import catalog
+from raftq.broker.queue.administration import truncation as queue_retention
+from raftq.broker.server import backup_operations
+from raftq.broker.server.admin import queue_operations, queue_stats
 from raftq.broker.server.stats import queue_metrics
 from raftq.broker.server.stats.queue_metrics import QueueMetrics
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.gateway.ui import many_queues
-from raftq.log.host.snapshots import expiry, retention, truncation, truncation_plan
+from raftq.copies.backup.cluster_requests import ClusterRequests
+from raftq.gateway.ui import queue_statistics
+from raftq.log.host.snapshots import log_queue_expiry, retention, truncation
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.group_log import Sizes
 
@@ -127,7 +126,7 @@ def test_a_user_finds_few_queues_among_many_in_slices(monkeypatch):
 
 def test_pages_of_statistics_can_be_searched_and_can_leave_out_unused_queues(monkeypatch):
     async def names(client, **fields):
-        return [each.name for each in await many_queues.fetch(client, fields)]
+        return [each.name for each in await queue_statistics.fetch_statistics(client, fields)]
 
     async def scenario(client):
         for number in range(12):
@@ -183,8 +182,8 @@ def test_a_catalog_is_the_same_in_slices(monkeypatch):
             await client.create_queue(name)
         whole, _ = await ClusterRequests(client).catalog()
         assert [each["name"] for each in whole["queues"]] == list("abcde")
-        monkeypatch.setattr(catalog, "SLICE_QUEUES", 2)
-        monkeypatch.setattr(catalog, "_PAGE_BYTES", 100)
+        monkeypatch.setattr(backup_operations, "SLICE_QUEUES", 2)
+        monkeypatch.setattr(backup_operations, "_PAGE_BYTES", 100)
         assert (await ClusterRequests(client).catalog())[0] == whole
 
     with ServerCluster("n1") as world:
@@ -211,10 +210,10 @@ def test_many_partitions_expire_and_are_released_a_few_at_a_time(monkeypatch, is
     names, options = [f"q{n}" for n in range(20)], {"partitions": 1, "audit_retention": 0}
     summary, sizes = queue_retention.summary, []
     monkeypatch.setattr(queue_retention, "summary", lambda *each: sizes.append(len(each[3])) or summary(*each))
-    monkeypatch.setattr(truncation_plan, "BOUNDS_PER_COMMAND", 2)
+    monkeypatch.setattr(truncation, "BOUNDS_PER_COMMAND", 2)
     monkeypatch.setattr(retention, "_PARTITIONS_PER_STEP", 3)
     monkeypatch.setattr(truncation, "_PARTITIONS_PER_STEP", 3)
-    monkeypatch.setattr(expiry, "_PARTITIONS_PER_STEP", 3)
+    monkeypatch.setattr(log_queue_expiry, "_PARTITIONS_PER_STEP", 3)
     small = {"retention_us": 10**6, "expire_us": 10**6, "sizes": Sizes(2**14, 2**16, 0, 0)}
     with ServerCluster("n1", groups=1, tuning=Tuning(snapshot_entries=20, **small)) as world:
         world.carry_out(scenario)

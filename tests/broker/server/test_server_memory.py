@@ -11,7 +11,7 @@ from raftq.base.limits import KIB
 from raftq.base.security import scram
 from raftq.base.wire.frames import FrameKind, encode_frame
 from raftq.errors import AuthenticationFailed
-from raftq.sim.ageing.sizes import reachable
+from raftq.sim.ageing import reachable
 
 
 @pytest.mark.parametrize("activity", ["sending", "holding a message", "waiting", "uploading"])

@@ -4,7 +4,7 @@ import pytest
 from support.server_world import NAMES, ServerCluster, read_bodies
 
 from raftq.base import batch
-from raftq.base.wire import reading
+from raftq.base.wire import read_requests
 from raftq.base.wire.frames import FrameKind
 
 MESSAGES = 12
@@ -63,8 +63,8 @@ def test_a_node_does_not_ask_a_leader_of_the_last_release_to_merge(world, is_lea
     if is_leader_old:
         world.nodes[follower].host.links.of_last_release.add(leader)
     wire = world.connect(follower)
-    request = reading.ReadRequest(queue["id"], 0, 0, 100_000, 0, merges=True)
-    reply = reading.decode_batches(wire.answer(FrameKind.READ, *reading.encode_read(request))[1])
+    request = read_requests.ReadRequest(queue["id"], 0, 0, 100_000, 0, merges=True)
+    reply = read_requests.decode_batches(wire.answer(FrameKind.READ, *read_requests.encode_read(request))[1])
     assert (len(reply.batches), read_bodies(reply)) == (batches, BODIES)
     assert len(wire.receive(wire.open_session(1), queue, merges=True).batches) == batches
 

@@ -22,7 +22,7 @@ from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound
 from raftq.log.host import Group
 from raftq.log.host.transport.repair_messages import EntriesRequest
-from raftq.log.storage import old_snapshots
+from raftq.log.storage import snapshot_store
 from raftq.log.storage.group_log import Condition
 from raftq.past.catalog import read_catalog
 from raftq.past.files import Files
@@ -344,7 +344,7 @@ def test_few_entries_with_many_commands_are_not_replayed(alone):
 
 
 def test_the_log_is_truncated_although_only_the_newest_snapshots_are_kept(alone, monkeypatch):
-    monkeypatch.setattr(old_snapshots, "OLD_SNAPSHOTS_BYTES", 0)
+    monkeypatch.setattr(snapshot_store, "OLD_SNAPSHOTS_BYTES", 0)
     for turn in range(25):
         create_at_once(alone, [f"q{turn}-{number}" for number in range(12)])
     alone.run(1.5)
@@ -368,7 +368,7 @@ def test_a_replica_catches_up_in_steps_but_replays_its_own_log_at_once(monkeypat
 
     applied, iterate = [], Group.iterate
     monkeypatch.setattr(Group, "iterate", counted)
-    monkeypatch.setattr("raftq.log.host.applier._APPLY_ENTRIES", 4)
+    monkeypatch.setattr("raftq.log.host.ready_steps._APPLY_ENTRIES", 4)
     with ServerCluster(groups=1) as world:
         world.leader(1)
         world.run(2)

@@ -13,15 +13,14 @@ from scraping import Scraper
 from support.server_world import SHORT_LOGS, ServerCluster
 from support.waiting import until_async
 
-from raftq.archive.metrics import ArchiveCollector
-from raftq.archive.stats import ArchiveStats
+from raftq.archive.progress_metrics import ArchiveCollector, ArchiveStats
 from raftq.broker.metadata import CreateQueue, PartitionReady, encode
 from raftq.broker.queue.commands import encode_configure
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.server.stats import queue_metrics
-from raftq.copies.standby.metrics import StandbyCollector
-from raftq.copies.standby.progress import StandbyProgress
-from raftq.embedded.metrics import metrics_page
+from raftq.copies.standby.mirror_metrics import StandbyCollector
+from raftq.copies.standby.mirror_progress import StandbyProgress
+from raftq.embedded.admin_port import metrics_page
 from raftq.gateway.metrics import GatewayMetrics
 from raftq.log.machine import Meta
 from raftq.worker.admin import WorkerCollector

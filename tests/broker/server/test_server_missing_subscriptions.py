@@ -7,7 +7,7 @@ import pytest
 from support.server_world import ServerCluster
 
 from raftq.base.wire import operations as ops
-from raftq.broker.server.subscriptions import copies
+from raftq.broker.server.subscriptions import subscription_copies
 from raftq.errors import Busy, InvalidArgument, QueueNotEmpty, RaftqError
 
 KEYS = [b"%d" % number for number in range(20)]
@@ -119,7 +119,7 @@ def test_the_last_subscription_is_not_said_to_need_force(world):
 
 
 def test_a_deletion_that_cannot_be_undone_is_not_refused(world):
-    apply = copies._subscription_commands
+    apply = subscription_copies._subscription_commands
 
     async def scenario(client):
         await client.create_queue("q", partitions=2)
@@ -131,7 +131,7 @@ def test_a_deletion_that_cannot_be_undone_is_not_refused(world):
                 raise Busy("the group is down")
             return apply(step, *rest)
 
-        with patch.object(copies, "_subscription_commands", fail_in_one_group), pytest.raises(RaftqError):
+        with patch.object(subscription_copies, "_subscription_commands", fail_in_one_group), pytest.raises(RaftqError):
             await client.unsubscribe("q", "billing")
         await client.send_many("q", KEYS, keys=KEYS)
         assert (await client.describe_queue("q")).subscriptions["billing"].ready

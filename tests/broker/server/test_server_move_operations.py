@@ -12,9 +12,9 @@ from support.server_world import ServerCluster
 from raftq import AsyncClient
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.wire import operations as ops
-from raftq.broker.server.dead_letters import forwarder
+from raftq.broker.server import dead_letter_forwarder
 from raftq.client.internal.waking import MessageWaker
-from raftq.embedded.metrics import metrics_page
+from raftq.embedded.admin_port import metrics_page
 from raftq.errors import Busy, Throttled, Timeout
 
 KEYS = [next(b"%d" % n for n in range(99) if partition_for(b"%d" % n, 2) == p) for p in range(2)]
@@ -343,7 +343,7 @@ def test_a_waiting_reader_continues_in_the_new_group(world):
 @pytest.mark.parametrize("moved", ["source", "target"])
 def test_dead_letters_arrive_once_when_a_queue_moves_during_a_shipment(world, monkeypatch, moved, step):
     names = {each: f"{each}-of-{moved}{step}" for each in ("source", "target")}
-    original, paused = getattr(forwarder._SubscriptionForwarder, step), []
+    original, paused = getattr(dead_letter_forwarder._SubscriptionForwarder, step), []
     resumed = []
 
     async def pausing(self, *arguments):
@@ -376,7 +376,7 @@ def test_dead_letters_arrive_once_when_a_queue_moves_during_a_shipment(world, mo
         assert [each.body for each in found] == [b"1", b"2", b"3"]
         assert (await client.describe_queue(names["source"])).dead == 0
 
-    monkeypatch.setattr(forwarder._SubscriptionForwarder, step, pausing)
+    monkeypatch.setattr(dead_letter_forwarder._SubscriptionForwarder, step, pausing)
     world.carry_out(scenario)
 
 

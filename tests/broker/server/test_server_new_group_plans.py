@@ -3,9 +3,9 @@
 import pytest
 
 from raftq.base.ids import GroupId
-from raftq.base.placement.plan import NodeState
-from raftq.broker.metadata.records import Settings
-from raftq.broker.server.controller.planning import ClusterView, PlanStep, obstacle
+from raftq.base.placement.replica_planner import NodeState
+from raftq.broker.metadata.table_rows import Settings
+from raftq.broker.server.controller.replica_plan import ClusterView, PlanStep, obstacle
 
 CROWDED = ("n1", "n1.2", "n3")
 

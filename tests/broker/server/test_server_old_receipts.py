@@ -10,7 +10,7 @@ from support.server_world import ServerCluster
 
 import raftq
 from raftq.base.wire import operations as ops
-from raftq.broker.server.stats.hosted import open_partition
+from raftq.broker.server.stats.hosted_partitions import open_partition
 from raftq.copies.backup.restore import restore
 from raftq.errors import NoQuorum
 

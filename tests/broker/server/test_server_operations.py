@@ -15,9 +15,9 @@ from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import DeleteQueue
 from raftq.broker.queue import commands
-from raftq.broker.server.routing.eager import EagerSignal
+from raftq.broker.server.routing.eager_tasks import EagerSignal
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, RaftqError, UnsupportedVersion
-from raftq.sim.environment.loop import SimulationError
+from raftq.sim.environment.virtual_loop import SimulationError
 
 DECLARED = ops.OPERATIONS | ops.NODE_OPERATIONS
 

@@ -9,8 +9,13 @@ from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq import AsyncClient
 from raftq.base.limits import IN_LOG_BYTES_MAX, KIB, MIB, SECOND
-from raftq.broker.server.handlers.neighbours import NeighbourTraffic, NeighbourWatch, PartitionUse
-from raftq.broker.server.handlers.pacing import PacedPublish, PublishPacer
+from raftq.broker.server.handlers.publish_pacing import (
+    NeighbourTraffic,
+    NeighbourWatch,
+    PacedPublish,
+    PartitionUse,
+    PublishPacer,
+)
 from raftq.errors import Busy
 from raftq.log.host.group import Group
 

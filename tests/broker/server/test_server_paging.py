@@ -10,8 +10,8 @@ from raftq.base.limits import MAX_CURSORS
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.operations import MAX_SUBSCRIPTIONS
-from raftq.broker.server.admin import paging
-from raftq.client.transport.paging import fetch_status
+from raftq.broker.server.admin import reply_pages
+from raftq.client.transport.routing import fetch_status
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_why_fetches_only_the_subscription_in_question(world, monkeypatch):
     for number in range(12):
         admin.control(do="subscribe", name="wide", subscription=f"s{number}", start="earliest")
     world.call(lambda c: c.send_many("wide", [b"x"] * 7))
-    monkeypatch.setattr("raftq.broker.server.routing.calls.MAX_ANSWER_BYTES", 2_000)
+    monkeypatch.setattr("raftq.broker.server.routing.node_calls.MAX_ANSWER_BYTES", 2_000)
     [reason] = admin.control(do="why", name="wide", subscription="s3")["reasons"]
     assert reason["facts"].get("ready") == 7
     with pytest.raises(InvalidArgument, match="only default, s0, s1"):
@@ -92,5 +92,5 @@ def test_a_status_comes_from_one_node():
 
 
 def test_the_fullest_pages_can_be_decoded():
-    assert 22 * (paging.PAGE_SUBSCRIPTIONS + MAX_SUBSCRIPTIONS) < cbor.MAX_ITEMS * 0.6
-    assert 4 * paging.PAGE_CURSOR_PARTITIONS * MAX_CURSORS < cbor.MAX_ITEMS * 0.7
+    assert 22 * (reply_pages.PAGE_SUBSCRIPTIONS + MAX_SUBSCRIPTIONS) < cbor.MAX_ITEMS * 0.6
+    assert 4 * reply_pages.PAGE_CURSOR_PARTITIONS * MAX_CURSORS < cbor.MAX_ITEMS * 0.7

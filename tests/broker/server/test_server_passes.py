@@ -12,11 +12,11 @@ from support.sparse_world import LOG, SparseWorld, fill, offsets_of, overwrite
 from raftq.base.addresses import Address
 from raftq.base.batch import read_header
 from raftq.base.env import spool
-from raftq.base.wire import reading
-from raftq.broker.server.handlers import removed
+from raftq.base.wire import read_requests
+from raftq.broker.server.handlers import read as removed
 from raftq.cli.messages import receive
-from raftq.client.reading import catch_up, requests
-from raftq.client.reading.partition import PartitionReader
+from raftq.client.reading import partition_reader, queue_reads
+from raftq.client.reading.partition_reader import PartitionReader
 from raftq.client.transport.routing import Router
 from raftq.errors import Corrupted, NotInstalled
 
@@ -31,7 +31,7 @@ def world():
 
 @pytest.fixture
 def small_responses(monkeypatch):
-    monkeypatch.setattr(requests, "READ_BYTES", 1)
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
 
 
 async def overtaken_reader(world, client, **options):
@@ -118,7 +118,7 @@ def test_a_catch_up_survives_cancellation_and_a_damaged_batch(world):
 @pytest.mark.parametrize("laps_max", [2, 16])
 def test_a_connection_that_is_slower_than_the_writers(world, laps_max, monkeypatch, caplog):
     """Growing responses overtake the writers. If they cannot grow enough, the pass warns."""
-    monkeypatch.setattr(catch_up, "_LAPS_MAX", laps_max)
+    monkeypatch.setattr(partition_reader, "_LAPS_MAX", laps_max)
     read = PartitionReader._read
 
     async def scenario(client):
@@ -216,7 +216,7 @@ def test_only_a_client_that_asks_is_spared_the_removed_messages(world, options):
         assert await sent(client, omits_removed=True, max_bytes=3_000) == SENT[:2]
         with patch.object(removed, "Batch", side_effect=NotInstalled("no codec")):
             assert await sent(client, omits_removed=True) == [STORED[0], *STORED[2:]]
-        with patch.object(reading, "decode_batches", wraps=reading.decode_batches) as decode:
+        with patch.object(read_requests, "decode_batches", wraps=read_requests.decode_batches) as decode:
             await contents(client)
         assert 23_000 // 2 < sum(len(call.args[0]) for call in decode.call_args_list) < 30_000
 

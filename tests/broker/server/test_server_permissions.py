@@ -8,9 +8,10 @@ from support.server_world import NAMES, bodies_of, receive_request
 from raftq import AccessDenied, InvalidArgument, ProtocolError, QueueNotFound
 from raftq.base import batch
 from raftq.base.batch.conditions import AppendCondition
-from raftq.base.schedules import ScheduleRecord, key_of
-from raftq.base.wire import connection, reading, requests, transactions
+from raftq.base.schedule_records import ScheduleRecord, key_of
+from raftq.base.wire import frames as connection
 from raftq.base.wire import operations as ops
+from raftq.base.wire import read_requests, requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.server.access.guard import CHECKS
@@ -46,9 +47,7 @@ def world():
 
 
 def commit(session, acks=(), batches=(), conditions=()):
-    return transactions.encode_commit(
-        transactions.Commit(1, session.id, session.attachment, 9, 0, acks, batches, conditions)
-    )
+    return requests.encode_commit(requests.Commit(1, session.id, session.attachment, 9, 0, acks, batches, conditions))
 
 
 def test_every_frame_kind_has_a_check():
@@ -70,10 +69,10 @@ def test_every_data_frame_is_denied_without_a_grant(world, node):
         (FrameKind.RECEIVE, requests.encode_receive(receive)),
         (FrameKind.RECEIVE, requests.encode_receive(receive._replace(notify_only=True))),
         (FrameKind.SETTLE, requests.encode_settle(settle)),
-        (FrameKind.READ, reading.encode_read(reading.ReadRequest(queue, 0, 0, 100, 0))),
+        (FrameKind.READ, read_requests.encode_read(read_requests.ReadRequest(queue, 0, 0, 100, 0))),
         (FrameKind.COMMIT, commit(session, batches=(plain,))),
         (FrameKind.COMMIT, commit(session, conditions=(AppendCondition(queue, 0, 5, ()),))),
-        (FrameKind.COMMIT, commit(session, acks=(transactions.SubscriptionAcks(queue, "default", items),))),
+        (FrameKind.COMMIT, commit(session, acks=(requests.SubscriptionAcks(queue, "default", items),))),
     ]
     assert {kind for kind, _ in frames} == set(CHECKS) - {FrameKind.CONTROL}
     for kind, parts in frames:
@@ -172,7 +171,7 @@ def test_sessions_receipts_and_producers_belong_to_their_user(world, node):
     alice.publish(queue, [b"mine"], producer=6)
     hers, his = alice.open_session(1), bob.open_session(1)
     held = alice.receive(hers, queue)
-    acks = (transactions.SubscriptionAcks(queue["id"], "default", tuple(held.items())),)
+    acks = (requests.SubscriptionAcks(queue["id"], "default", tuple(held.items())),)
     for attempt in (
         lambda: bob.control(do="attach", group=1, session=hers.id, attachment=9, last_seen=0),
         lambda: bob.control(do="close_session", group=1, session=hers.id, attachment=9),

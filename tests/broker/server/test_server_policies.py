@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from support.server_world import ServerCluster
 
-from raftq.broker.server.subscriptions import policy_changes
+from raftq.broker.server.subscriptions import revisions
 from raftq.errors import InvalidArgument, RaftqError, UnsupportedVersion
 
 
@@ -138,7 +138,7 @@ def test_concurrent_changes_of_different_options_all_hold(world):
 
 
 def test_an_interrupted_change_is_finished_unasked(world, monkeypatch):
-    encode = policy_changes.encode_set_policy
+    encode = revisions.encode_set_policy
 
     def only_the_first(command):
         return encode(command if command.partition == 0 else command._replace(start=99))
@@ -150,7 +150,7 @@ def test_an_interrupted_change_is_finished_unasked(world, monkeypatch):
         assert failure.value.outcome == "unknown"
         assert len(set(policies(world))) == 2
 
-    monkeypatch.setattr(policy_changes, "encode_set_policy", only_the_first)
+    monkeypatch.setattr(revisions, "encode_set_policy", only_the_first)
     world.run(3)
     world.carry_out(begin, timeout=3)
     monkeypatch.undo()

@@ -10,7 +10,7 @@ from support.server_world import NAMES, ServerCluster, bodies_of
 
 from raftq.base.wire import presence_messages
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.presence.library import SyncObjEngine
+from raftq.broker.presence.syncobj_engine import SyncObjEngine
 
 BEGIN_SECONDS = 6
 

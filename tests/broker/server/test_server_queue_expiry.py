@@ -9,7 +9,7 @@ import pytest
 from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 
 from raftq.broker.metadata.commands import ExpireQueue
-from raftq.broker.server.routing.calls import NodeCalls
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueNotFound, UnsupportedVersion
 

@@ -10,7 +10,7 @@ from support.server_world import ServerCluster
 from raftq import AccessDenied, Client, QueueNotFound
 from raftq.broker.server.admin import queue_stats
 from raftq.cli.queues.top import ClusterSnapshot, render
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.embedded import Cluster
 
 

@@ -1,7 +1,7 @@
 """Counting the replicas that can vote, from the status of the nodes."""
 
-from raftq.broker.metadata.records import Group, Replica
-from raftq.broker.server.stats.quorums import QuorumReport
+from raftq.broker.metadata.table_rows import Group, Replica
+from raftq.broker.server.stats.group_health import QuorumReport
 
 NODES = {1: "n1", 2: "n2", 3: "n3", 4: "n4"}
 GROUP = Group(1, "active", tuple(Replica(each, name, 1, "created") for each, name in NODES.items()))

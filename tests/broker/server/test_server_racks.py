@@ -3,10 +3,10 @@
 import pytest
 from support.growing_world import Growing
 
-from raftq.broker.server.admin.racks import RackedNode, rack_warnings
-from raftq.broker.server.controller import cluster
-from raftq.cli.cluster.commands import unavailable
-from raftq.gateway.ui.health import problems
+from raftq.broker.server.admin.cluster_status import RackedNode, rack_warnings
+from raftq.broker.server.controller import cluster_controller
+from raftq.cli.cluster.cluster_status import unavailable
+from raftq.gateway.ui.attention import cluster_problems
 
 THREE_RACKS = "nodes in at least three racks"
 REBALANCE = "run: raftq cluster rebalance"
@@ -75,7 +75,7 @@ def test_the_status_warns_until_a_third_rack_has_voters():
         status = world.call(world.client.status())
         [warning] = status["warnings"]
         assert warning.startswith("losing rack 'a' would stop groups 0 (metadata), 1, 2, 3;")
-        assert [problem.text for problem in problems(status)] == [warning]
+        assert [problem.text for problem in cluster_problems(status)] == [warning]
         assert unavailable(status) == []
 
         world.boot("n4", labels={"rack": "c"})
@@ -123,6 +123,6 @@ def test_replicas_stay_until_a_rolling_restart_has_given_every_node_its_rack(fou
 
 
 def test_a_cluster_that_stays_partly_labelled_is_rebalanced_in_the_end(four, monkeypatch):
-    monkeypatch.setattr(cluster, "RACK_ROLLOUT_US", 15_000_000)
+    monkeypatch.setattr(cluster_controller, "RACK_ROLLOUT_US", 15_000_000)
     restart_in_rack(four, "n4", "c")
     four.until(lambda: all("n4" in nodes for nodes in placement(four)), 60)

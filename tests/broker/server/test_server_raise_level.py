@@ -7,7 +7,7 @@ from support.server_world import ServerCluster
 
 from raftq.base.limits import BALLAST_BYTES, FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.errors import StorageFull, UnsupportedVersion
-from raftq.log.storage import ballast
+from raftq.log.storage import disk_space
 
 
 def log_levels(world):
@@ -139,7 +139,7 @@ def test_a_request_is_refused_and_forgotten_while_a_disk_is_full(upgraded):
 
 def test_a_node_gives_up_its_ballast_to_follow_a_rise(upgraded):
     restart(upgraded, "n2", ballast_bytes=BALLAST_BYTES)
-    upgraded.until(lambda: ballast.PATH in upgraded.machines["n2"].disk.paths())
+    upgraded.until(lambda: disk_space.PATH in upgraded.machines["n2"].disk.paths())
     exhaust_disk(upgraded, "n2")
     restart(upgraded, "n1", raise_level_to=FEATURE_LEVEL)
     upgraded.until(lambda: log_levels(upgraded) == {FEATURE_LEVEL})

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq.broker.server.stats.rates import WINDOW_SECONDS, RateCounters
+from raftq.broker.server.stats.message_rates import WINDOW_SECONDS, RateCounters
 
 
 def test_a_steady_rate_reads_the_same_at_any_point_of_a_second():

@@ -10,7 +10,7 @@ from support.server_world import SECOND, ServerCluster
 from raftq.base.backoff import Backoff
 from raftq.base.env import NotOpenedError
 from raftq.log.host.snapshots import transfers
-from raftq.sim.environment.disk import SimDisk, SimFile
+from raftq.sim.environment.sim_disk import SimDisk, SimFile
 
 CALLS = {"read": SimFile, "size": SimFile, "open": SimDisk, "names": SimDisk, "sync_directory": SimDisk}
 ERROR_US = SECOND // 20

@@ -10,13 +10,13 @@ from support.lost_majority import Offline
 from support.replacing import ask, wiped
 from support.server_world import NAMES, SECOND, ServerCluster
 
-from raftq.broker.server.replicas import opening, recover
+from raftq.broker.server.replicas import log_opening, recover
 from raftq.errors import RaftqError
-from raftq.log.host.repair import rereader
+from raftq.log.host.repair import coordinator
 from raftq.log.storage import log_writer
 from raftq.log.storage.group_log import Condition
-from raftq.log.storage.snapshots import SnapshotWriter
-from raftq.sim.environment.disk import SimDisk, SimFile
+from raftq.log.storage.snapshot_store import SnapshotWriter
+from raftq.sim.environment.sim_disk import SimDisk, SimFile
 
 CLUSTERS = pytest.mark.parametrize("names", [("n1",), NAMES], ids=["one", "three"])
 ORDERS = [b"order %03d " % number * 200 for number in range(90)]
@@ -26,7 +26,7 @@ PLAIN = replace(TUNING, live_batches=10_000)
 
 @pytest.fixture(autouse=True)
 def short_wait_before_exit(monkeypatch):
-    for module in rereader, opening, log_writer:
+    for module in coordinator, log_opening, log_writer:
         monkeypatch.setattr(module, "UNREADABLE_EXIT_US", EXIT_SECONDS * SECOND)
 
 
@@ -294,7 +294,7 @@ def test_repairs_that_cannot_be_read_back_do_not_pile_up():
 
 
 def test_a_single_server_outlives_a_bad_sector_that_has_only_settled_messages(monkeypatch):
-    monkeypatch.setattr("raftq.log.host.repair.kept._SOLE_REREAD_US", 3_000_000)
+    monkeypatch.setattr("raftq.log.host.repair.fetch_kept._SOLE_REREAD_US", 3_000_000)
     real = SimFile.read
 
     def read(file, position, length):

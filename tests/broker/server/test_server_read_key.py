@@ -14,15 +14,15 @@ from raftq.base.batch import Batch, builder, read_header, with_queue
 from raftq.base.limits import SECOND
 from raftq.broker.queue.producing import admit
 from raftq.broker.queue.state import key_versions
-from raftq.broker.server.keys import indexer, read
+from raftq.broker.server.keys import indexer, read_key
 from raftq.cli.messages import receive
 from raftq.client.reading import by_key
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.keys import index
-from raftq.log.storage.keys.runs import PAGE_BYTES
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage import key_index
+from raftq.log.storage.disk_space import Sizes
+from raftq.log.storage.key_index import PAGE_BYTES
 
 LOG = {"retain": "log", "index_keys": True}
 KEYS = random.Random(1).choices([b"hot"] * 60 + [None, *(b"%d" % n for n in range(200))], k=6_000)
@@ -30,10 +30,10 @@ KEYS = random.Random(1).choices([b"hot"] * 60 + [None, *(b"%d" % n for n in rang
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch):
-    monkeypatch.setattr(index, "TAIL_ROWS", 270)
-    monkeypatch.setattr(index, "_UNSYNCED_PAGES", 0)
+    monkeypatch.setattr(key_index, "TAIL_ROWS", 270)
+    monkeypatch.setattr(key_index, "_UNSYNCED_PAGES", 0)
     monkeypatch.setattr(key_versions, "_PAGE_ROWS", 16)
-    monkeypatch.setattr(read, "_PAGE_BYTES", 40_000)
+    monkeypatch.setattr(read_key, "_PAGE_BYTES", 40_000)
 
 
 def alone(scenario):
@@ -130,12 +130,12 @@ def test_a_restart_builds_the_index_again_only_for_other_messages(change, monkey
     with ServerCluster("n1", groups=1) as world:
         with monkeypatch.context() as patch:
             if change == "older run":
-                patch.setattr(index, "checksum_at", of_whole_batch)
+                patch.setattr(key_index, "checksum_at", of_whole_batch)
             run(world, send)
         monkeypatch.setattr(indexer.ReplicaIndexes, "batches", changed_batches)
         assert len(runs(disk_of(world))) == 2
         world.kill("n1")
-        monkeypatch.setattr(index.RunFiles, "remove", lambda _, run: dropped.append(run))
+        monkeypatch.setattr(key_index.RunFiles, "remove", lambda _, run: dropped.append(run))
         world.start("n1")
         world.until(lambda: compared)
         world.run(1)
@@ -359,7 +359,7 @@ def index_bytes(world):
 
 
 def test_a_trim_within_a_run_frees_its_rows(monkeypatch):
-    monkeypatch.setattr(index, "TAIL_ROWS", len(KEYS))
+    monkeypatch.setattr(key_index, "TAIL_ROWS", len(KEYS))
     with ServerCluster("n1") as world:
         run(world, fill)
         run(world, lambda client: client.trim("log", before=5_800))
@@ -371,8 +371,8 @@ def test_a_trim_within_a_run_frees_its_rows(monkeypatch):
 def test_settled_messages_behind_a_dead_letter_cost_no_pages_and_no_rows(monkeypatch):
     sizes = Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024)
     tuning = Tuning(snapshot_entries=20, retention_us=SECOND, sizes=sizes)
-    pages, real = [], read._fill_page
-    monkeypatch.setattr(read, "_fill_page", lambda *given: pages.append(real(*given)))
+    pages, real = [], read_key._fill_page
+    monkeypatch.setattr(read_key, "_fill_page", lambda *given: pages.append(real(*given)))
 
     async def work(client):
         await client.create_queue("log", index_keys=True, audit_retention=0, compression="none")

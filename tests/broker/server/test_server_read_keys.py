@@ -11,7 +11,7 @@ from raftq.base.batch import key_hash
 from raftq.base.limits import KIB, MIB
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
-from raftq.broker.server.keys import read
+from raftq.broker.server.keys import read_key
 from raftq.errors import AccessDenied, InvalidArgument, ReplicaDamaged
 
 LOG = {"retain": "log", "index_keys": True}
@@ -53,7 +53,7 @@ async def check_all(client, size=1):
 
 @pytest.mark.parametrize("options", [{}, {"partitions": 3}, {"compression": "zstd"}])
 def test_shared_reads_agree_with_lone_ones(world, asked, monkeypatch, options):
-    monkeypatch.setattr(read, "PAGE_MESSAGES", 7)
+    monkeypatch.setattr(read_key, "PAGE_MESSAGES", 7)
     choose = random.Random(1)
     keys = choose.choices(KEYS[:50], k=500)
     reads = [(key, choose.choice([None, 99]), choose.choice([None, 1, 9]), choose.random() < 0.5) for key in KEYS * 2]
@@ -88,13 +88,13 @@ def test_a_reply_is_bounded_at_any_node_and_the_other_keys_follow(world, size):
 
 def test_all_keys_share_one_limit_on_what_is_read(world, monkeypatch):
     world.carry_out(lambda client: fill(client, 40 * KIB))
-    monkeypatch.setattr(read, "_READ_BYTES", 1)
+    monkeypatch.setattr(read_key, "_READ_BYTES", 1)
     reply = world.connect().control(do="read_keys", name="log", partition=0, reads=packed(KEYS))
     assert len(reply["pages"]) == 1
 
 
 def test_a_key_that_cannot_be_read_fails_no_other(world, monkeypatch):
-    fill_page = read._fill_page
+    fill_page = read_key._fill_page
 
     def damaged(page, reader, partition, offsets):
         if offsets == [20]:
@@ -103,7 +103,7 @@ def test_a_key_that_cannot_be_read_fails_no_other(world, monkeypatch):
 
     async def scenario(client):
         await fill(client)
-        monkeypatch.setattr(read, "_fill_page", damaged)
+        monkeypatch.setattr(read_key, "_fill_page", damaged)
         reads = (client.read_key("log", key) for key in KEYS)
         found = await asyncio.gather(*reads, return_exceptions=True)
         assert isinstance(found.pop(20), ReplicaDamaged)

@@ -5,11 +5,11 @@ from collections import Counter
 import pytest
 from support.server_world import SECOND, ServerCluster, bodies_of, read_bodies
 
-from raftq.base.wire import cbor, reading
+from raftq.base.wire import cbor, read_requests
 from raftq.base.wire.frames import FrameKind
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotFound
 from raftq.log.host.tuning import Tuning
-from raftq.sim.environment.network import Latency
+from raftq.sim.environment.sim_network import Latency
 
 DIFFERENCE = SECOND // 2
 """Clocks of machines differ by less."""
@@ -116,7 +116,7 @@ def test_reads_through_another_node_are_bounded(world, client):
         world.connect(leader).publish(queue, [b"x" * 1_000_000])
     other = next(name for name in world.names if name != leader)
     reader = world.connect(other)
-    read = reading.encode_read(reading.ReadRequest(queue["id"], 0, 0, 8_000_000, 0))
+    read = read_requests.encode_read(read_requests.ReadRequest(queue["id"], 0, 0, 8_000_000, 0))
     asked = [reader.ask(FrameKind.READ, *read) for _ in range(20)]
     epoch = world.nodes[leader].host.links.link(other).epoch
     world.until(lambda: all(asked), 10)

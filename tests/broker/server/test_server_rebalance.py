@@ -10,7 +10,7 @@ from support.growing_world import BODIES, Growing
 
 from raftq.base.limits import MIB
 from raftq.broker.partition_copy import PartitionCopy
-from raftq.embedded.metrics import NodeCollector
+from raftq.embedded.admin_port import NodeCollector
 from raftq.errors import (
     CrossGroupTransaction,
     InvalidArgument,

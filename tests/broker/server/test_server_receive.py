@@ -4,9 +4,8 @@ import pytest
 from support.server_world import ServerCluster, bodies_of, receive_request
 
 from raftq.base.wire import requests
-from raftq.base.wire.connection import GOODBYE
 from raftq.base.wire.errors import NotLeader
-from raftq.base.wire.frames import FrameKind, encode_frame
+from raftq.base.wire.frames import GOODBYE, FrameKind, encode_frame
 from raftq.errors import InvalidArgument, SessionExpired
 
 LONG = 20_000_000

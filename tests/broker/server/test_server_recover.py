@@ -13,18 +13,18 @@ from raftq import AsyncClient
 from raftq.base.batch import Batch
 from raftq.broker.metadata import MoveGroup, ReplicasPromoted
 from raftq.broker.queue.commands.layout import RELEASE_HISTORY, RELEASE_PAST
-from raftq.broker.server.controller import moves
+from raftq.broker.server.controller import reconcile
 from raftq.broker.server.controller.reconcile import Reconciler
-from raftq.broker.server.replicas import manifest, recover
+from raftq.broker.server.replicas import recover, replica_manifest
 from raftq.broker.server.replicas.inspection import inspect_all
 from raftq.cli.cluster import recover as recover_command
 from raftq.errors import InvalidArgument
 from raftq.log.host import identity as identities
 from raftq.log.raft.entry import MEMBERSHIP, commands
 from raftq.log.storage.group_log import GroupLog
-from raftq.log.storage.reader import entries_in, read_replica
+from raftq.log.storage.offline_reader import entries_in, read_replica
 from raftq.log.storage.walk import Condition, SegmentWalk
-from raftq.sim.environment.disk import SimulatedCrash
+from raftq.sim.environment.sim_disk import SimulatedCrash
 
 
 @pytest.fixture
@@ -185,7 +185,7 @@ def test_a_crash_anywhere_leaves_old_or_new(is_power_lost, is_amnesiac, monkeypa
 
         def work(environment):
             identity = identities.stored(environment.disk, boot=environment.boot)
-            holdings = inspect_all(environment.disk, identity, manifest.load(environment.disk))
+            holdings = inspect_all(environment.disk, identity, replica_manifest.load(environment.disk))
             recover.decide(environment, identity, holdings, [0, 1])
             recover.finish(environment)
 
@@ -216,7 +216,7 @@ def test_a_crash_anywhere_leaves_old_or_new(is_power_lost, is_amnesiac, monkeypa
                 assert len(each.membership.voters) == 1
                 assert each.obstacle == ""
             assert offline.disk.names("").count(recover.PATH) == 0
-            assert len(manifest.moved_aside(disk)) == is_amnesiac
+            assert len(replica_manifest.moved_aside(disk)) == is_amnesiac
             if cut % 15 == 0:
                 world.start("n1")
                 assert world.leader(1) == "n1"
@@ -248,7 +248,7 @@ def make_amnesiac(offline, group, monkeypatch):
     """As if the end of the log had been damaged; that stands in its segments from then on."""
 
     def work(environment):
-        made = manifest.load(environment.disk).get(group, manifest.NOTHING)
+        made = replica_manifest.load(environment.disk).get(group, replica_manifest.NOTHING)
         identity = identities.stored(environment.disk, boot=environment.boot)
         directory = identities.group_directory(group)
         with monkeypatch.context() as patch:
@@ -298,7 +298,7 @@ def test_an_amnesiac_majority_goes_on_from_the_copy_that_is_chosen(world, monkey
     world.until(lambda: all(world.digests_agree(group) for group in GROUPS))
     assert count_messages(world, "n2", queue) == before
     for name in NAMES:
-        (aside,) = manifest.moved_aside(world.machines[name].disk)
+        (aside,) = replica_manifest.moved_aside(world.machines[name].disk)
         assert aside.startswith("group-1.forgot-")
     world.kill("n1")
     for partition in range(3):
@@ -340,7 +340,7 @@ def test_a_recovery_of_a_group_that_has_gone_on_is_void_and_says_so(world):
     wait_until_changed(world, "n1")
     world.until(lambda: group in world.nodes["n1"].host.groups and world.digests_agree(group))
     assert world.nodes["n1"].replicas.void == {}
-    assert len(manifest.moved_aside(offline.disk)) == 1
+    assert len(replica_manifest.moved_aside(offline.disk)) == 1
 
 
 # --- What is refused ------------------------------------------------------------------------------
@@ -380,8 +380,8 @@ def test_a_replica_that_was_still_arriving_does_not_prevent_recovering_the_other
 
 
 def test_a_replica_that_was_leaving_but_still_a_member_is_recovered(monkeypatch):
-    pursue = moves.pursue
-    monkeypatch.setattr(moves, "pursue", lambda group, goal: goal.remove or pursue(group, goal))
+    pursue = reconcile.pursue
+    monkeypatch.setattr(reconcile, "pursue", lambda group, goal: goal.remove or pursue(group, goal))
     with Growing() as world:
         world.fill().boot("n4")
         world.run(0.5)
@@ -431,7 +431,7 @@ def test_a_replica_that_a_cancelled_move_has_demoted_is_recovered(monkeypatch):
 @pytest.mark.parametrize("newer_votes", [False, True])
 def test_a_learner_that_never_voted_is_recovered_only_by_name(monkeypatch, capsys, newer_votes):
     """A demoted replica looks the same once its log has been compacted."""
-    pursue = moves.pursue
+    pursue = reconcile.pursue
 
     def without_promoting_n4(group, goal):
         promote = sorted(goal.promote)[-1:] if newer_votes else []
@@ -441,7 +441,7 @@ def test_a_learner_that_never_voted_is_recovered_only_by_name(monkeypatch, capsy
         world.fill().boot("n4")
         world.boot("n5")
         world.run(2)
-        monkeypatch.setattr(moves, "pursue", without_promoting_n4)
+        monkeypatch.setattr(reconcile, "pursue", without_promoting_n4)
         world.nodes["n1"].reconciler._report("move", MoveGroup(group=1, nodes=("n1", "n4", "n5")))
         world.run(2)
         assert "n4" not in world.voters()[1]

@@ -6,7 +6,7 @@ from support import server_moves
 from support.secured_world import SecuredWorld
 from support.server_world import ServerCluster, Session, bodies_of, read_bodies
 
-from raftq.base.wire import leases, requests
+from raftq.base.wire import lease_handles, requests
 from raftq.base.wire.errors import Moved
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue.moving.guests import guest_id, origin_of
@@ -415,7 +415,7 @@ def lease_call(caller, do, group, **fields):
 
 def lease(caller, group, request_id, **fields):
     reply = lease_call(caller, "lease", group, max_messages=10, request_id=request_id, **fields)
-    return [handle for handle, _ in leases.ROW.iter_unpack(reply["leases"])]
+    return [handle for handle, _ in lease_handles.ROW.iter_unpack(reply["leases"])]
 
 
 @pytest.mark.parametrize(
@@ -432,7 +432,7 @@ def test_any_group_settles_a_moved_lease(caller, route, through):
     assert again
     assert set(again) <= set(handles)
     forged = handles[0][:-1] + bytes([handles[0][-1] ^ 1])
-    rows = b"".join(leases.ROW.pack(each, leases.ACK) for each in (forged, *handles))
+    rows = b"".join(lease_handles.ROW.pack(each, lease_handles.ACK) for each in (forged, *handles))
     reply = lease_call(caller, "settle_leases", getattr(caller, through), leases=rows)
     assert reply["results"] == ["invalid", "ok", "ok"]
     assert caller.counts() == (0, 0)

@@ -3,7 +3,7 @@
 from support.growing_world import Growing
 
 from raftq import AsyncClient
-from raftq.cli.cluster.commands import unavailable
+from raftq.cli.cluster.cluster_status import unavailable
 from raftq.embedded.readiness import not_ready
 from raftq.past.cluster import Cluster
 from raftq.past.lives import history

@@ -13,10 +13,10 @@ from raftq.base.addresses import Address
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.wire import operations as ops
 from raftq.base.wire.handshake import REMOVED
-from raftq.broker.server.admin import offsets as offset_operations
-from raftq.broker.server.stats.logs import log_status
-from raftq.client.reading import requests
-from raftq.client.reading.duplicates import ReaderDuplicates
+from raftq.broker.server.admin import offset_operations
+from raftq.broker.server.stats.lag import log_status
+from raftq.client.reading import queue_reads
+from raftq.client.reading.duplicate_records import ReaderDuplicates
 from raftq.client.transport.routing import Router
 from raftq.errors import OffsetOutOfRange, QueueNotEmpty
 from raftq.gateway.ui.browse import FINISHED, WAITING, MessageBrowser, SearchPosition
@@ -53,7 +53,7 @@ def test_a_reader_begins_at_any_offset_and_reaches_the_end(world, compression, m
         await check(client)
         await world.compact(client, WHOLE)
         await check(client)
-        monkeypatch.setattr(requests, "READ_BYTES", 1)  # Each response has one batch.
+        monkeypatch.setattr(queue_reads, "READ_BYTES", 1)  # Each response has one batch.
         await check(client)
 
     world.play(scenario)
@@ -103,7 +103,7 @@ def test_a_start_time_among_removed_messages_is_no_gap(world):
 
 @pytest.mark.parametrize("overwritten", [[4], [5], [4, 5]], ids=["head", "tail", "batch"])
 def test_a_pass_has_a_key_that_is_overwritten_meanwhile(world, overwritten, monkeypatch):
-    monkeypatch.setattr(requests, "READ_BYTES", 1)
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
 
     async def scenario(client):
         await client.create_queue("log", **LOG)
@@ -121,7 +121,7 @@ def test_a_pass_has_a_key_that_is_overwritten_meanwhile(world, overwritten, monk
 
 
 def test_a_pass_from_the_start_survives_the_removal_of_all_that_it_expected(world):
-    opener = requests.QueueReads.opener
+    opener = queue_reads.QueueReads.opener
 
     async def scenario(client):
         async def overwrite_first(reads):
@@ -134,14 +134,14 @@ def test_a_pass_from_the_start_survives_the_removal_of_all_that_it_expected(worl
 
         await client.create_queue("log", **LOG)
         await fill(client, 2)
-        with patch.object(requests.QueueReads, "opener", overwrite_first):
+        with patch.object(queue_reads.QueueReads, "opener", overwrite_first):
             assert await read(client) == [2, 3]
 
     world.play(scenario)
 
 
 def test_a_later_pass_does_not_return_what_an_earlier_one_has_fetched_and_is_removed(world):
-    opener = requests.QueueReads.opener
+    opener = queue_reads.QueueReads.opener
 
     async def scenario(client):
         async def append_first(reads):
@@ -152,7 +152,7 @@ def test_a_later_pass_does_not_return_what_an_earlier_one_has_fetched_and_is_rem
         await client.create_queue("log", **LOG)
         await fill(client, 1)
         reader = client.reader("log", follow=False)
-        with patch.object(requests.QueueReads, "opener", append_first):
+        with patch.object(queue_reads.QueueReads, "opener", append_first):
             assert await offsets_of(reader) == [0]
         await world.remove([1])
         assert await offsets_of(reader) == [2]
@@ -221,7 +221,7 @@ def test_removed_offsets_cross_a_follower_and_cost_no_request():
 
             with (
                 patch.object(Router, "to_leader", to_only),
-                patch.object(requests.QueueReads, "removed", side_effect=AssertionError),
+                patch.object(queue_reads.QueueReads, "removed", side_effect=AssertionError),
             ):
                 assert await read(client) == LEFT
 
@@ -240,7 +240,7 @@ def test_removed_offsets_cross_a_follower_and_cost_no_request():
 
 def test_many_ranges_come_in_several_responses_and_pages(world, monkeypatch):
     monkeypatch.setattr(offset_operations, "PAGE_REMOVED_RANGES", 7)
-    monkeypatch.setattr(requests, "READ_BYTES", 4_096)
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 4_096)
 
     async def scenario(client):
         await client.create_queue("log", **LOG)

@@ -9,10 +9,10 @@ from support.replacing import GROUPS, ask, has_replaced, restore, wait_until_cha
 from support.server_world import NAMES, ServerCluster, read_bodies
 
 from raftq.broker.metadata import CreateGroup, ReplicaWork, encode
-from raftq.broker.server.replicas.manifest import moved_aside
-from raftq.broker.server.replicas.store import ReplicaStore
+from raftq.broker.server.replicas.replica_manifest import moved_aside
+from raftq.broker.server.replicas.replica_store import ReplicaStore
 from raftq.errors import InvalidArgument
-from raftq.sim.environment.disk import UNLIMITED_BYTES, SimulatedCrash
+from raftq.sim.environment.sim_disk import UNLIMITED_BYTES, SimulatedCrash
 
 
 @pytest.fixture

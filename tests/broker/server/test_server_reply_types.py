@@ -13,20 +13,24 @@ from support.standby_world import Site, sync
 from raftq import AsyncClient
 from raftq.base import batch
 from raftq.base.limits import FEATURE_LEVEL
-from raftq.base.schedules import ScheduleRecord
-from raftq.base.wire import cbor, transactions
+from raftq.base.schedule_records import ScheduleRecord
+from raftq.base.wire import cbor, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import commands, encode
 from raftq.broker.server.routing.dispatcher import OperationDispatcher
 from raftq.broker.server.routing.request import Request
-from raftq.client.internal.deaths import DeathReports
+from raftq.client.internal.control_requests import (
+    ControlRequests,
+    find_schedule_record,
+    list_schedule_records,
+    put_schedule_record,
+)
+from raftq.client.internal.death_reports import DeathReports
 from raftq.client.internal.message_walk import MessageWalker
-from raftq.client.internal.requests import ControlRequests
-from raftq.client.internal.schedules import find_record, list_records, put_record
 from raftq.client.internal.serving import change_policy
 from raftq.client.internal.waking import MessageWaker
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.errors import TransactionAborted
@@ -184,9 +188,9 @@ async def use_users(client):
     await ControlRequests(client).call(ops.MEMBER_ENCRYPTION(name="raftq-flows", member="shared"))
     await client.create_queue("ticks", exist_ok=True)
     schedule = ScheduleRecord("ticks sweep")
-    await put_record(ControlRequests(client), schedule, schedule)
-    await find_record(ControlRequests(client), schedule)
-    await list_records(client)
+    await put_schedule_record(ControlRequests(client), schedule, schedule)
+    await find_schedule_record(ControlRequests(client), schedule)
+    await list_schedule_records(client)
     await ControlRequests(client).call(ops.RENEW_QUEUE(name="ticks"))
     await client.list_users()
     await client.revoke("bob", ["send"])
@@ -350,9 +354,9 @@ def use_guests(wire):
     assert wire.receive(session, queue, partitions=(0,)).deliveries
     separated = (0, groups.index(groups[0], 1))
     batches = tuple(batch.encode([b"x"], queue=queue["id"], partition=at) for at in separated)
-    commit = transactions.Commit(session.group, session.id, 0, session.number, 0, (), batches)
+    commit = requests.Commit(session.group, session.id, 0, session.number, 0, (), batches)
     with pytest.raises(TransactionAborted):
-        wire.answer(FrameKind.COMMIT, *transactions.encode_commit(commit))
+        wire.answer(FrameKind.COMMIT, *requests.encode_commit(commit))
     wire.control(do="close_session", group=session.group, session=session.id, attachment=0)
 
 

@@ -6,8 +6,8 @@ import pytest
 from scraping import Scraper
 from support.server_world import ServerCluster
 
-from raftq.broker.server.handlers.coalesce import CoalescedPublishes
-from raftq.embedded import metrics
+from raftq.broker.server.handlers.publish import CoalescedPublishes
+from raftq.embedded import admin_port
 from raftq.errors import ProtocolError, QueueNotFound
 
 
@@ -87,7 +87,7 @@ def test_errors_count_once_and_clients_cannot_invent_labels(world):
 @pytest.mark.skipif(sys.platform != "linux", reason="the process metrics come from /proc")
 @pytest.mark.parametrize(("limit", "exported"), [(None, float("inf")), (2**29, 2**29)])
 def test_the_process_and_its_memory_limit_are_exported(monkeypatch, limit, exported):
-    monkeypatch.setattr(metrics, "memory_limit", lambda: limit)
+    monkeypatch.setattr(admin_port, "memory_limit", lambda: limit)
     with ServerCluster("n1") as world:
         scraper = scrape(world)
     assert scraper.values("container_memory_limit_bytes") == [exported]

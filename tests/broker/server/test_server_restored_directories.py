@@ -13,8 +13,8 @@ from raftq.broker.server.replicas import floors, recover, relocation
 from raftq.client.client import AsyncClient
 from raftq.errors import QueueNotFound, SessionExpired, StaleReceipt, TransactionAborted, UnsupportedVersion
 from raftq.log.host import identity as identities
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.operators.recovering import offline, recover_groups
+from raftq.sim.environment.virtual_loop import SimLoop
+from raftq.sim.operators.recovery_runbooks import offline, recover_groups
 from raftq.sim.operators.site import SimSite
 
 ONE = ("n1",)

@@ -10,7 +10,7 @@ from support.server_world import ServerCluster
 from raftq.log.host.repair import fetch
 from raftq.log.host.repair.serve import RepairServer
 from raftq.log.host.snapshots.truncation import truncation_point
-from raftq.sim.environment.disk import SimFile
+from raftq.sim.environment.sim_disk import SimFile
 
 # With enough rows and a backlog that is large beside the jobs, compaction packs the jobs.
 # Otherwise it passes the backlog.

@@ -10,12 +10,12 @@ from support.recovery_world import Disaster
 from support.replacing import restore
 
 from raftq import AsyncClient
-from raftq.broker.server.replicas import manifest, recover, rejoin
+from raftq.broker.server.replicas import recover, replica_manifest
 from raftq.errors import InvalidArgument
 from raftq.log.storage import small_file
 from raftq.log.storage.group_log import GroupLog
-from raftq.sim.environment.disk import SimulatedCrash
-from raftq.sim.operators import recovering
+from raftq.sim.environment.sim_disk import SimulatedCrash
+from raftq.sim.operators import recovery_runbooks
 
 
 def held_by(world, name):
@@ -135,7 +135,7 @@ def test_recovering_a_stale_replica_recovers_the_newer_one_instead():
 
 
 def mark_amnesiac(disk, group):
-    small_file.save(disk, manifest.amnesia_path(group), b"amnesiac")
+    small_file.save(disk, replica_manifest.amnesia_path(group), b"amnesiac")
 
 
 def test_recovering_a_group_that_works_loses_nothing():
@@ -145,7 +145,7 @@ def test_recovering_a_group_that_works_loses_nothing():
         world.recover("n1", [1])
         world.check_works()
         assert world.nodes["n1"].replicas.voided == {1}
-        assert len(manifest.moved_aside(world.machines["n1"].disk)) == 1
+        assert len(replica_manifest.moved_aside(world.machines["n1"].disk)) == 1
 
 
 def test_a_survivor_that_missed_the_creation_of_a_queue_gets_its_partition():
@@ -169,11 +169,11 @@ def test_a_node_without_group_0_rejoins_with_the_only_copies():
         world.send()
         world.kill("n2")
         world.wipe("n2", below="group-0/")
-        groups = list(world.offline("n2", recovering.report).positions)
+        groups = list(world.offline("n2", recovery_runbooks.report).positions)
         world.recover("n2", groups, rejoins=True)
         world.replace("n2")
         world.check_works()
-        assert rejoin.PATH not in world.machines["n2"].disk.names("")
+        assert recover.FORMER_IDENTITY_PATH not in world.machines["n2"].disk.names("")
 
 
 def test_a_rejoining_directory_never_founds_a_cluster():
@@ -191,7 +191,7 @@ def test_a_directory_that_was_moved_aside_can_be_recovered():
         world.recover("n2", [], rejoins=True)
         world.replace("n2")
         world.run(1)
-        _, name = manifest.moved_aside(world.machines["n2"].disk)
+        _, name = replica_manifest.moved_aside(world.machines["n2"].disk)
         with pytest.raises(InvalidArgument, match=f"--group {group} --from {name}"):
             world.call(world.client.cluster.abandon(all_lost=True))
 
@@ -216,12 +216,12 @@ def test_a_crash_anywhere_in_a_rejoin_leaves_old_or_new(step):
         saved = {path: disk.contents(path) for path in disk.paths()}
 
         def rejoins(environment):
-            recovering.recover_groups(environment, [1], rejoins=True)
+            recovery_runbooks.recover_groups(environment, [1], rejoins=True)
 
         def state(environment):
             recover.finish(environment)
             identity, _ = recover.examine(environment)
-            rows = manifest.load(disk)
+            rows = replica_manifest.load(disk)
             log = GroupLog.open(
                 disk,
                 environment.clock,
@@ -232,7 +232,7 @@ def test_a_crash_anywhere_in_a_rejoin_leaves_old_or_new(step):
             log.close()
             assert log.last_index
             assert not log.is_amnesiac
-            return identity.state, len(rows), len(manifest.moved_aside(disk))
+            return identity.state, len(rows), len(replica_manifest.moved_aside(disk))
 
         start = disk.operations
         world.offline("n2", rejoins)
@@ -305,8 +305,8 @@ def test_the_founder_and_a_joined_node_of_a_grown_cluster_survive(first, second)
         for name in list(world.nodes):
             world.kill(name)
         for name, groups in ((first, [0, 1]), (second, [2, 3])):
-            work = partial(recovering.recover_groups, groups=groups, rejoins=name == second)
-            world.call(recovering.offline(world.machines[name], work))
+            work = partial(recovery_runbooks.recover_groups, groups=groups, rejoins=name == second)
+            world.call(recovery_runbooks.offline(world.machines[name], work))
         for name in (first, second):
             world.boot(name, join=None if name == "n1" else "n1")
         world.run(5)

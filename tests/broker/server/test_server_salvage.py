@@ -12,16 +12,16 @@ from support.replacing import ask, restore
 from support.stopped_cluster import StoppedCluster, find_body, force, lose_durable_end, stored_entries
 
 from raftq.base.limits import LOWEST_LIVE_LEVEL
-from raftq.broker.server.replicas import manifest, recover
-from raftq.broker.server.replicas.survivors import SurvivorReport, share_of, survivor
+from raftq.broker.server.replicas import recover, replica_manifest
+from raftq.broker.server.replicas.inspection import SurvivorReport, share_of, survivor
 from raftq.errors import Corrupted, InvalidArgument, RaftqError
 from raftq.log.host import identity as identities
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage import batch_flips
-from raftq.log.storage.kept.format import TABLE_ROW_BYTES, file_name, read_rows
+from raftq.log.storage import entry_flips
+from raftq.log.storage.disk_space import Sizes
+from raftq.log.storage.kept.kept_format import TABLE_ROW_BYTES, file_name, read_rows
 from raftq.log.storage.segment import spare_name
-from raftq.log.storage.sizes import Sizes
-from raftq.sim.environment.disk import SimulatedCrash
+from raftq.sim.environment.sim_disk import SimulatedCrash
 
 BACKLOG = Tuning(snapshot_entries=40, sizes=Sizes(segment_bytes_first=16 * 1024, segment_bytes_max=16 * 1024))
 ORDERS = [b"order %02d" % number + bytes(500) for number in range(100)]
@@ -206,7 +206,7 @@ def with_a_full_batch():
 
 
 def test_a_flipped_bit_among_many_small_bodies_costs_no_later_entry(monkeypatch):
-    monkeypatch.setattr(batch_flips, "SEARCHED_PAYLOAD_BYTES", 1_000)
+    monkeypatch.setattr(entry_flips, "SEARCHED_PAYLOAD_BYTES", 1_000)
     with with_a_full_batch().copy() as world:
         disk = world.machines["n1"].disk
         disk.flip_bit(*find_body(disk, SMALL[3]))
@@ -233,7 +233,7 @@ def test_a_flipped_bit_beside_many_small_bodies_is_corrected(near, distance):
 
 @pytest.mark.parametrize("is_filtered", [False, True])
 def test_damaged_compressed_headers_are_a_gap_only_if_a_filter_reads_them(is_filtered, monkeypatch):
-    monkeypatch.setattr(batch_flips, "SEARCHED_PAYLOAD_BYTES", 1_000)
+    monkeypatch.setattr(entry_flips, "SEARCHED_PAYLOAD_BYTES", 1_000)
     noise = random.Random(1).randbytes(3_000)
 
     async def send(client):
@@ -354,7 +354,7 @@ def test_an_unlisted_kept_file_supplies_what_a_listed_one_has_lost():
         path, _ = find(disk, EVENTS[3])
         disk.rename(path, f"group-1/{file_name(999)}")
         force(world, "n1")
-        assert not manifest.moved_aside(disk), "the log is sound, so it needs no copy"
+        assert not replica_manifest.moved_aside(disk), "the log is sound, so it needs no copy"
         world.start()
         world.carry_out(check_all_is_there)
 

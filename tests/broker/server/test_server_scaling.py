@@ -11,7 +11,7 @@ from support.small_segments import SMALL
 
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.broker.server import Address
-from raftq.broker.server.routing.leaders import LeaderDirectory
+from raftq.broker.server.routing.router import LeaderDirectory
 from raftq.client.client import AsyncClient
 from raftq.errors import ClusterMismatch, InvalidArgument, UnsupportedVersion
 

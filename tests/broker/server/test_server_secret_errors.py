@@ -6,12 +6,12 @@ from itertools import count
 import pytest
 from support.secured_world import SecuredWorld
 
-from raftq.base import failures, worker_errors
+from raftq.base import failure_texts
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.reserved_names import DEAD_ERROR_HEADER
 from raftq.client.encryption import ScopedKeys
+from raftq.client.internal.client_state import keyring_of
 from raftq.client.internal.message_walk import MessageWalker
-from raftq.client.internal.state import keyring_of
 
 KEY, OTHER = b"k" * 32, b"o" * 32
 CARD = "Card4111"
@@ -21,7 +21,7 @@ NUMBERS = count()
 def as_given_up(error):
     """Mark an error as a worker of 0.9.0 does."""
     mark = ": given up, and its on_failure is enqueued"
-    return failures.cut_to(error, MAX_REASON_BYTES - len(mark)) + mark
+    return failure_texts.cut_to(error, MAX_REASON_BYTES - len(mark)) + mark
 
 
 class Declined(Exception):
@@ -94,11 +94,11 @@ def shown_errors(world, name, **options):
                 (f"{CARD}: a first word is no class", False, "[encrypted]"),
                 (f"Declined: {CARD}", False, "Declined: [encrypted]"),
                 (f"NotLoadedError: {CARD}", False, "NotLoadedError: [encrypted]"),
-                (worker_errors.UNKNOWN_TASK + CARD, False, "UnknownTask: [encrypted]"),
+                (failure_texts.UNKNOWN_TASK + CARD, False, "UnknownTask: [encrypted]"),
                 (as_given_up(CARD), False, as_given_up("[encrypted]")),
-                (worker_errors.HANDLER_DIED + CARD, False, "[encrypted]"),
-                (worker_errors.WORKER_DIED, True, worker_errors.WORKER_DIED),
-                (f"{failures.OVERDUE}0.5 s", False, f"{failures.OVERDUE}0.5 s"),
+                (failure_texts.HANDLER_DIED + CARD, False, "[encrypted]"),
+                (failure_texts.WORKER_DIED, True, failure_texts.WORKER_DIED),
+                (f"{failure_texts.OVERDUE}0.5 s", False, f"{failure_texts.OVERDUE}0.5 s"),
                 ("", False, ""),
             ]
         ),
@@ -116,8 +116,8 @@ def test_a_long_error_is_cut_before_it_is_encrypted(world):
     text = as_given_up("A" * 55 + "Error: \ud800" + "é" * MAX_REASON_BYTES)
     name = failed_queue(world, nacking(text))
     [error] = shown_errors(world, name, encryption_keys={name: KEY})
-    assert failures.is_given_up("delayed", error)
-    assert text.startswith(failures.without_given_up(error))
+    assert failure_texts.is_given_up("delayed", error)
+    assert text.startswith(failure_texts.without_given_up(error))
     assert len(error.encode()) > 600
 
 
@@ -174,7 +174,7 @@ def test_a_diagnosis_counts_encrypted_errors_by_their_class(world):
     ("text", "for_senders"),
     [
         (f"ValueError: {CARD}", ""),
-        (worker_errors.UNKNOWN_TASK + CARD, worker_errors.UNKNOWN_TASK),
+        (failure_texts.UNKNOWN_TASK + CARD, failure_texts.UNKNOWN_TASK),
         (as_given_up(CARD), as_given_up("")),
     ],
 )

@@ -8,12 +8,12 @@ import pytest
 from support.server_world import SHORT_LOGS
 from support.waiting import until_async
 
-from raftq.cli.cluster.commands import waiting_replacements
+from raftq.cli.cluster.cluster_status import waiting_replacements
+from raftq.embedded.address import PEER_PORT
 from raftq.embedded.readiness import not_ready
-from raftq.embedded.seeds import PEER_PORT
 from raftq.log.host import Member
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import SimNetwork
+from raftq.sim.environment.sim_network import SimNetwork
+from raftq.sim.environment.virtual_loop import SimLoop
 from raftq.sim.operators.site import SimSite
 
 THREE = ("n1", "n2", "n3")

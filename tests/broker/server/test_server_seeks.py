@@ -7,7 +7,7 @@ import pytest
 from support.server_world import ServerCluster
 
 from raftq.base.wire import operations as ops
-from raftq.broker.server.subscriptions import seeks
+from raftq.broker.server.subscriptions import seek_operations
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueFull, QueueNotEmpty, RaftqError
 
 
@@ -170,7 +170,7 @@ def test_concurrent_seeks_end_alike_in_all_partitions(world):
 
 
 def test_an_interrupted_seek_is_finished_unasked_at_its_own_offsets(world, monkeypatch):
-    encode = seeks.encode_seek
+    encode = seek_operations.encode_seek
 
     def only_the_first(command):
         return encode(command if command.partition == 0 else command._replace(expected_start=99))
@@ -186,7 +186,7 @@ def test_an_interrupted_seek_is_finished_unasked_at_its_own_offsets(world, monke
     async def check(client):
         assert await handled(client) == list(range(20, 30))
 
-    monkeypatch.setattr(seeks, "encode_seek", only_the_first)
+    monkeypatch.setattr(seek_operations, "encode_seek", only_the_first)
     world.run(3)
     world.carry_out(begin, timeout=3)
     monkeypatch.undo()

@@ -27,10 +27,10 @@ from raftq import (
 )
 from raftq.base.limits import DISK_RESERVE_BYTES, KIB, MAX_TRANSACTION_BATCHES, SESSION_REPLIES
 from raftq.base.wire.frames import FrameKind
-from raftq.base.wire.transactions import decode_commit
-from raftq.broker.metadata.transactions import ONE_NUMBER
+from raftq.base.wire.requests import decode_commit
+from raftq.broker.metadata.queue_lifecycle import ONE_NUMBER
 from raftq.client.ledger import LedgerReader, digest_of
-from raftq.client.transport.session import GroupSession
+from raftq.client.transport.group_session import GroupSession
 
 
 class Pipeline:

@@ -6,7 +6,7 @@ from support.server_world import NAMES, ServerCluster, read_bodies
 from raftq.base.limits import DISK_RESERVE_BYTES, MIB
 from raftq.base.wire.errors import NotLeader, decode_error
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.server.routing import awaiting_leader
+from raftq.broker.server.routing import router
 from raftq.broker.server.shutdown import REDIRECT_SECONDS, TRANSFER_SECONDS
 from raftq.log.raft import Role
 
@@ -36,7 +36,7 @@ def test_requests_wait_for_the_next_leader_and_go_on_in_order(world):
     world.run(0.001)
     assert world.nodes[front].router.awaiting_leader.has(group)
     assert not any(heard)
-    world.until(lambda: all(heard), awaiting_leader.WAIT_SECONDS)
+    world.until(lambda: all(heard), router.LEADER_WAIT_SECONDS)
     assert [kind for ((kind, _),) in heard] == [FrameKind.PUBLISHED] * 5
     kept = read_bodies(world.connect(world.leader(group)).read(queue))
     assert kept == [b"first", b"0", b"1", b"2", b"3", b"4"]
@@ -68,7 +68,7 @@ def test_a_request_awaiting_a_leader_ends_with_not_leader_after_the_wait(world):
     with pytest.raises(NotLeader) as caught:
         client.reply(heard, seconds=1)
     assert caught.value.leader is None
-    assert abs(world.loop.now - asked_at - awaiting_leader.WAIT_SECONDS * 1e6) < 20_000
+    assert abs(world.loop.now - asked_at - router.LEADER_WAIT_SECONDS * 1e6) < 20_000
     assert world.nodes[front].router.awaiting_leader._bytes == 0
 
 
@@ -87,7 +87,7 @@ def test_a_client_that_leaves_waits_no_longer(world):
 
 
 def test_requests_awaiting_a_leader_are_bounded_in_bytes(world, monkeypatch):
-    monkeypatch.setattr(awaiting_leader, "WAITING_BYTES_MAX", 1_000)
+    monkeypatch.setattr(router, "WAITING_BYTES_MAX", 1_000)
     queue, group, _, (front, _) = begun(world)
     client = world.connect(front)
     leaderless(world, group, front)

@@ -14,16 +14,16 @@ from support.secured_world import SecuredWorld
 from support.server_world import NAMES, SECOND, ServerCluster, read_bodies
 
 from raftq.base.limits import KIB
-from raftq.broker.server.controller.starvation import LASTING_US
-from raftq.broker.server.replicas.manifest import move_aside, moved_aside
-from raftq.broker.server.replicas.store import ReplicaStore
+from raftq.broker.server.controller.leader_transfers import LASTING_US
+from raftq.broker.server.replicas.replica_manifest import move_aside, moved_aside
+from raftq.broker.server.replicas.replica_store import ReplicaStore
 from raftq.embedded.readiness import not_ready
 from raftq.log.host.tuning import Tuning
+from raftq.log.storage.disk_space import Sizes
 from raftq.log.storage.segment import is_segment
-from raftq.log.storage.sizes import Sizes
-from raftq.sim.environment.disk import UNLIMITED_BYTES, SimulatedCrash
-from raftq.sim.environment.throttle import CpuThrottle
-from raftq.sim.faults.corruption import stored_units
+from raftq.sim.environment.hardware import CpuThrottle
+from raftq.sim.environment.sim_disk import UNLIMITED_BYTES, SimulatedCrash
+from raftq.sim.faults.log_damage import stored_units
 
 SMALL = Tuning(
     sizes=Sizes(segment_bytes_first=16 * KIB, segment_bytes_max=64 * KIB, reserve_bytes=64 * KIB, pressed_bytes=0)

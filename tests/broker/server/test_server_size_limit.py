@@ -9,7 +9,7 @@ import pytest
 from support.server_world import SECOND, SHORT_LOGS, ServerCluster
 
 from raftq.base.batch import CODECS
-from raftq.broker.server.keys.superseded import WindowSearch
+from raftq.broker.server.keys.key_search import WindowSearch
 from raftq.errors import Busy
 from raftq.log.storage.retained_size import RetainedSize
 

@@ -9,10 +9,9 @@ from support.server_world import ServerCluster
 
 from raftq.base.limits import CLIENT_BYTES_PER_SECOND_MIN, MIB
 from raftq.base.wire import handshake
-from raftq.base.wire.connection import PING
-from raftq.base.wire.frames import FrameKind, encode_frame
+from raftq.base.wire.frames import PING, FrameKind, encode_frame
 from raftq.errors import NoQuorum, Timeout
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 MBIT = 125_000
 

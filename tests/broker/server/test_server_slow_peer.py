@@ -8,10 +8,10 @@ from raftq.base.limits import REQUEUE_DELAY_US, SECOND
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import DeleteQueue
-from raftq.broker.server.controller.move_watch import TARGET_DEAD_US, MoveMonitor
+from raftq.broker.server.controller.partition_moves import TARGET_DEAD_US, MoveMonitor
 from raftq.broker.server.handlers.disconnect import DisconnectHandler
 from raftq.errors import Busy
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from support.server_world import NAMES, ServerCluster, read_bodies
 
 from raftq.base.wire.frames import FrameKind
 from raftq.embedded.readiness import not_ready
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 DIRECTIONS = {
     "both": [("n1", "n2"), ("n2", "n1")],

@@ -10,13 +10,13 @@ from support.server_moves import groups_of, move
 from support.server_world import CLIENT_PORT, SECOND, ServerCluster
 
 from raftq.base.limits import MIB
-from raftq.broker.queue.commands.holds import SetHold, encode_set_hold
-from raftq.log.host.history import AuditHistory
+from raftq.broker.queue.commands.retention_commands import SetHold, encode_set_hold
+from raftq.log.host.audit_history import AuditHistory
 from raftq.log.host.tuning import Tuning
+from raftq.log.storage.disk_space import Sizes
 from raftq.log.storage.kept import splitting
-from raftq.log.storage.kept.format import PlacementKey
+from raftq.log.storage.kept.kept_format import PlacementKey
 from raftq.log.storage.kept.writer import KeptWriter
-from raftq.log.storage.sizes import Sizes
 from raftq.past.cluster import Cluster
 from raftq.past.lives import history
 

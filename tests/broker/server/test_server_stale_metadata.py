@@ -10,11 +10,11 @@ from support.server_world import CLIENT_PORT, NAMES, ServerCluster
 
 from raftq.base.wire import operations as ops
 from raftq.client.client import AsyncClient
-from raftq.client.internal.requests import ControlRequests
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.client.results import Listing, require_complete
 from raftq.client.transport.routing import Router
 from raftq.errors import AccessDenied, Busy, NoQuorum, QueueNotFound, RaftqError
-from raftq.jobs.calls.queue_lookup import may_exist
+from raftq.jobs.calls.log_setup import may_exist
 
 
 def run_at(world, name, scenario, **options):

@@ -7,7 +7,7 @@ from support.server_world import CLIENT_PORT, ServerCluster
 
 from raftq import AsyncClient
 from raftq.base.wire import operations as ops
-from raftq.client.producing.identity import ProducerIdentity
+from raftq.client.producing.producer_identity import ProducerIdentity
 from raftq.client.producing.send_queue import SendQueue
 from raftq.errors import Busy, QueueFull, QueueNotFound
 

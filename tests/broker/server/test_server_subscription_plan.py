@@ -3,7 +3,7 @@
 import random
 from itertools import count
 
-from raftq.broker.server.subscriptions.plan import SubscriptionCopy, next_step
+from raftq.broker.server.subscriptions.change_plan import SubscriptionCopy, next_step
 
 PARTITIONS = 3
 

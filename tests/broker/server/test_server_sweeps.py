@@ -8,18 +8,18 @@ from support.server_world import QUIET, ServerCluster
 from raftq.base.wire.errors import NotLeader
 from raftq.broker.queue.administration import operations
 from raftq.broker.queue.administration import sweeps as steps
-from raftq.broker.queue.commands.reader import decode
+from raftq.broker.queue.commands.decoding import decode
 from raftq.broker.queue.producing import admit
-from raftq.broker.queue.state import sweeps
-from raftq.broker.server.admin import queues, reasons, sweep
-from raftq.broker.server.routing.calls import NodeCalls
-from raftq.client.administration.queues import Administration
+from raftq.broker.queue.state import operation_progress
+from raftq.broker.server.admin import queue_contents, queue_operations, why_reasons
+from raftq.broker.server.routing.node_calls import NodeCalls
+from raftq.client.administration.queue_admin import Administration
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
 
 
 @pytest.fixture
 def world(monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 2)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 2)
     with ServerCluster() as world:
         world.until(lambda: all(node.metadata.machine for node in world.nodes.values()))
         world.until(lambda: all(node.metadata.machine.level >= 3 for node in world.nodes.values()))
@@ -54,7 +54,7 @@ def sweeping(world):
         for queue, _, _ in group.machine.partitions()
         for partition in group.machine.partitions_of(queue)
         for progress in partition.subscriptions["default"].sweeps
-        if progress.stage == sweeps.RUNNING and sum(progress.counts.values()) > 4
+        if progress.stage == operation_progress.RUNNING and sum(progress.counts.values()) > 4
     ]
 
 
@@ -83,7 +83,7 @@ def test_a_node_dies_midway(world, victim, is_redrive):
 
 
 def test_a_sweep_that_outlasts_an_attempt_is_still_one_call(world, monkeypatch):
-    monkeypatch.setattr(sweep, "_ATTEMPT_US", 0)
+    monkeypatch.setattr(queue_contents, "_ATTEMPT_US", 0)
 
     async def scenario(client):
         await fail_every_second(client, reject=False)
@@ -119,7 +119,7 @@ def test_a_call_outlasts_the_timeout_while_it_runs(world, monkeypatch, is_redriv
 
 @pytest.mark.parametrize("call", ["purge_dead", "redrive"])
 def test_a_client_that_does_not_identify_its_calls_gets_the_total(world, monkeypatch, call):
-    monkeypatch.setattr(sweep, "_ATTEMPT_US", 0)
+    monkeypatch.setattr(queue_contents, "_ATTEMPT_US", 0)
     monkeypatch.setattr(Administration, "_call_until_done", Administration._call)
 
     async def scenario(client):
@@ -140,7 +140,7 @@ def test_a_client_that_does_not_identify_its_calls_gets_the_total(world, monkeyp
     ids=str,
 )
 def test_a_change_that_visits_a_large_backlog_is_refused(world, monkeypatch, options, change):
-    monkeypatch.setattr(queues, "MAX_RECONFIGURED_MESSAGES", 5)
+    monkeypatch.setattr(queue_operations, "MAX_RECONFIGURED_MESSAGES", 5)
 
     async def scenario(client):
         before = await client.create_queue("jobs", partitions=2, **options)
@@ -159,7 +159,7 @@ def test_a_change_that_visits_a_large_backlog_is_refused(world, monkeypatch, opt
 
 @pytest.mark.parametrize("makes_room", [False, True])
 def test_a_redrive_waits_for_room_until_its_timeout(world, monkeypatch, makes_room):
-    monkeypatch.setattr(sweep, "_ATTEMPT_US", 0)
+    monkeypatch.setattr(queue_contents, "_ATTEMPT_US", 0)
     world.carry_out(lambda client: fail_every_second(client, reject=True, partitions=1))
 
     async def scenario(client):
@@ -210,7 +210,7 @@ def test_a_purge_that_misses_a_partition_has_an_unknown_outcome(world, monkeypat
         await client.send_many("jobs", [b"x"] * 20, keys=[b"%d" % at for at in range(20)])
         with monkeypatch.context() as patch:
             patch.setattr(NodeCalls, "send", without_last_leader)
-            patch.setattr(sweep, "_RETRY_US", 0)
+            patch.setattr(queue_contents, "_RETRY_US", 0)
             with pytest.raises(RaftqError) as failed:
                 await client.purge_queue("jobs")
         assert 0 < (await client.describe_queue("jobs")).ready < 20
@@ -247,7 +247,7 @@ def test_subscribe_waits_until_its_subscription_has_the_backlog(world, monkeypat
 
 
 def test_the_limit_on_failed_messages_is_explained_and_lifts(world, monkeypatch):
-    for module in (admit, reasons):
+    for module in (admit, why_reasons):
         monkeypatch.setattr(module, "MAX_FAILED_SPANS", 40)
 
     async def scenario(client):

@@ -9,7 +9,7 @@ from support.secured_world import SecuredWorld
 from support.server_world import NAMES, SECOND
 
 from raftq import AccessDenied, InvalidArgument, QueueFull, Quota, Throttled
-from raftq.embedded.metrics import NodeCollector
+from raftq.embedded.admin_port import NodeCollector
 
 
 @pytest.fixture
@@ -99,15 +99,15 @@ def test_no_user_fills_a_table_of_the_metadata(world, monkeypatch, table, size, 
 
 
 def test_a_share_of_the_former_limit_grows_with_the_feature_level(world, monkeypatch):
-    monkeypatch.setattr("raftq.broker.metadata.queues.FORMER_MAX_QUEUES", 4)
-    monkeypatch.setattr("raftq.broker.metadata.queues.MAX_QUEUES", 10)
+    monkeypatch.setattr("raftq.broker.metadata.queue_lifecycle.FORMER_MAX_QUEUES", 4)
+    monkeypatch.setattr("raftq.broker.metadata.queue_lifecycle.MAX_QUEUES", 10)
     bob = world.login("bob")
     assert accepted(lambda number: create(bob, f"bob-{number}"), 5) == 4
 
 
 def test_one_call_deletes_a_user_with_many_queues(world, monkeypatch):
-    monkeypatch.setattr("raftq.broker.metadata.queues.FORMER_MAX_QUEUES", 4)
-    monkeypatch.setattr("raftq.broker.metadata.shares.FORGOTTEN_AT_ONCE", 2)
+    monkeypatch.setattr("raftq.broker.metadata.queue_lifecycle.FORMER_MAX_QUEUES", 4)
+    monkeypatch.setattr("raftq.broker.metadata.accounts.FORGOTTEN_AT_ONCE", 2)
     bob = world.login("bob")
     for number in range(5):
         create(bob, f"bob-{number}")
@@ -119,7 +119,7 @@ def test_one_call_deletes_a_user_with_many_queues(world, monkeypatch):
 
 
 def test_growth_counts_against_the_share_of_partitions(world, monkeypatch):
-    monkeypatch.setattr("raftq.broker.metadata.queues.MAX_ALL_PARTITIONS", 10)
+    monkeypatch.setattr("raftq.broker.metadata.queue_lifecycle.MAX_ALL_PARTITIONS", 10)
     create(world.login("bob"), "bob-jobs")
     with pytest.raises(Throttled, match="partitions"):
         world.call(lambda bob: bob.update_queue("bob-jobs", partitions=5), "bob")
@@ -127,7 +127,7 @@ def test_growth_counts_against_the_share_of_partitions(world, monkeypatch):
 
 
 def test_no_user_fills_the_federation_registry(world, monkeypatch):
-    monkeypatch.setattr("raftq.broker.metadata.federation.MAX_QUEUES", 4)
+    monkeypatch.setattr("raftq.broker.metadata.federation_registry.MAX_QUEUES", 4)
     cluster = {"name": "west", "id": "0" * 32, "url": "raftq://n1:1", "draining": False}
     world.login().control(do="put_federation_cluster", **cluster)
     bob, layout = world.login("bob", "n2"), {"parts": {"west": 1}, "slots": ["west"]}

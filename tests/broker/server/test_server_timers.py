@@ -2,7 +2,7 @@
 
 from support.server_world import ServerCluster
 
-from raftq.base.wire import cbor, reading
+from raftq.base.wire import cbor, read_requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.server.controller.reconcile import Reconciler
 
@@ -29,8 +29,8 @@ def test_no_timer_outlives_its_node(monkeypatch):
         gone.open_session(group)
         client.ask_receive(sessions[1], queue, wait_us=60_000_000)
         client.ask_receive(sessions[2], queue, wait_us=60_000_000, notify_only=True)
-        read = reading.ReadRequest(queue["id"], 0, 3, 1_000, 60_000_000)
-        client.ask(FrameKind.READ, *reading.encode_read(read))
+        read = read_requests.ReadRequest(queue["id"], 0, 3, 1_000, 60_000_000)
+        client.ask(FrameKind.READ, *read_requests.encode_read(read))
         # A queue that no group takes over, a handshake that does not come, a socket that is lost.
         monkeypatch.setattr(Reconciler, "_reconcile_group", lambda self, machine, group: None)
         create = {"do": "create_queue", "name": "other", "config": {}}

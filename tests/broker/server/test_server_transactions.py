@@ -4,7 +4,7 @@ import pytest
 from support.server_world import bodies_of, read_bodies
 
 from raftq.base import batch
-from raftq.base.wire import transactions
+from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
 from raftq.base.wire.requests import SettleItem
 from raftq.errors import (
@@ -35,16 +35,16 @@ def acks_of(queue, delivered):
         for each in delivered.deliveries
         for held in each.ranges
     )
-    return transactions.SubscriptionAcks(queue["id"], "default", items)
+    return requests.SubscriptionAcks(queue["id"], "default", items)
 
 
 def commit(client, session, acks=(), batches=(), **changes):
-    wanted = transactions.Commit(
+    wanted = requests.Commit(
         session.group, session.id, session.attachment, session.number, 0, tuple(acks), tuple(batches)
     )._replace(**changes)
     session.number += 1
-    _, body = client.answer(FrameKind.COMMIT, *transactions.encode_commit(wanted))
-    return transactions.decode_committed(body)
+    _, body = client.answer(FrameKind.COMMIT, *requests.encode_commit(wanted))
+    return requests.decode_committed(body)
 
 
 def begun(client, queues):

@@ -9,12 +9,12 @@ from support.server_world import ServerCluster
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration import operations
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state import operation_progress
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.server.admin import group_operations
 from raftq.broker.server.routing.router import Router
-from raftq.broker.server.subscriptions import copies
-from raftq.broker.server.subscriptions.pending import marker
+from raftq.broker.server.subscriptions import subscription_copies
+from raftq.broker.server.subscriptions.subscription_copies import marker
 from raftq.errors import Busy, InvalidArgument, NoQuorum, RaftqError, Timeout
 
 KEYS = [b"%d" % number for number in range(60)]
@@ -155,7 +155,7 @@ def test_an_incomplete_subscription_is_refused_while_a_group_is_down(world, down
             await client._call(ops.SUBSCRIBE_PARTITION(**fields, expires_after=0))
         else:
             await client.subscribe("q", "billing")
-            monkeypatch.setattr(copies, "token_of", lambda _partition, _name: 1)
+            monkeypatch.setattr(subscription_copies, "token_of", lambda _partition, _name: 1)
         down.add(next(each.group for each in rows if each.group != rows[0].group))
         with pytest.raises(NoQuorum, match="needs every group"):
             await client.subscribe("q", "billing")
@@ -165,7 +165,7 @@ def test_an_incomplete_subscription_is_refused_while_a_group_is_down(world, down
 
 @pytest.mark.parametrize("goal", ["subscribe", "unsubscribe"])
 def test_a_change_that_stops_at_any_write_delivers_nothing_partly_and_is_recovered(world, monkeypatch, goal):
-    apply, left = copies._apply, [1_000]
+    apply, left = subscription_copies._apply, [1_000]
 
     async def failing(call, headers):
         left[0] -= bool(headers)
@@ -173,7 +173,7 @@ def test_a_change_that_stops_at_any_write_delivers_nothing_partly_and_is_recover
             raise Busy("the group is down")
         await apply(call, headers)
 
-    monkeypatch.setattr(copies, "_apply", failing)
+    monkeypatch.setattr(subscription_copies, "_apply", failing)
 
     async def scenario(client):
         await client.create_queue("q", partitions=6)
@@ -233,7 +233,7 @@ def test_concurrent_deletions_leave_one_subscription_whole(world):
 @pytest.mark.parametrize("goal", ["subscribe", "unsubscribe"])
 def test_a_change_that_a_partition_has_no_room_to_mark_is_not_taken_for_done(world, down, monkeypatch, goal):
     """The full partition is the one that lacks the subscription, and then its group goes down."""
-    apply, propose = copies._apply, group_operations._apply
+    apply, propose = subscription_copies._apply, group_operations._apply
 
     async def scenario(client):
         await client.create_queue("q", partitions=6)
@@ -256,7 +256,7 @@ def test_a_change_that_a_partition_has_no_room_to_mark_is_not_taken_for_done(wor
             return call_or_fail
 
         with monkeypatch.context() as patched:
-            patched.setattr(copies, "_apply", failing(apply))
+            patched.setattr(subscription_copies, "_apply", failing(apply))
             patched.setattr(group_operations, "_apply", failing(propose))
             with pytest.raises(RaftqError):
                 await getattr(client, goal)("q", "billing")
@@ -375,7 +375,7 @@ def test_a_subscription_does_not_expire_while_it_reads_the_backlog(world, monkey
 
 
 def test_a_deletion_that_has_discarded_the_backlog_is_finished_without_its_caller(world, monkeypatch):
-    monkeypatch.setattr(sweeps, "STEP_SPANS", 4)
+    monkeypatch.setattr(operation_progress, "STEP_SPANS", 4)
 
     async def scenario(client):
         await client.create_queue("q")

@@ -13,8 +13,8 @@ from support.server_world import CLIENT_PORT, NAMES, SECOND, ServerCluster
 from raftq.base.limits import DISK_RESERVE_BYTES
 from raftq.base.wire import requests
 from raftq.broker.presence.replica import StatusReplica
-from raftq.broker.server.admin import limit_reasons
-from raftq.broker.server.admin.reasons import _SLOW
+from raftq.broker.server.admin import why_reasons
+from raftq.broker.server.admin.why_reasons import _SLOW
 from raftq.client.client import AsyncClient
 from raftq.errors import InvalidArgument, QueueNotFound
 
@@ -165,7 +165,7 @@ def test_no_window_is_blamed_while_free_keys_are_delivered(world, config):
 
 
 def test_indexing(world, monkeypatch):
-    monkeypatch.setattr("raftq.broker.queue.ordering.scan_budget.SCAN_WORK", 1)
+    monkeypatch.setattr("raftq.broker.queue.ordering.traits.SCAN_WORK", 1)
     monkeypatch.setattr("raftq.broker.queue.ordering.per_key._LOOK_AHEAD", 1)
     queue = world.connect("n1").create("q2", ordering="key", priorities=2)
     client = world.connect(world.leader(queue["partitions"][0]["group"]))
@@ -442,4 +442,4 @@ def test_every_code_is_explained_to_operators():
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
     assert len(codes) == 26
     slow = [code for code, _ in _SLOW.values()]
-    assert {*codes, "paused", *limit_reasons._CAUSES, *slow} == set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))
+    assert {*codes, "paused", *why_reasons._CAUSES, *slow} == set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))

@@ -12,7 +12,7 @@ from support.waiting import until
 
 from raftq.base.env.disk import RealDisk
 from raftq.base.limits import DISK_RESERVE_BYTES
-from raftq.contrib.kombu import last_release, queues
+from raftq.contrib.kombu import declared_queues, last_release
 from raftq.contrib.kombu.topology import Topology
 from raftq.embedded import Node
 
@@ -79,7 +79,7 @@ def test_no_queue_expires_while_its_owner_cannot_renew_it(node, disk, monkeypatc
         reads = []
         read = Topology.read
         monkeypatch.setattr(Topology, "read", lambda topology: reads.append(1) or read(topology))
-        monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.05)
+        monkeypatch.setattr(declared_queues, "MAINTAIN_SECONDS", 0.05)
         monkeypatch.setattr(last_release, "time", SimpleNamespace(time=lambda: time.time() + 3600))
         other.connect()
         with node.client() as client:

@@ -16,7 +16,7 @@ from kombu.exceptions import OperationalError
 from support.waiting import until
 
 import raftq
-from raftq.contrib.kombu import hooks
+from raftq.contrib.kombu import celery_hooks
 from raftq.embedded.launcher.processes import Processes
 
 soak = pytest.mark.soak
@@ -58,7 +58,7 @@ def test_how_long_a_publish_may_take(settings, options, seconds):
     with Celery(set_as_current=False) as app:
         app.conf.update(settings)
         policy = DEFAULTS["task_publish_retry_policy"]
-        assert hooks.publish_seconds(app.conf, options, policy) == seconds
+        assert celery_hooks.publish_seconds(app.conf, options, policy) == seconds
 
 
 @pytest.mark.cluster
@@ -76,7 +76,7 @@ def test_calls_end_in_time_and_work_again_afterwards(site, cluster, outage, monk
         lambda: result.get(timeout=0.3),
     ]
     with monkeypatch.context() as patch:
-        patch.setattr(hooks, "MIN_REQUEST_SECONDS", 0)
+        patch.setattr(celery_hooks, "MIN_REQUEST_SECONDS", 0)
         for call in calls:
             begun = time.monotonic()
             with pytest.raises(OperationalError):

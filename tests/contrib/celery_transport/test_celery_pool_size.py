@@ -12,7 +12,7 @@ from celery_site import Site
 from support.waiting import until
 
 import raftq
-from raftq.contrib.kombu.worker import CeleryWorker
+from raftq.contrib.kombu.celery_worker import CeleryWorker
 
 TASKS = 6
 

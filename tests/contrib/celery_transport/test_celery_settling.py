@@ -10,7 +10,7 @@ from kombu import pools
 from support.contrib_processes import running
 from support.waiting import until
 
-from raftq.contrib.kombu.deliveries import IMMEDIATE_REQUEUES
+from raftq.contrib.kombu.consuming import IMMEDIATE_REQUEUES
 from raftq.embedded import Node
 
 pytestmark = pytest.mark.cluster

@@ -11,8 +11,8 @@ from kombu import Connection, Exchange, Queue
 from kombu_site import declare, drain, exists, expiry
 from support.waiting import until
 
-from raftq.base.labels import OwnLabels
-from raftq.contrib.kombu import last_release, queues
+from raftq.base.reserved_names import OwnLabels
+from raftq.contrib.kombu import declared_queues, last_release
 from raftq.embedded import Node
 
 
@@ -23,7 +23,7 @@ def node(tmp_path_factory):
 
 
 def test_only_abandoned_temporary_queues_expire(connect, node, prefix, monkeypatch):
-    monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.05)
+    monkeypatch.setattr(declared_queues, "MAINTAIN_SECONDS", 0.05)
     with connect() as gone:
         declare(gone, "abandoned", expires=60)
         declare(gone, "exclusive", exclusive=True)
@@ -43,7 +43,7 @@ def test_only_abandoned_temporary_queues_expire(connect, node, prefix, monkeypat
 @pytest.fixture
 def expire(connect, node, prefix, monkeypatch):
     """Return a function that lets weeks pass, and returns the queues that are left."""
-    monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.05)
+    monkeypatch.setattr(declared_queues, "MAINTAIN_SECONDS", 0.05)
     weeks = itertools.count(1)
 
     def names():

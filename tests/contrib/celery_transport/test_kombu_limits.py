@@ -12,10 +12,9 @@ from kombu import Connection, Queue
 
 import raftq
 from raftq.client.consuming.feed import ConsumerFeed
-from raftq.client.transport.queue_info import QueueInfo
-from raftq.contrib.kombu import worker
-from raftq.contrib.kombu.slots import PrefetchSlots
-from raftq.contrib.kombu.subscription import BasicConsumer
+from raftq.client.transport.router_cache import QueueInfo
+from raftq.contrib.kombu import celery_worker
+from raftq.contrib.kombu.consuming import BasicConsumer, PrefetchSlots
 from raftq.embedded import Node
 
 
@@ -105,7 +104,7 @@ def celery_state(monkeypatch):
     monkeypatch.setitem(sys.modules, "celery.worker.state", state)
     tasks = {"early": SimpleNamespace(acks_late=False), "late": SimpleNamespace(acks_late=True)}
     app = SimpleNamespace(tasks=tasks, conf=SimpleNamespace(event_exchange="events"))
-    state.worker = worker.CeleryWorker(SimpleNamespace(app=app, pool=SimpleNamespace(num_processes=2)))
+    state.worker = celery_worker.CeleryWorker(SimpleNamespace(app=app, pool=SimpleNamespace(num_processes=2)))
     return state
 
 
@@ -202,7 +201,7 @@ def test_a_limit_in_flight_warns_once_of_a_task_that_acks_early(client, name, ce
             for task in ("early", "late", "early"):
                 connection.Producer().publish({}, routing_key=name, headers={"task": task})
             with monkeypatch.context() as patch:
-                patch.setattr(worker, "current", celery_state.worker)
+                patch.setattr(celery_worker, "current", celery_state.worker)
                 while len(got) < 3:
                     connection.drain_events(timeout=60)
     warnings = [each for each in caplog.messages if "acks_late" in each]

@@ -13,7 +13,8 @@ from kombu_site import declare, exists
 from support.waiting import until
 
 import raftq
-from raftq.contrib.kombu import deliveries, supported
+from raftq.contrib.kombu import consuming as deliveries
+from raftq.contrib.kombu import declarations
 
 MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "celery.md"
 
@@ -21,12 +22,12 @@ MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "celery.md"
 @pytest.mark.parametrize(
     ("area", "names"),
     [
-        ("Exchange types", supported.EXCHANGE_TYPES),
-        ("Exchange arguments", supported.EXCHANGE_ARGUMENTS),
-        ("Queue arguments", supported.QUEUE_ARGUMENTS),
-        ("Values of arguments", [each for values in supported.ARGUMENT_VALUES.values() for each in values]),
-        ("Transport options", supported.TRANSPORT_OPTIONS),
-        ("TLS options", supported.SSL_OPTIONS),
+        ("Exchange types", declarations.EXCHANGE_TYPES),
+        ("Exchange arguments", declarations.EXCHANGE_ARGUMENTS),
+        ("Queue arguments", declarations.QUEUE_ARGUMENTS),
+        ("Values of arguments", [each for values in declarations.ARGUMENT_VALUES.values() for each in values]),
+        ("Transport options", declarations.TRANSPORT_OPTIONS),
+        ("TLS options", declarations.SSL_OPTIONS),
     ],
 )
 def test_the_table_has_the_names_that_the_code_accepts(area, names):

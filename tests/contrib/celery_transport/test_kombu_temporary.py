@@ -12,7 +12,7 @@ from kombu import Exchange, Queue, pools
 from kombu_site import declare, drain, exists, expiry
 from support.waiting import until
 
-from raftq.contrib.kombu import arguments, queues, topology
+from raftq.contrib.kombu import declarations, declared_queues, topology
 
 DAY = 86_400
 
@@ -20,9 +20,9 @@ DAY = 86_400
 @pytest.fixture
 def short_floor(monkeypatch):
     """The floor is 4 s in place of five minutes, and connections renew their queues in proportion."""
-    for module in (arguments, queues):
+    for module in (declarations, declared_queues):
         monkeypatch.setattr(module, "MIN_EXPIRY_SECONDS", 4.0)
-    monkeypatch.setattr(queues, "MAINTAIN_SECONDS", 0.2)
+    monkeypatch.setattr(declared_queues, "MAINTAIN_SECONDS", 0.2)
 
 
 @pytest.mark.parametrize(

@@ -15,9 +15,10 @@ from support.waiting import until
 
 import raftq
 from raftq.base.env.tls import certificates
-from raftq.base.wire.control import check_queue_name
-from raftq.contrib.kombu import deadlines, lengths, mapping, relay, topology
-from raftq.contrib.kombu.arguments import QueueSettings
+from raftq.base.wire.names import check_queue_name
+from raftq.contrib.kombu import broker as deadlines
+from raftq.contrib.kombu import exchanges, mapping, topology
+from raftq.contrib.kombu.declarations import QueueSettings
 from raftq.embedded import Node
 
 
@@ -147,7 +148,7 @@ def test_limits_spare_countdowns_while_workers_are_busy(connect, node, prefix, l
 
 @pytest.mark.parametrize(("sizes", "count"), [([], None), ([0, 0], None), ([101], 0), ([60, 40, 1], 2), ([5, 15], 10)])
 def test_how_many_payloads_fit(sizes, count):
-    assert lengths.fitting(sizes, 100) == count
+    assert exchanges.fitting(sizes, 100) == count
 
 
 @pytest.mark.parametrize("arguments", [{}, {"x-queue-type": "quorum"}, {"x-delivery-limit": 3}])
@@ -271,7 +272,7 @@ def test_a_connection_that_reconnects_by_itself_declares_its_queues_again(connec
     publisher = connect()
     producer, queue = publisher.Producer(), Queue("q", Exchange("x"), "key")
     producer.publish(1, exchange="x", routing_key="key", declare=[queue])
-    with deadlines.limit(total=0), pytest.raises(OperationalError):
+    with deadlines.limit_wait(total=0), pytest.raises(OperationalError):
         producer.publish(2, exchange="x", routing_key="key", declare=[queue])
     with node.client() as client:
         client.delete_queue(f"{prefix}q", force=True)
@@ -378,7 +379,7 @@ def test_a_user_needs_permissions_only_on_its_prefix(tmp_path):
 
 
 def test_dead_letters_are_routed_once_the_permission_is_granted(tmp_path, monkeypatch):
-    monkeypatch.setattr(relay, "DENIED_SECONDS", 0.05, raising=False)
+    monkeypatch.setattr(exchanges, "DENIED_SECONDS", 0.05, raising=False)
     with Node(data=tmp_path, admin_password="admin password", shared=True) as node, node.client() as admin:
         admin.create_user("shop", password="shop password")
         admin.grant("shop", ["send", "manage"], "*")

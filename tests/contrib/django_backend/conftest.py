@@ -10,6 +10,6 @@ import pytest
 def _close_shared_clients():
     """A backend's clients last as long as the process, and would dial later tests' ports."""
     yield
-    if queues := sys.modules.get("raftq.contrib.django.queues"):
+    if queues := sys.modules.get("raftq.contrib.django.backend_queues"):
         queues._shared.clear()
         gc.collect()  # A client closes once it is unused.

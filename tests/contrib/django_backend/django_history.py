@@ -22,10 +22,19 @@ from support.waiting import until
 
 from raftq.contrib.django.api import base
 from raftq.contrib.django.outbox.models import OutboxTask
-from raftq.contrib.django.outbox.sending import Outbox
-from raftq.sim.tasks.model.catalog import DELIVERY_LIMIT, FIRST_VERSION, PRIVATE_ARGUMENT, PRIVATE_ERROR, SHOP, TASKS
-from raftq.sim.tasks.model.history import Call, Look, RecordedRun
-from raftq.sim.tasks.model.secrets import secrets_in
+from raftq.contrib.django.outbox.relay import Outbox
+from raftq.sim.tasks.model.judge import secrets_in
+from raftq.sim.tasks.model.task_history import (
+    DELIVERY_LIMIT,
+    FIRST_VERSION,
+    PRIVATE_ARGUMENT,
+    PRIVATE_ERROR,
+    SHOP,
+    TASKS,
+    Call,
+    Look,
+    RecordedRun,
+)
 
 REQUESTS = 24
 WORK_SECONDS = 0.03

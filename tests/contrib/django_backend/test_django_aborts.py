@@ -9,7 +9,7 @@ from django_in_process import calls, working
 import raftq
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import base
-from raftq.contrib.django.time_limits import call_within
+from raftq.contrib.django.task_handler import call_within
 from raftq.embedded import Node
 from raftq.jobs.calls.aborting import abort_job
 from raftq.jobs.calls.finding import JobFinder

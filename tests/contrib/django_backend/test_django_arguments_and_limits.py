@@ -16,8 +16,8 @@ import raftq
 from raftq.base.limits import MAX_NESTING
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import InvalidTask, base
-from raftq.contrib.django.task_options import TaskOptions
-from raftq.contrib.django.time_limits import call_within
+from raftq.contrib.django.backend_options import TaskOptions
+from raftq.contrib.django.task_handler import call_within
 from raftq.worker.control import JobControl
 from raftq.worker.soft_limits import SoftLimit
 

@@ -454,7 +454,7 @@ def test_enqueue_follows_a_queue_that_is_made_again(configured, client, prefix, 
         echo.enqueue()
         client.delete_queue(queue, force=True)
         client.create_queue(queue, priorities=10)
-        monkeypatch.setattr("raftq.jobs.core.queues.REFRESH_SECONDS", 0)
+        monkeypatch.setattr("raftq.jobs.core.task_queues.REFRESH_SECONDS", 0)
         echo.enqueue("last")
         echo.using(priority=100).enqueue("first")
     assert b"first" in client.receive(queue, max_messages=1)[0].body

@@ -9,18 +9,23 @@ from django_history import Shop
 from django_shop import BACKEND
 
 from raftq.contrib.django import backend, declared
+from raftq.contrib.django.backend_queues import BackendQueues
 from raftq.contrib.django.enqueueing import OutgoingTask
-from raftq.contrib.django.outbox import relay, sending
-from raftq.contrib.django.queues import BackendQueues
+from raftq.contrib.django.outbox import relay
 from raftq.embedded.testing import ControlledCluster
-from raftq.jobs.core import wanted
-from raftq.jobs.core.queues import TaskQueues
+from raftq.jobs.core import workload
 from raftq.jobs.core.task_options import DeclaredTask
-from raftq.sim.deployment.encryption import KEYS
-from raftq.sim.tasks.model.catalog import PRIVATE_ARGUMENT, PRIVATE_ERROR, PRIVATE_RESULT, TASKS, Configuration
-from raftq.sim.tasks.model.history import History
-from raftq.sim.tasks.model.judge import judge
-from raftq.sim.tasks.model.secrets import secrets_in
+from raftq.jobs.core.task_queues import TaskQueues
+from raftq.sim.deployment.cluster_setup import KEYS
+from raftq.sim.tasks.model.judge import judge, secrets_in
+from raftq.sim.tasks.model.task_history import (
+    PRIVATE_ARGUMENT,
+    PRIVATE_ERROR,
+    PRIVATE_RESULT,
+    TASKS,
+    Configuration,
+    History,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +33,7 @@ def isolated(monkeypatch):
     monkeypatch.setattr(declared, "_validated", {})
     monkeypatch.setattr(declared, "_by_queue", {})
     monkeypatch.setattr(relay, "_POLL_SECONDS", 0.05)
-    monkeypatch.setattr(sending, "RELAY_AFTER_SECONDS", 0.3)
+    monkeypatch.setattr(relay, "RELAY_AFTER_SECONDS", 0.3)
     for name, task in list(TASKS.items()):  # Django has no `on_failure`.
         monkeypatch.setitem(TASKS, name, task._replace(has_on_failure=False))
 
@@ -91,11 +96,11 @@ BUGS = {
     ),
     "a new queue ignores keys": (
         "a key's jobs run in turn",
-        [(wanted, "_has_own_order", returning(True)), (TaskQueues, "require_keys", returning(None))],
+        [(workload, "_has_own_order", returning(True)), (TaskQueues, "require_keys", returning(None))],
     ),
     "a new queue has fewer attempts than its task": (
         "a death has a cause",
-        [(wanted, "DELIVERY_LIMIT", 2), (wanted, "_attempts", returning(0))],
+        [(workload, "DELIVERY_LIMIT", 2), (workload, "_attempts", returning(0))],
     ),
     "the relay repeats a send": ("a success is not repeated", [(BackendQueues, "send", send_without_id)]),
     "a dedup id is dropped": ("a dedup id has one job", [(DeclaredTask, "dedup_id", returning(None))]),

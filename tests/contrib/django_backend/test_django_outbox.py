@@ -33,13 +33,13 @@ from support.withheld_quorum import CONTENT, check_waits_for_quorum
 import raftq
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base, signals
-from raftq.contrib.django.encryption import RecordEncryption
+from raftq.contrib.django.backend_queues import BackendQueues, RecordEncryption
 from raftq.contrib.django.enqueueing import OutgoingTask
-from raftq.contrib.django.log_records import LogRecords
-from raftq.contrib.django.outbox import databases, relay, sending
+from raftq.contrib.django.outbox import relay
+from raftq.contrib.django.outbox import rows as databases
 from raftq.contrib.django.outbox.models import OutboxTask
 from raftq.contrib.django.outbox.rows import OutboxRows
-from raftq.contrib.django.queues import BackendQueues
+from raftq.contrib.django.record_stores import LogRecords
 from raftq.embedded import Node
 from raftq.worker.soft_limits import SoftLimit
 
@@ -306,7 +306,7 @@ def test_another_callbacks_error_does_not_delay_a_task(with_outbox, stored, capl
 
 
 def test_an_outage_costs_a_request_one_short_wait_and_keeps_the_order(with_outbox, stored, monkeypatch, caplog):
-    monkeypatch.setattr("raftq.contrib.django.backend.SEND_SECONDS", sending.SEND_SECONDS)
+    monkeypatch.setattr("raftq.contrib.django.backend.SEND_SECONDS", relay.SEND_SECONDS)
     monkeypatch.setattr(relay, "_BATCH_ROWS", 20)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"raftq://127.0.0.1:{silent.getsockname()[1]}"
@@ -475,8 +475,8 @@ def test_a_new_worker_holds_up_no_tenant_of_a_fair_queue(with_outbox, stored):
 
 
 def test_simultaneous_tasks_of_one_key_need_no_relay(with_outbox, stored, monkeypatch):
-    monkeypatch.setattr(sending, "_KEY_WAIT_PAUSES_SECONDS", [0.01] * 3000)
-    monkeypatch.setattr(sending, "SEND_SECONDS", 30)
+    monkeypatch.setattr(relay, "_KEY_WAIT_PAUSES_SECONDS", [0.01] * 3000)
+    monkeypatch.setattr(relay, "SEND_SECONDS", 30)
 
     async def enqueue_together():
         await asyncio.gather(*map(pack.aenqueue, ("a1", "a2", "a3")))
@@ -815,7 +815,7 @@ CARD = "card-4111"
 @pytest.fixture
 def with_key(monkeypatch):
     monkeypatch.setenv("RAFTQ_ENCRYPTION_KEYS", f"*={'ab' * 32}")
-    monkeypatch.setattr("raftq.contrib.django.encryption._ASK_SECONDS", 30.0)
+    monkeypatch.setattr("raftq.contrib.django.backend_queues._ASK_SECONDS", 30.0)
     cache.clear()
 
 
@@ -829,7 +829,7 @@ def test_rows_and_cached_results_are_as_secret_as_their_queue(
     with_outbox, client, prefix, has_older_readers, monkeypatch
 ):
     if has_older_readers:
-        monkeypatch.setattr("raftq.contrib.django.encryption.LOWEST_LIVE_LEVEL", client.status()["feature_level"])
+        monkeypatch.setattr("raftq.contrib.django.backend_queues.LOWEST_LIVE_LEVEL", client.status()["feature_level"])
     with with_outbox(results="default"):
         with outage():
             result = pack.enqueue(CARD)

@@ -9,9 +9,9 @@ from django_in_process import called, calls, working
 from support.waiting import until
 
 import raftq
-from raftq.contrib.django import declared, results
+from raftq.contrib.django import declared, task_results
 from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base
-from raftq.contrib.django.records import decode_record, encode_record, record_of
+from raftq.contrib.django.task_records import decode_record, encode_record, record_of
 from raftq.jobs.calls.format import Call
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
@@ -105,7 +105,7 @@ def test_a_burst_ends_by_itself(configured, work):
         "raftq.calls.format.MalformedTask",
         "raftq.calls.format.UnknownTask",
         "raftq.contrib.django.declared.UnknownTask",
-        "raftq.contrib.django.messages.MalformedTask",
+        "raftq.contrib.django.task_records.MalformedTask",
         "raftq.jobs.core.calls.MalformedTask",
         "raftq.jobs.core.calls.UnknownTask",
     ],
@@ -115,7 +115,7 @@ def test_a_stored_error_finds_its_class_by_the_path_of_any_release(configured, w
         result = work.enqueue("plain")
         record = record_of(result, Call(task=work.module_path))
         record.errors.append((stored, ""))
-        [error] = results._result_of(decode_record(encode_record(record)), result.id, "default").errors
+        [error] = task_results._result_of(decode_record(encode_record(record)), result.id, "default").errors
     assert error.exception_class.__name__ == stored.rpartition(".")[2]
 
 

@@ -18,7 +18,7 @@ import raftq
 from raftq.cli.main import app
 from raftq.client.client import BaseClient
 from raftq.client.producing.outgoing import SentBatch
-from raftq.contrib.django import cache_writer, declared, fates
+from raftq.contrib.django import declared, fates, record_stores
 from raftq.contrib.django.api import base, signals
 from raftq.contrib.django.fates import TaskEnded
 
@@ -56,8 +56,8 @@ def echo_function(word):
 def echo(monkeypatch, configured):
     monkeypatch.setattr(declared, "_validated", dict(declared._validated))
     monkeypatch.setattr(fates, "ASK_SECONDS", 60)
-    monkeypatch.setattr(cache_writer, "WRITE_TIMEOUT_SECONDS", 60)
-    monkeypatch.setattr(cache_writer.writer_of("default"), "_is_failing", False)
+    monkeypatch.setattr(record_stores, "WRITE_TIMEOUT_SECONDS", 60)
+    monkeypatch.setattr(record_stores.writer_of("default"), "_is_failing", False)
     cache.clear()
     with configured(results="default", queue_options={"delivery_limit": 2}):
         yield base.task(echo_function)
@@ -284,7 +284,7 @@ def test_a_value_that_the_cache_refuses_holds_nothing_up(echo, client, queue, mo
     large, small = echo.enqueue("large"), echo.enqueue("small")
     with working():
         until(lambda: client.describe_queue(queue).settled == 2)
-    assert len(refused) == cache_writer._REFUSALS_MAX
+    assert len(refused) == record_stores._REFUSALS_MAX
     assert seen(large) == ("SUCCESSFUL", raftq.MessageTooLarge)
     with pytest.raises(ValueError, match="not stored"):
         _ = large.return_value
@@ -315,7 +315,7 @@ def test_a_locked_cache_loses_no_result(echo, client, queue, monkeypatch, raises
 
     monkeypatch.setattr(LocMemCache, "set", store_once_unlocked)
     with working():
-        until(lambda: cache_writer.writer_of("default").stalled_seconds() > 1.2)
+        until(lambda: record_stores.writer_of("default").stalled_seconds() > 1.2)
         assert client.describe_queue(queue).settled == 0
         unlocked.set()
         until(lambda: client.describe_queue(queue).settled == 5)
@@ -326,7 +326,7 @@ def test_a_task_is_not_acknowledged_while_the_cache_is_down(echo, client, queue,
     result, store = echo.enqueue("x"), LocMemCache.set
     is_up = threading.Event()
     monkeypatch.setattr(LocMemCache, "set", lambda *given: store(*given) if is_up.is_set() else 1 / 0)
-    monkeypatch.setattr(cache_writer, "WRITE_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(record_stores, "WRITE_TIMEOUT_SECONDS", 0.01)
     with working() as worker:
         until(lambda: caplog.text.count("cannot write to the cache") >= 3)
         assert client.describe_queue(queue).in_flight == 1

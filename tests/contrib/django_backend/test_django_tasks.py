@@ -21,7 +21,7 @@ from support.waiting import until
 import raftq
 from raftq.contrib.django import declared
 from raftq.contrib.django.api import InvalidTask, TaskResultDoesNotExist, base, signals
-from raftq.contrib.django.queues import BackendQueues
+from raftq.contrib.django.backend_queues import BackendQueues
 
 cluster, client, prefix, configured = here.cluster, here.client, here.prefix, here.configured
 

@@ -11,11 +11,11 @@ from support.server_world import ServerCluster
 from support.standby_world import Sites, following, states, sync
 
 from raftq.base.wire import operations as ops
-from raftq.broker.server.backup import catalog
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.broker.server import backup_operations
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.create import create
 from raftq.copies.backup.cut import ConsistentCut
-from raftq.copies.standby.mirror import StandbyMirror
+from raftq.copies.standby.standby_mirror import StandbyMirror
 from raftq.errors import QueueExists
 
 
@@ -64,7 +64,7 @@ def test_a_backup_ends_beside_short_lived_queues(monkeypatch, page_bytes):
         await stop(tasks)
 
     monkeypatch.setattr(ConsistentCut, "take", counted)
-    monkeypatch.setattr(catalog, "_PAGE_BYTES", page_bytes)
+    monkeypatch.setattr(backup_operations, "_PAGE_BYTES", page_bytes)
     with ServerCluster(groups=3) as world:
         run(world, scenario)
     assert len(takes) <= (1 if page_bytes > 400 else 3)
@@ -187,7 +187,7 @@ def test_a_standby_that_does_not_fit_leaves_the_others_following(monkeypatch):
             await east.create_queue(name)
         await west.create_queue("local")
         await sync(east, west, "q")
-        monkeypatch.setattr("raftq.broker.metadata.queues.MAX_QUEUES", 2)
+        monkeypatch.setattr("raftq.broker.metadata.queue_lifecycle.MAX_QUEUES", 2)
         async with following(east, west) as mirror:
             await east.send("q", b"m")
             await asyncio.sleep(2)

@@ -11,7 +11,7 @@ from support.standby_world import Sites, following, sync
 from support.stored_matches import matching_stalled
 from support.waiting import until_async
 
-from raftq.broker.server.subscriptions import filter_changes
+from raftq.broker.server.subscriptions import revisions
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.errors import Busy, InvalidArgument
@@ -224,7 +224,7 @@ def test_a_change_alone_reaches_a_running_standby(sites):
 
 @pytest.mark.parametrize("copied", [restored, promoted])
 def test_a_copy_from_the_middle_of_a_change_finishes_it(sites, monkeypatch, copied):
-    change = filter_changes._change
+    change = revisions._change_filter
 
     async def only_the_first(cluster, queue, behind, target, *, is_new):
         if not is_new:
@@ -234,7 +234,7 @@ def test_a_copy_from_the_middle_of_a_change_finishes_it(sites, monkeypatch, copi
     async def scenario(east, west):
         await fill(east)
         await east.update_queue("orders", partitions=3)
-        monkeypatch.setattr(filter_changes, "_change", only_the_first)
+        monkeypatch.setattr(revisions, "_change", only_the_first)
         await narrow(east)
         await copied(east, west)
         monkeypatch.undo()

@@ -14,7 +14,7 @@ from support.standby_world import Sites, following, numbered, roll_back, sync
 
 from raftq.base.endings import KEY_DELETED
 from raftq.base.limits import FEATURE_LEVEL
-from raftq.broker.queue.commands.removal import encode_remove_messages
+from raftq.broker.queue.commands.retention_commands import encode_remove_messages
 from raftq.broker.queue.moving import state_stream
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore

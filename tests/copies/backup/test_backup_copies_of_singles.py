@@ -19,8 +19,8 @@ from raftq.base.batch import Batch
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy
 from raftq.broker.queue.moving import pieces
+from raftq.broker.server import backup_operations
 from raftq.broker.server.admin import partition_export, partition_import
-from raftq.broker.server.backup import cuts
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.errors import Busy
@@ -63,7 +63,7 @@ def first_piece_is_one_single(monkeypatch, *, then_whole):
         return read_piece(group, partition, offsets, copied=copied, **options)
 
     monkeypatch.setattr(partition_export, "read_piece", changing)
-    monkeypatch.setattr(cuts, "read_piece", changing)
+    monkeypatch.setattr(backup_operations, "read_piece", changing)
     return calls
 
 

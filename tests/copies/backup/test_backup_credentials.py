@@ -8,7 +8,7 @@ from support.secured_world import PASSWORD, SecuredWorld
 from raftq.client.internal.serving import change_policy
 from raftq.copies.backup import credentials
 from raftq.copies.backup.create import create
-from raftq.copies.backup.prune import prune
+from raftq.copies.backup.repository import prune
 from raftq.copies.backup.restore import restore
 from raftq.copies.backup.verify import verify
 from raftq.errors import AuthenticationFailed, InvalidArgument

@@ -12,14 +12,13 @@ from support.server_world import ServerCluster
 
 from raftq.base.limits import KIB
 from raftq.base.wire import operations as ops
-from raftq.broker.server.dead_letters.forwarder import _SubscriptionForwarder
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.backup.create import create
+from raftq.broker.server.dead_letter_forwarder import _SubscriptionForwarder
+from raftq.copies.backup.cluster_requests import ClusterRequests
+from raftq.copies.backup.create import PartitionSaver, create
 from raftq.copies.backup.cut import ConsistentCut
 from raftq.copies.backup.restore import restore
-from raftq.copies.backup.saving import PartitionSaver
 from raftq.errors import Busy, RaftqError, SessionExpired
-from raftq.log.host.proposals.deferred import DeferredProposals
+from raftq.log.host.proposals import DeferredProposals
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.group_log import Sizes
 

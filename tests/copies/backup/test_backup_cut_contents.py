@@ -15,8 +15,8 @@ from support.server_moves import groups_of, move
 from support.standby_world import Sites, following, numbered, sync
 
 from raftq.base.limits import SECOND
-from raftq.broker.server.backup import catalog
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.broker.server import backup_operations
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.create import create
 from raftq.copies.backup.cut import ConsistentCut
 from raftq.copies.backup.restore import restore
@@ -201,7 +201,7 @@ def test_a_queue_that_a_catalog_of_many_pages_lacks_is_newer_than_its_time(monke
         await client.create_queue("first")
         return await ClusterRequests(client).catalog()
 
-    monkeypatch.setattr(catalog, "_PAGE_BYTES", 100)
+    monkeypatch.setattr(backup_operations, "_PAGE_BYTES", 100)
     monkeypatch.setattr(ClusterRequests, "call", creating_between_pages)
     with Sites() as sites:
         found, time = sites.run(scenario, sites.east)

@@ -12,8 +12,8 @@ from support.server_world import ServerCluster
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.copies.backup import restore as restoring
 from raftq.copies.backup.create import create
-from raftq.copies.backup.damage import LostOffsets, LostPartition, choose_backup
 from raftq.copies.backup.restore import restore
+from raftq.copies.backup.restore_losses import LostOffsets, LostPartition, choose_backup
 from raftq.copies.backup.verify import verify
 from raftq.errors import Corrupted, MoveFailed, OffsetOutOfRange
 

@@ -10,10 +10,10 @@ from support.standby_world import Site, sync
 
 from raftq import AsyncClient
 from raftq.base.limits import SECOND
-from raftq.broker.queue.moving import backups, loading, promotion, state_stream
+from raftq.broker.queue.moving import backups, loading, standby_steps, state_stream
 from raftq.copies.backup import restore as restoring
 from raftq.copies.backup import verify
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.errors import InvalidArgument, MoveFailed
@@ -111,12 +111,12 @@ def adapted_by_decoding(transit, source_queue, chosen, **options):
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_promoted_replica_agrees_with_one_that_decodes_again(node, monkeypatch, kind, seed):
-    ways = [promotion._adapted, adapted_by_decoding]
+    ways = [standby_steps._adapted, adapted_by_decoding]
 
     def in_the_next_way(*arguments, **options):
         return ways.pop()(*arguments, **options)
 
-    monkeypatch.setattr(promotion, "_adapted", in_the_next_way)
+    monkeypatch.setattr(standby_steps, "_adapted", in_the_next_way)
     random = Random(seed)
 
     async def fill(client):

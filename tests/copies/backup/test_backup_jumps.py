@@ -11,7 +11,7 @@ from raftq.base.limits import SECOND
 from raftq.copies.backup import restore as restoring
 from raftq.copies.backup import verify
 from raftq.copies.backup.create import create
-from raftq.copies.backup.prune import prune
+from raftq.copies.backup.repository import prune
 from raftq.copies.backup.restore import restore
 from raftq.errors import InvalidArgument, UnsupportedVersion
 

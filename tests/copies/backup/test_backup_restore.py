@@ -11,9 +11,9 @@ from support.server_twins import CALLS, Twin
 from support.server_world import ServerCluster
 
 from raftq.base.wire import operations as ops
-from raftq.cli.queues.moves import show_moves
+from raftq.cli.queues.move import show_moves
 from raftq.copies.backup import restore as restoring
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueExists, QueueNotEmpty, QueueNotFound

@@ -10,8 +10,7 @@ from support.backup_world import back_up, drain, in_new_cluster, run
 from support.server_world import ServerCluster
 
 from raftq.base.limits import KIB
-from raftq.copies.backup.prune import prune
-from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.repository import BackupRepository, prune
 from raftq.copies.backup.verify import verify
 from raftq.copies.stores.opening import open_store
 from raftq.errors import AccessDenied, Busy, ConnectionFailed, Corrupted, Timeout

@@ -14,12 +14,12 @@ from raftq.base.wire import operations as ops
 from raftq.cli.framework.output import print_failure
 from raftq.copies.backup import create as creating
 from raftq.copies.backup import restore as restoring
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.backup.prune import prune
+from raftq.copies.backup.cluster_requests import ClusterRequests
+from raftq.copies.backup.repository import prune
 from raftq.copies.backup.restore import restore
 from raftq.copies.backup.unfinished import interrupted_backup
 from raftq.copies.stores.directory_store import DirectoryStore
-from raftq.embedded.metrics import NodeCollector
+from raftq.embedded.admin_port import NodeCollector
 from raftq.errors import Busy, ClusterMismatch, ConnectionFailed, Corrupted, QueueExists, QueueNotFound
 
 YEAR = 365 * 24 * HOUR

@@ -18,26 +18,25 @@ from support.server_world import ServerCluster
 from raftq.base import batch
 from raftq.broker.queue.moving import pieces
 from raftq.client.ledger import digest_of
-from raftq.copies.backup import manifest as manifests
+from raftq.copies.backup import repository as manifests
 from raftq.copies.backup.create import create
-from raftq.copies.backup.manifest import SavedPiece
-from raftq.copies.backup.repository import BackupRepository
+from raftq.copies.backup.repository import BackupRepository, SavedPiece
 from raftq.copies.backup.verify import ranges_of
 from raftq.copies.stores.opening import open_store
 from raftq.errors import Corrupted, InvalidArgument, QueueNotFound
-from raftq.spark.backups import shares
-from raftq.spark.backups.location import find_backup
-from raftq.spark.files.reader import RaftqReader
+from raftq.spark.backups import backup_shares
+from raftq.spark.backups.backup_location import find_backup
+from raftq.spark.files.table_reader import RaftqReader
 from raftq.spark.pipeline.recordings.recording import RecordingCursor
-from raftq.spark.pipeline.recordings.sources import backup_at, open_recording
+from raftq.spark.pipeline.recordings.recording_sources import backup_at, open_recording
 from raftq.spark.run import audit, audit_with
 from raftq.spark.source import register
-from raftq.spark.tables import arrow_schema, columns_of, schema_of
+from raftq.spark.table_schemas import arrow_schema, columns_of, schema_of
 
 ORDERS = [b"order %d" % number for number in range(30)]
 EVENTS = [b"event %d " % number * 50 for number in range(8)]
 SAVED = len(ORDERS) + len(EVENTS) + 2
-SCANS = ["raftq.spark.backups.scan.ScanPieces.run", "raftq.spark.backups.scan.ScanState.run"]
+SCANS = ["raftq.spark.backups.backup_checks.ScanPieces.run", "raftq.spark.backups.backup_checks.ScanState.run"]
 
 
 class Backups:
@@ -174,7 +173,7 @@ def test_only_the_selected_pieces_are_read(backups):
 
 
 def test_a_partition_is_split_among_tasks(backups, monkeypatch):
-    monkeypatch.setattr(shares, "TASK_BYTES", 1)
+    monkeypatch.setattr(backup_shares, "TASK_BYTES", 1)
     reader = RaftqReader({"path": str(backups.path), "queue": "orders"}, schema_of("messages"))
     assert len(reader.partitions()) == 3
     assert bodies(backups.path, queue="orders") == ORDERS
@@ -303,7 +302,7 @@ def test_splits_and_buckets_of_a_ledger_change_no_result(backups, monkeypatch):
     backups.replace_last([*ORDERS[20:29], b"other"])
     twice = [backups.ledger, shutil.copy(backups.ledger, backups.path.parent / "again")]
     whole = backups.audit(ledger_is_complete=True)
-    monkeypatch.setattr(shares, "TASK_BYTES", 1)
+    monkeypatch.setattr(backup_shares, "TASK_BYTES", 1)
     monkeypatch.setattr("raftq.spark.ledger.SPLIT_BYTES", 300)
     monkeypatch.setattr("raftq.spark.logs.offset_buckets.BUCKET_OFFSETS", 3)
     divided = audit_with(None, backups.path, ledger=twice, ledger_is_complete=True)
@@ -344,7 +343,7 @@ def test_spark_reads_and_audits_a_backup(backups, spark):
 def test_auto_starts_spark_only_for_a_large_backup(backups, monkeypatch):
     monkeypatch.setattr("raftq.spark.run.session", Mock(side_effect=RuntimeError("Spark starts")))
     assert backups.audit().engine == "in-process"
-    monkeypatch.setattr("raftq.spark.backups.audit.SMALL_BYTES", 100)
+    monkeypatch.setattr("raftq.spark.backups.backup_audit.SMALL_BYTES", 100)
     with pytest.raises(RuntimeError, match="Spark starts"):
         backups.audit()
 

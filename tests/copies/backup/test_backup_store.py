@@ -11,9 +11,9 @@ from support.server_world import ServerCluster
 
 from raftq.base.limits import KIB
 from raftq.copies.backup.create import create
-from raftq.copies.backup.locks import LOCK_US
-from raftq.copies.backup.prune import prune
+from raftq.copies.backup.repository import prune
 from raftq.copies.backup.restore import restore
+from raftq.copies.backup.store import LOCK_US
 from raftq.copies.backup.verify import verify
 from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.errors import Busy, ClusterMismatch, Corrupted, InvalidArgument

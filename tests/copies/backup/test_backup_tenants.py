@@ -12,7 +12,7 @@ from support.standby_world import Site, sync
 from raftq import AsyncClient
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
-from raftq.cli.queues.standby import _creator_notes
+from raftq.cli.queues.standby_commands import _creator_notes
 from raftq.copies.backup import restore as restoring
 from raftq.copies.backup.create import create
 from raftq.copies.backup.next_steps import after_restore

@@ -6,10 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftq.base.env.offload import offload, set_threads
+from raftq.base.env.threads import offload, set_threads
 from raftq.base.limits import MIB
-from raftq.copies.backup.manifest import SavedPiece
-from raftq.copies.backup.transfers import BYTES_MAX, REQUESTS_MAX, THREADS, ReadAhead, Transfers
+from raftq.copies.backup.repository import BYTES_MAX, REQUESTS_MAX, THREADS, ReadAhead, SavedPiece, Transfers
 
 
 @pytest.mark.parametrize(("size", "at_once"), [(1, REQUESTS_MAX), (BYTES_MAX // 3, 3), (2 * BYTES_MAX, 1)])

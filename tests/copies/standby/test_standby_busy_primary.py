@@ -7,7 +7,7 @@ import pytest
 from support.backup_world import drain
 from support.standby_world import Sites, following, states, sync
 
-from raftq.copies.standby import run
+from raftq.copies.standby import standby_mirror
 from raftq.errors import InvalidArgument
 
 
@@ -54,7 +54,7 @@ def test_a_promotion_is_refused_while_the_mirror_copies_new_sends(sites, monkeyp
             assert await states(west) == {"q": "promoted"}
 
     if has_rare_cuts:
-        monkeypatch.setattr(run, "STATE_BYTES_PER_SECOND", 1)
+        monkeypatch.setattr(standby_mirror, "STATE_BYTES_PER_SECOND", 1)
     sites.run(scenario)
 
 

@@ -11,13 +11,13 @@ from support.standby_world import Sites, following, numbered, recover_whole, rol
 
 from raftq.base.limits import SECOND
 from raftq.broker.metadata.commands import MarkHistory, encode
-from raftq.broker.metadata.epochs import EPOCHS_MAX
-from raftq.copies.backup.uptime import ClusterUptime
-from raftq.copies.standby.run import MirrorRun
+from raftq.broker.metadata.recoveries import EPOCHS_MAX
+from raftq.copies.backup.cluster_requests import ClusterUptime
+from raftq.copies.standby.standby_mirror import MirrorRun
 from raftq.errors import QueueExists
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
-from raftq.sim.operators import recovering
+from raftq.log.storage.disk_space import Sizes
+from raftq.sim.operators import recovery_runbooks
 
 COMPACTING = Tuning(
     sizes=Sizes(segment_bytes_first=64 * 1024, segment_bytes_max=64 * 1024),
@@ -102,8 +102,8 @@ def test_a_frozen_mirror_notices_a_recovery_after_the_primary_has_compacted(wait
         for name in "e2", "e3":
             east.kill(name)
             east.wipe(name, below="group-1")
-        recover = partial(recovering.recover_groups, groups=[1], rejoins=False)
-        sites.run(lambda _: recovering.offline(east.machines["e1"], recover), sites.west)
+        recover = partial(recovery_runbooks.recover_groups, groups=[1], rejoins=False)
+        sites.run(lambda _: recovery_runbooks.offline(east.machines["e1"], recover), sites.west)
         east.start()
         east.run(10)
         sites.run(lambda client: reuse_offsets(client, east, waiting), east)

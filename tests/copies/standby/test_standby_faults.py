@@ -12,11 +12,11 @@ from support.standby_world import HOUR, Site, Sites, following, numbered, sync
 
 from raftq import AsyncClient
 from raftq.base.limits import SECOND
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.standby.partition import FollowedPartition
+from raftq.copies.backup.cluster_requests import ClusterRequests
+from raftq.copies.standby.partition_copier import FollowedPartition
 from raftq.errors import InvalidArgument, QueueExists, RaftqError
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 from raftq.sim.environment.hardware import WALL_ERROR_US_MAX
 
 QUICK_RETENTION = Tuning(

@@ -19,7 +19,7 @@ from raftq.broker.queue.commands import layout
 from raftq.copies.backup.create import create
 from raftq.copies.backup.cut import ConsistentCut
 from raftq.copies.backup.restore import restore
-from raftq.copies.standby.run import MirrorRun
+from raftq.copies.standby.standby_mirror import MirrorRun
 from raftq.errors import (
     AccessDenied,
     InvalidArgument,

@@ -10,14 +10,14 @@ from support.standby_world import Sites, following, roll_back, sync
 
 from raftq.base.limits import KIB, MIB, SECOND
 from raftq.base.wire import operations as ops
-from raftq.copies.backup.cluster import ClusterRequests
-from raftq.copies.standby.metrics import StandbyCollector
-from raftq.copies.standby.queues import StandbyQueues
-from raftq.copies.standby.space import unchecked_bytes_max
-from raftq.embedded.metrics import NodeCollector
+from raftq.copies.backup.cluster_requests import ClusterRequests
+from raftq.copies.standby.mirror_metrics import StandbyCollector
+from raftq.copies.standby.partition_copier import unchecked_bytes_max
+from raftq.copies.standby.standby_queues import StandbyQueues
+from raftq.embedded.admin_port import NodeCollector
 from raftq.errors import InvalidArgument, StorageFull
 from raftq.log.host.tuning import Tuning
-from raftq.log.storage.sizes import Sizes
+from raftq.log.storage.disk_space import Sizes
 
 TUNING = Tuning(
     sizes=Sizes(

@@ -10,7 +10,7 @@ from raftq.base.limits import SECOND
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.copies.standby.resending import ResentQueue, resend
-from raftq.federation.member import ClusterClient
+from raftq.federation.member_client import ClusterClient
 
 BEFORE_CUT = [b"placed", b"placed", b"paid"]
 

@@ -8,8 +8,7 @@ from support.recovery_world import Disaster
 from support.standby_world import Site, Sites, following, numbered, roll_back, states, sync
 
 from raftq import AsyncClient
-from raftq.base.labels import OwnLabels
-from raftq.base.reserved_names import RESTORE_LABEL
+from raftq.base.reserved_names import RESTORE_LABEL, OwnLabels
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
 from raftq.errors import QueueExists, QueueNotFound, RaftqError
@@ -250,7 +249,7 @@ def test_the_standby_of_a_queue_that_lost_its_new_partitions_is_kept(sites):
 
 
 def test_queues_beyond_the_limit_of_a_mirror_are_named_and_left_to_another(sites, monkeypatch):
-    monkeypatch.setattr("raftq.copies.standby.run.QUEUES_MAX", 2)
+    monkeypatch.setattr("raftq.copies.standby.standby_mirror.QUEUES_MAX", 2)
 
     async def scenario(east, west):
         for name in "abc":

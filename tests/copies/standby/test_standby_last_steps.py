@@ -11,7 +11,7 @@ from support.standby_world import Sites, following, states, sync
 from raftq.base.wire import operations as ops
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
-from raftq.embedded.metrics import NodeCollector
+from raftq.embedded.admin_port import NodeCollector
 from raftq.errors import CrossGroupTransaction, InvalidArgument
 
 
@@ -235,7 +235,7 @@ def test_a_queue_beyond_the_standbys_limit_is_named(sites, monkeypatch):
         for name in "orders", "mails":
             await east.create_queue(name)
         await sync(east, west, "orders")
-        monkeypatch.setattr("raftq.broker.metadata.queues.MAX_QUEUES", 1)
+        monkeypatch.setattr("raftq.broker.metadata.queue_lifecycle.MAX_QUEUES", 1)
         async with following(east, west) as mirror:
             await mirror.caught_up()
         with pytest.raises(InvalidArgument, match="no copy of mails"):

@@ -4,7 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 from raftq.base.limits import SECOND
-from raftq.copies.standby.moves import MovePause
+from raftq.copies.standby.standby_mirror import MovePause
 
 
 def test_moves_are_paused_after_two_lost_cuts_and_for_half_of_the_time():

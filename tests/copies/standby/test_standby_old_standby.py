@@ -7,7 +7,7 @@ from support.standby_world import SHORT_LOGS, Site, Sites, following, states, sy
 
 from raftq.base.limits import LOWEST_LIVE_LEVEL
 from raftq.base.wire import operations as ops
-from raftq.copies.backup.cluster import ClusterRequests
+from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.errors import ProtocolError
 
 

@@ -20,21 +20,21 @@ from support.waiting import until_async
 
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration.skipped import markers
-from raftq.broker.server.standby.skipped import SkippedOffsets
-from raftq.client.internal.stored import read_stored
-from raftq.client.reading.absent import OffsetSet
-from raftq.client.reading.requests import QueueReads
+from raftq.broker.queue.administration.skipped_offsets import markers
+from raftq.broker.server.standby_partitions import SkippedOffsets
+from raftq.client.internal.stored_messages import read_stored
+from raftq.client.reading.absent_offsets import OffsetSet
+from raftq.client.reading.queue_reads import QueueReads
 from raftq.client.transport.routing import Router
 from raftq.copies.backup.create import create
 from raftq.copies.backup.restore import restore
-from raftq.copies.standby.mirror import StandbyMirror
+from raftq.copies.standby.standby_mirror import StandbyMirror
 from raftq.errors import Conflict, InvalidArgument, OffsetOutOfRange, QueueInStandby
-from raftq.federation.member import ClusterClient
-from raftq.federation.mirrors.mirror import Mirror
+from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.queue_mirror import Mirror
 from raftq.gateway.ui.browse import FINISHED, MessageBrowser, SearchPosition
-from raftq.sim.checks.copies import CopyCheck, Record
-from raftq.sim.checks.replication import ViolationError
+from raftq.sim.checks.copied_queue import CopyCheck, Record
+from raftq.sim.checks.replicated_log import ViolationError
 
 KEPT = INDEXED | {"audit_retention": 0}
 BEFORE_CUT = [b"placed", b"placed", b"paid"]
@@ -141,7 +141,7 @@ def test_the_check_notices_messages_beyond_the_cut(sites):
         answer = AsyncMock(return_value=OffsetSet([(CUT, 7)]))
         for source in "a reader", "read_key":
             with (
-                patch("raftq.broker.server.standby.skipped.skipped", lambda _: ()),
+                patch("raftq.broker.server.standby_partitions.skipped", lambda _: ()),
                 patch.object(QueueReads, "skipped", answer) if source == "read_key" else nullcontext(),
                 pytest.raises(ViolationError, match=f"{source}.* offset=3.* not in the prefix"),
             ):
@@ -358,7 +358,7 @@ def test_skipped_messages_are_hidden_before_their_marker_commits(sites):
 
     with without_markers():
         committed = sites.run(promote)
-    with patch("raftq.broker.server.standby.skipped._commands", lambda *_: []):
+    with patch("raftq.broker.server.standby_partitions._commands", lambda *_: []):
         restart(sites.west)
         sites.run(lambda west: checked(west, committed, ends=[CUT]), sites.west)
     sites.west.until(lambda: markers(partition_of(sites.west)))

@@ -15,7 +15,7 @@ from raftq.client.partitions import PartitionWriter
 from raftq.copies.standby import resending
 from raftq.copies.standby.resending import ResentQueue, resend
 from raftq.errors import QueueNotFound
-from raftq.federation.member import ClusterClient
+from raftq.federation.member_client import ClusterClient
 
 COMPACTING = replace(
     SHORT_LOGS, snapshot_entries=20, retention_us=SECOND, expire_us=SECOND, live_batches=0, log_entries=1

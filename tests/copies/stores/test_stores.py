@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from raftq.base.env.lookups import entries, files_below, is_present
+from raftq.base.env.local_files import directory_entries, files_below, is_present
 from raftq.copies.backup.repository import BackupRepository
 from raftq.copies.stores.directory_store import DirectoryStore
 from raftq.copies.stores.opening import open_store
 from raftq.errors import ConnectionFailed, Corrupted
-from raftq.sim.backups.store import MemoryStore
+from raftq.sim.backups.copy_sites import MemoryStore
 
 
 def failing(number):
@@ -66,7 +66,7 @@ def test_create_can_be_repeated_and_never_replaces(store, data):
         ("read_bytes", lambda store, _: store.create("f/a", b"1")),
         ("unlink", lambda store, _: store.delete("f/a")),
         ("stat", lambda _, root: is_present(root / "f")),
-        ("iterdir", lambda _, root: entries(root)),
+        ("iterdir", lambda _, root: directory_entries(root)),
         ("lstat", lambda _, root: list(files_below(root, str.isupper))),
     ],
 )

@@ -9,8 +9,7 @@ from collections import deque
 from types import SimpleNamespace
 
 from raftq.base.limits import FEATURE_LEVEL
-from raftq.base.wire.feature_level import level_feature
-from raftq.base.wire.handshake import VERSIONS, PeerHello
+from raftq.base.wire.handshake import VERSIONS, PeerHello, level_feature
 from raftq.errors import ClusterMismatch, RaftqError
 from raftq.log.host.bootstrap import Bootstrap
 from raftq.log.host.identity import Identity, Member

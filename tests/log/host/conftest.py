@@ -3,7 +3,7 @@
 import pytest
 from proposals_world import Answers
 
-from raftq.log.host.proposals.pending import Proposals
+from raftq.log.host.proposals import Proposals
 
 
 @pytest.fixture

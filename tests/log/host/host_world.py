@@ -12,8 +12,8 @@ from raftq.log.machine import Admitted, Applied, DuplicateOf, Later, one_by_one
 from raftq.log.raft import Membership
 from raftq.log.storage.group_log import GroupLog
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric, Latency
+from raftq.sim.environment.sim_network import Fabric, Latency
+from raftq.sim.environment.virtual_loop import SimLoop
 
 SECOND = 1_000_000
 PORT = 7

@@ -1,8 +1,7 @@
 """Proposals without a group: an admission that says what it is told, and answers that are remembered."""
 
 from raftq.errors import InvalidArgument
-from raftq.log.host.proposals.acks import LogPosition
-from raftq.log.host.proposals.pending import Proposal, Redirect
+from raftq.log.host.proposals import LogPosition, Proposal, Redirect
 from raftq.log.machine import Admitted, DuplicateOf, Later
 from raftq.log.raft.entry import COMMANDS, build
 

@@ -10,7 +10,7 @@ from raftq.base.limits import (
     CATCH_UP_PERCENT,
     SECOND,
 )
-from raftq.log.host.catch_up import WAITER_TIMEOUT_US, WINDOW_US, CatchUpBudget, CatchUpShare
+from raftq.log.host.background import WAITER_TIMEOUT_US, WINDOW_US, CatchUpBudget, CatchUpShare
 
 PIECE = 256 * 1_024
 

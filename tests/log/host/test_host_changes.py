@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from raftq.log.host.changes import next_step, replaced_replicas, unusable
+from raftq.log.host.membership_changes import next_replacement_step, replaced_replicas, unusable
 from raftq.log.raft import Membership
 from raftq.log.raft.changes import first_step
 from raftq.log.raft.membership import after
@@ -14,7 +14,7 @@ LEAVING = {3: "n3"}
 
 
 def step(present, caught_up=(), *, joining=JOINING, leaving=LEAVING):
-    return next_step(present, list(caught_up), joining=joining, leaving=leaving)
+    return next_replacement_step(present, list(caught_up), joining=joining, leaving=leaving)
 
 
 def test_a_new_replica_joins_as_a_learner():
@@ -74,7 +74,7 @@ def test_every_step_is_one_that_the_core_takes_and_they_come_to_an_end(caught_up
     present = Membership((1, 2, 3))
     for flag, other in [*itertools.pairwise(caught_up), (True, True), (True, True), (True, True)]:
         ready = [replica for replica, yes in ((8, flag), (9, other)) if yes]
-        wanted = next_step(present, ready, joining=joining, leaving=leaving)
+        wanted = next_replacement_step(present, ready, joining=joining, leaving=leaving)
         if wanted is None:
             continue
         assert len(wanted.voters) == 3, "the group never has more or fewer voters"

@@ -5,8 +5,7 @@ from proposals_world import NOW, Verdicts, add, apply, fail, proposed, take
 
 from raftq.base.limits import HOLD_US, TARGET_ENTRY_BYTES
 from raftq.errors import RaftqError
-from raftq.log.host.proposals.coalesced import too_late
-from raftq.log.host.proposals.pending import Redirect
+from raftq.log.host.proposals import Redirect, too_late
 from raftq.log.raft import Command
 
 

@@ -5,7 +5,7 @@ from host_world import NAMES, SECOND, HostCluster
 
 from raftq.base.env.pauses import OwnPauses, Pauses
 from raftq.base.limits import SLOW_MEMORY_US
-from raftq.log.host.delays.samples import DelaySamples
+from raftq.log.host.delays import DelaySamples
 
 
 def sampled(*pauses):

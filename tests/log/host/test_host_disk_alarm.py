@@ -1,8 +1,8 @@
 """A disk that becomes full, and has room again, is said; at the edge not all the time."""
 
 from raftq.base.ids import METADATA_GROUP
-from raftq.log.host import alarms
-from raftq.log.host.alarms import DISK_QUIET_US, DiskAlarm
+from raftq.log.host import replica_health
+from raftq.log.host.replica_health import DISK_QUIET_US, DiskAlarm
 
 
 def test_a_full_disk_and_its_recovery_are_logged_once_and_seldom(monkeypatch):
@@ -14,7 +14,7 @@ def test_a_full_disk_and_its_recovery_are_logged_once_and_seldom(monkeypatch):
 
         warning = error
 
-    monkeypatch.setattr(alarms, "_log", Log())
+    monkeypatch.setattr(replica_health, "_log", Log())
     DiskAlarm(1, "n1").check(is_full=True, now=0)
     alarm = DiskAlarm(METADATA_GROUP, "n1")
     alarm.check(is_full=False, now=0)

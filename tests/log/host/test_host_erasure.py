@@ -4,10 +4,17 @@ import pytest
 
 from raftq.embedded import Node
 from raftq.errors import InvalidArgument
-from raftq.log.host.erasure.reports import ErasureReport, ErasureReports
-from raftq.log.host.erasure.rounds import ErasureRounds, LogNeeds, LogState, RoundStart, log_needs
+from raftq.log.host.erasure import (
+    ErasureReport,
+    ErasureReports,
+    ErasureRounds,
+    LogNeeds,
+    LogState,
+    RoundStart,
+    log_needs,
+)
 from raftq.log.host.tuning import read_tuning
-from raftq.log.storage.erasure import DueFiles, StoredSegment
+from raftq.log.storage.due_files import DueFiles, StoredSegment
 
 START = RoundStart(cutoff=5_000, last_index=10, term=2)
 REPLICAS = {1: "n1", 2: "n2"}

@@ -4,7 +4,7 @@ import pytest
 from host_world import HostCluster
 
 from raftq.base.limits import SNAPSHOT_KEPT_US
-from raftq.log.host import catch_up
+from raftq.log.host import background
 from raftq.log.host.snapshots import transfers
 from raftq.log.host.tuning import Tuning
 from raftq.log.raft.progress import ReplicationStage
@@ -129,9 +129,9 @@ def test_the_next_leader_goes_on_with_the_snapshot(world):
 
 def test_a_slow_transfer_ends_although_newer_snapshots_are_taken(world, monkeypatch):
     for name in ("CATCH_UP_IDLE_BYTES_PER_SECOND", "CATCH_UP_FLOOR_BYTES_PER_SECOND"):
-        monkeypatch.setattr(catch_up, name, 100 * CHUNK)
-    monkeypatch.setattr(catch_up, "CATCH_UP_BURST_BYTES", CHUNK)
-    monkeypatch.setattr(catch_up, "CATCH_UP_PERCENT", 0)
+        monkeypatch.setattr(background, name, 100 * CHUNK)
+    monkeypatch.setattr(background, "CATCH_UP_BURST_BYTES", CHUNK)
+    monkeypatch.setattr(background, "CATCH_UP_PERCENT", 0)
     leader, _, late = fall_behind(world)
     incoming = half_way(world, leader, late)
     index = incoming.incoming.index

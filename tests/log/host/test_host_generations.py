@@ -9,30 +9,29 @@ from raftq.base.wire.handshake import RUNS_MAX, DirectoryGeneration, DirectoryLi
 from raftq.broker.server.replicas.relocation import relocated
 from raftq.errors import InvalidArgument, ProtocolError
 from raftq.log.host import identity as identities
-from raftq.log.host.copies.history import advanced, includes
-from raftq.log.host.copies.store import PATH, GenerationStore
+from raftq.log.host.generations import PATH, GenerationStore, advanced_history, history_includes
 from raftq.log.host.identity import Identity, Member
-from raftq.sim.environment.disk import SimDisk
 from raftq.sim.environment.entropy import SimEntropy
+from raftq.sim.environment.sim_disk import SimDisk
 
 
 def after(history, *runs):
     for run in runs:
-        history = advanced(history, run)
+        history = advanced_history(history, run)
     return history
 
 
 def test_a_copy_never_catches_up_by_writing_or_restarting():
     backup = after((), 1, 1, 2)
     for original in (after(backup, 2), after(backup, 3)):
-        assert includes(original, backup[-1])
+        assert history_includes(original, backup[-1])
         for copy in (backup, after(backup, *[9] * 100), after(backup, *range(9, 9 + RUNS_MAX - 3))):
-            assert not includes(copy, original[-1])
+            assert not history_includes(copy, original[-1])
 
 
 def test_a_peer_that_missed_more_runs_than_a_history_holds_has_no_objection():
     seen = after((), 1)
-    assert includes(after(seen, *range(2, 100)), seen[-1])
+    assert history_includes(after(seen, *range(2, 100)), seen[-1])
 
 
 def new_disk(seed=1):
@@ -44,9 +43,9 @@ def test_a_power_loss_never_takes_a_synced_generation_back(seed):
     disk, choose, synced = new_disk(seed), random.Random(seed), None
     for run in range(1, 40):
         store = GenerationStore(disk)
-        assert includes(store.history, synced)
+        assert history_includes(store.history, synced)
         for _ in range(choose.randrange(4)):
-            store.write_history(advanced(store.history, run))
+            store.write_history(advanced_history(store.history, run))
             store.write_seen(7, 0, DirectoryGeneration(1, run), [7])
             if choose.randrange(2):
                 store.sync(lambda error: None)

@@ -9,9 +9,9 @@ from host_world import LATER, NAMES, REFUSE, SECOND, HostCluster
 from raftq.base.limits import MIB
 from raftq.errors import Busy, InvalidArgument, StorageFull
 from raftq.log.host import SYNCED, TAKEN, Redirect
-from raftq.log.host.maintenance import Maintenance
+from raftq.log.host.ready_steps import Maintenance
 from raftq.log.host.tuning import Tuning
-from raftq.sim.environment.disk import SimFile
+from raftq.sim.environment.sim_disk import SimFile
 
 
 @pytest.fixture

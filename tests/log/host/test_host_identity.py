@@ -10,8 +10,8 @@ from raftq.base.limits import FEATURE_LEVEL
 from raftq.errors import ClusterMismatch, Corrupted, UnsupportedVersion
 from raftq.log.host import identity as identities
 from raftq.log.host.identity import Member, advanced
-from raftq.sim.environment.disk import SimDisk, SimulatedCrash
 from raftq.sim.environment.entropy import SimEntropy
+from raftq.sim.environment.sim_disk import SimDisk, SimulatedCrash
 
 MEMBERS = (Member("n2", "host2", 7), Member("n1", "host1", 7))
 

@@ -4,7 +4,7 @@ import pytest
 from host_world import NAMES, HostCluster
 
 from raftq.base.limits import DISK_RESERVE_BYTES, MIB
-from raftq.log.host.leader.transfer import FULL_RETRY_US, choose_transferee
+from raftq.log.host.leadership import FULL_RETRY_US, choose_transferee
 
 
 @pytest.fixture

@@ -9,13 +9,13 @@ from support.server_world import NAMES, SECOND, SHORT_LOGS, ServerCluster
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL, MIB
 from raftq.base.wire import handshake
 from raftq.base.wire.frames import FrameKind
-from raftq.cli.cluster.feature_level import feature_level_line
+from raftq.cli.cluster.cluster_status import feature_level_line
 from raftq.errors import UnsupportedVersion
-from raftq.log.host import encounters
+from raftq.log.host import feature_level
 from raftq.log.host import identity as identities
 from raftq.log.host.feature_level import LevelAgreement
 from raftq.log.host.transport.peers import Peers
-from raftq.sim.environment.loop import SimulationError
+from raftq.sim.environment.virtual_loop import SimulationError
 
 HOUR = 3_600 * SECOND
 DAY = 24 * HOUR
@@ -106,7 +106,7 @@ def test_it_rises_at_the_date_that_its_status_shows(world):
     later(world, 120 * SECOND)
     assert levels(world) == NEW
     assert line(world) == "feature level 10"
-    assert not any(encounters.PATH in world.machines[name].disk.paths() for name in NAMES)
+    assert not any(feature_level.PATH in world.machines[name].disk.paths() for name in NAMES)
 
 
 @pytest.mark.parametrize("names", [("n1",), NAMES])

@@ -7,16 +7,15 @@ import pytest
 from host_world import NAMES, PORT, QUIET, SECOND, HostCluster
 
 from raftq.base.limits import FEATURE_LEVEL, MAX_FRAME_BYTES_BEFORE_AUTH
-from raftq.base.wire import errors, forwarding
-from raftq.base.wire.feature_level import level_feature
+from raftq.base.wire import errors, forward_frames
 from raftq.base.wire.frames import FrameKind, FrameReader, encode_frame
-from raftq.base.wire.handshake import PeerHello, encode_peer_hello
+from raftq.base.wire.handshake import PeerHello, encode_peer_hello, level_feature
 from raftq.errors import ClusterMismatch, ConnectionFailed, UnsupportedVersion
-from raftq.log.host.transport import connection as connection_module
+from raftq.log.host.transport import peer_connection as connection_module
 from raftq.log.host.transport import raft_messages
 from raftq.log.raft.messages import Heartbeat
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.slow_link import SimSlowLink
+from raftq.sim.environment.tcp_stream import SimSlowLink
 
 
 class Stranger(asyncio.BufferedProtocol):
@@ -175,7 +174,7 @@ def test_a_broken_link_fails_each_request_once_and_drops_late_answers(world):
     world.run(1)
     assert [number for number, _ in heard] == [0, 1, 2]
     assert link.is_up, "it was dialled again"
-    body = b"".join(forwarding.encode_forward(5, b"late"))
+    body = b"".join(forward_frames.encode_forward(5, b"late"))
     link.on_response(1, memoryview(body))
     assert len(heard) == 3
 
@@ -249,7 +248,7 @@ def test_a_frame_read_together_with_the_peer_hello_may_have_full_size(world):
     identity = world.nodes["n2"].host.identity
     member, lineage = identity.member("n1"), world.nodes["n1"].host.lineage("n2")
     hello = PeerHello((1,), (level_feature(FEATURE_LEVEL),), identity.cluster, "n1", member.incarnation, 1, lineage)
-    request = forwarding.encode_forward(FrameKind.PUBLISH, bytes(MAX_FRAME_BYTES_BEFORE_AUTH), hops=1)
+    request = forward_frames.encode_forward(FrameKind.PUBLISH, bytes(MAX_FRAME_BYTES_BEFORE_AUTH), hops=1)
     stranger.transport.write(
         b"".join(
             [

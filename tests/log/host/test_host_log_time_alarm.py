@@ -4,8 +4,8 @@ import pytest
 from host_world import SECOND, HostCluster
 
 from raftq.base.limits import LOG_TIME_ALARM_US as LIMIT
-from raftq.log.host import alarms
-from raftq.log.host.alarms import LOG_TIME_QUIET_US, LogTimeAlarm
+from raftq.log.host import replica_health
+from raftq.log.host.replica_health import LOG_TIME_QUIET_US, LogTimeAlarm
 
 EPOCH = 1_700_000_000 * SECOND
 
@@ -18,7 +18,7 @@ def said(monkeypatch):
         def warning(self, event, **keys):
             lines.append(keys)
 
-    monkeypatch.setattr(alarms, "_log", Log())
+    monkeypatch.setattr(replica_health, "_log", Log())
     return lines
 
 

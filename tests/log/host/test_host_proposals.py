@@ -5,8 +5,7 @@ from proposals_world import NOW, add, apply, fail, proposed, take
 
 from raftq.base.limits import HOLD_BYTES, HOLD_US, IN_LOG_BYTES_MAX, MAX_COMMANDS, TARGET_ENTRY_BYTES
 from raftq.errors import InvalidArgument, Timeout
-from raftq.log.host.proposals.acks import SYNCED, TAKEN, LogPosition
-from raftq.log.host.proposals.pending import Proposal, Redirect
+from raftq.log.host.proposals import SYNCED, TAKEN, LogPosition, Proposal, Redirect
 from raftq.log.raft.entry import Command
 
 

@@ -13,8 +13,8 @@ from raftq.log.host.transport.link import Link
 from raftq.log.host.tuning import Tuning
 from raftq.log.raft import Role
 from raftq.log.raft.timing import Timing
-from raftq.sim.environment import stream
-from raftq.sim.environment.network import Latency
+from raftq.sim.environment import tcp_stream
+from raftq.sim.environment.sim_network import Latency
 
 GROUPS = 3
 
@@ -54,7 +54,7 @@ def messages(monkeypatch):
 @pytest.fixture
 def whole_frames(monkeypatch):
     """A frame that arrives in pieces looks like a slow link, which rightly extends every timeout."""
-    monkeypatch.setattr(stream, "SPLIT_ONE_IN", 10**12)
+    monkeypatch.setattr(tcp_stream, "SPLIT_ONE_IN", 10**12)
 
 
 @pytest.fixture

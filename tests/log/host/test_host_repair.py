@@ -21,7 +21,7 @@ from host_damage import (
 from host_world import HostCluster, Toy
 
 from raftq.base.limits import CATCH_UP_INFLIGHT_BYTES
-from raftq.log.host import Member, catch_up
+from raftq.log.host import Member, background
 from raftq.log.host import identity as identities
 from raftq.log.host.repair import fetch as repair
 from raftq.log.host.repair import serve as answers
@@ -211,8 +211,8 @@ def test_a_long_range_is_repaired_in_few_files(world, monkeypatch):
 
 def test_answers_are_held_back_while_the_giver_has_work(world, monkeypatch):
     for name in ("CATCH_UP_IDLE_BYTES_PER_SECOND", "CATCH_UP_FLOOR_BYTES_PER_SECOND"):
-        monkeypatch.setattr(catch_up, name, 2_000_000)
-    monkeypatch.setattr(catch_up, "CATCH_UP_PERCENT", 0)
+        monkeypatch.setattr(background, name, 2_000_000)
+    monkeypatch.setattr(background, "CATCH_UP_PERCENT", 0)
     victim = next(name for name in world.names if name not in world.leaders())
     stop(world, victim)
     drop_indexes(world, victim)
@@ -224,7 +224,7 @@ def test_answers_are_held_back_while_the_giver_has_work(world, monkeypatch):
     took = world.loop.time() - begun
     givers = [world.nodes[name].host.catch_up.spent_bytes for name in world.names]
     assert sum(givers) > 1_500_000
-    assert took > (sum(givers) - 3 * catch_up.CATCH_UP_BURST_BYTES) / 2_000_000 / 2
+    assert took > (sum(givers) - 3 * background.CATCH_UP_BURST_BYTES) / 2_000_000 / 2
     check(world, COMMANDS)
 
 

@@ -8,8 +8,8 @@ from raftq.base.env.clock import RealClock
 from raftq.base.limits import CLOCK_CONFIRM_US, CLOCK_STEP_US, SECOND
 from raftq.log.host.steady_clock import PATH, SteadyClock
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric
+from raftq.sim.environment.sim_network import Fabric
+from raftq.sim.environment.virtual_loop import SimLoop
 
 DAY = 86_400 * SECOND
 

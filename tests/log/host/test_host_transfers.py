@@ -5,7 +5,7 @@ import pytest
 from raftq.base.ids import NEVER
 from raftq.base.limits import CATCH_UP_BURST_BYTES, SNAPSHOT_KEPT_US
 from raftq.errors import Corrupted
-from raftq.log.host.catch_up import CatchUpBudget, CatchUpShare
+from raftq.log.host.background import CatchUpBudget, CatchUpShare
 from raftq.log.host.snapshots.transfers import SnapshotTransfers
 from raftq.log.raft import Membership, Ready, SnapshotMeta
 from raftq.log.raft.membership import encode

@@ -4,19 +4,19 @@ import random
 
 import pytest
 
-from raftq.log.host.snapshots import truncation_plan
+from raftq.log.host.snapshots import truncation
 from raftq.log.machine import RetentionBound
 
 
 @pytest.mark.parametrize("through", [11, 13, 200])
 @pytest.mark.parametrize("count", [0, 3, 60])
 def test_each_partition_is_named_once_and_before_its_batches_go(monkeypatch, through, count):
-    monkeypatch.setattr(truncation_plan, "BOUNDS_PER_COMMAND", 4)
+    monkeypatch.setattr(truncation, "BOUNDS_PER_COMMAND", 4)
     draw = random.Random(count)
     firsts = {
         RetentionBound(queue=n, partition=0, offset=1): draw.choice([None, draw.randint(11, 220)]) for n in range(count)
     }
-    plan = truncation_plan.TruncationPlan(after=10, through=through)
+    plan = truncation.TruncationPlan(after=10, through=through)
     for bound, first_entry in firsts.items():
         plan.add(bound, first_entry)
     named, previous = [], 10

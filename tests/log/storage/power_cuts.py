@@ -3,7 +3,7 @@
 from storage_world import ReplicaStorage
 
 from raftq.log.storage.group_log import GroupLog, Sizes
-from raftq.sim.environment.disk import SimulatedCrash
+from raftq.sim.environment.sim_disk import SimulatedCrash
 
 SMALL = Sizes(segment_bytes_first=2_048, segment_bytes_max=8_192, reserve_bytes=0)
 

@@ -7,7 +7,7 @@ from raftq.base.batch import encode
 from raftq.errors import Corrupted
 from raftq.log.storage.group_log import Condition, Sizes
 from raftq.log.storage.patch import Patch
-from raftq.log.storage.unit import UNIT_HEADER_BYTES
+from raftq.log.storage.segment import UNIT_HEADER_BYTES
 
 SMALL = Sizes(2_048, 4_096, 0)
 

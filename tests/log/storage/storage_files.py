@@ -2,10 +2,9 @@
 
 from storage_world import INCARNATION, ReplicaStorage
 
-from raftq.log.storage.offline import open_directory
-from raftq.log.storage.reader import entries_in
-from raftq.log.storage.segment import SEGMENT_HEADER_BYTES, UnitScanner
-from raftq.log.storage.unit import UnitHeader, seed_of
+from raftq.log.storage.file_access import open_directory
+from raftq.log.storage.offline_reader import entries_in
+from raftq.log.storage.segment import SEGMENT_HEADER_BYTES, UnitHeader, UnitScanner, seed_of
 
 
 def directory_of(world: ReplicaStorage, tmp_path):

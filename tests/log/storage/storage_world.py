@@ -11,7 +11,7 @@ from raftq.log.raft.entry import GENESIS, Command, Entry, build
 from raftq.log.raft.membership import Membership
 from raftq.log.raft.ready import SnapshotMeta, Write
 from raftq.log.storage.group_log import GroupLog
-from raftq.sim.environment.disk import SimDisk
+from raftq.sim.environment.sim_disk import SimDisk
 
 MEMBERS = Membership((1, 2, 3))
 INCARNATION = 0x1234_5678_9ABC_DEF0

@@ -11,7 +11,7 @@ from raftq.base.limits import STALLED_SYNC_US
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import Command, is_whole
 from raftq.log.storage.group_log import Condition
-from raftq.log.storage.reader import read_replica
+from raftq.log.storage.offline_reader import read_replica
 
 KEY = (5, 3)
 MOVE = Command(bytes([61]) + b"batches")

@@ -13,7 +13,7 @@ from raftq.log.raft import Command
 from raftq.log.raft.entry import without_bodies
 from raftq.log.storage import batch_index
 from raftq.log.storage.batch_index import BatchIndex, stamped
-from raftq.log.storage.index import PATCH
+from raftq.log.storage.entry_index import PATCH
 from raftq.log.storage.patch import PATCH_HEADER_BYTES, Patch
 from raftq.log.storage.replay import NO_BASE, LogContents
 

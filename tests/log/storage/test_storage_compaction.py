@@ -9,15 +9,15 @@ from storage_files import directory_of, read_all
 from storage_world import MEMBERS, ReplicaStorage, publish
 
 from raftq.base.batch import encode
-from raftq.broker.server.replicas.copying import copy_log
+from raftq.broker.server.replicas.salvaged_log import copy_log
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import is_whole, verify
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage import horizon as horizons
 from raftq.log.storage.group_log import Condition, GroupLog, Sizes, suffix
-from raftq.log.storage.reader import read_replica
+from raftq.log.storage.offline_reader import read_replica
 from raftq.log.storage.salvage import SalvagedLog
-from raftq.sim.environment.disk import SimulatedCrash
+from raftq.sim.environment.sim_disk import SimulatedCrash
 
 
 def check(world: ReplicaStorage, live: set[int], *, base: int = 0) -> None:

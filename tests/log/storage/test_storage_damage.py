@@ -9,7 +9,7 @@ from raftq.errors import Corrupted
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.group_log import Condition, Sizes
 from raftq.log.storage.salvage import SalvagedLog
-from raftq.log.storage.unit import UNIT_HEADER_BYTES
+from raftq.log.storage.segment import UNIT_HEADER_BYTES
 
 SMALL = Sizes(2_048, 4_096, 0)
 

@@ -13,17 +13,17 @@ from storage_world import INCARNATION, MEMBERS, ReplicaStorage
 from support.pieces import encode_piece
 
 from raftq.log.raft.ready import SnapshotMeta
-from raftq.log.storage import patch, small_file, summaries
-from raftq.log.storage.kept import format as formats
-from raftq.log.storage.reader import entries_in, plan_scan, read_replica
+from raftq.log.storage import parallel_scan, patch, small_file
+from raftq.log.storage.disk_space import Sizes
+from raftq.log.storage.kept import kept_format as formats
+from raftq.log.storage.offline_reader import entries_in, plan_scan, read_replica
 from raftq.log.storage.replay import UnitReplay
-from raftq.log.storage.sizes import Sizes
 from raftq.log.storage.walk import SegmentWalk, lay_out
-from raftq.past import steps
+from raftq.past import divided_jobs
 from raftq.past.inventory import NodeFiles, scan, scan_all
 from raftq.past.kept_comparison import ComparedReplica, differences
 from raftq.past.location import MemoryFile
-from raftq.past.log_batches import log_parts
+from raftq.past.replica_directory import log_parts
 
 READ = Counter()
 
@@ -160,10 +160,10 @@ def test_a_divided_scan_equals_a_whole_one(seed, monkeypatch):
     rng = random.Random(seed)
     directory = random_directory(rng)
     with monkeypatch.context() as unit_by_unit:
-        unit_by_unit.setattr(summaries, "_appended", lambda *_: None)
+        unit_by_unit.setattr(parallel_scan, "_appended", lambda *_: None)
         whole = read_replica(directory.names(), directory.open)
-    monkeypatch.setattr(steps, "TASK_BYTES", rng.choice([1, 10_000]))
-    monkeypatch.setattr(summaries, "RUN_UNITS", rng.choice([2, 5, 1000]))
+    monkeypatch.setattr(divided_jobs, "TASK_BYTES", rng.choice([1, 10_000]))
+    monkeypatch.setattr(parallel_scan, "RUN_UNITS", rng.choice([2, 5, 1000]))
     assert scan_all([(directory.node(), 0)], Executor())[0].replica == whole
 
     walk, replay = walked(directory)
@@ -185,7 +185,7 @@ def steady(entries):
 
 
 def test_the_largest_task_of_a_scan_does_not_grow_with_the_log(monkeypatch):
-    monkeypatch.setattr(steps, "TASK_BYTES", 10_000)
+    monkeypatch.setattr(divided_jobs, "TASK_BYTES", 10_000)
     for entries in 40, 400:
         [found] = scan_all([(steady(entries).node(), 0)], executor := Executor())
         assert (found.replica.last_index, found.replica.problems) == (entries, ())
@@ -208,13 +208,13 @@ def test_a_small_replica_takes_one_task():
 
 @pytest.mark.parametrize("change", ["compaction", "new segments"])
 def test_a_node_that_works_between_the_tasks_shows_no_damage(change, monkeypatch):
-    monkeypatch.setattr(steps, "TASK_BYTES", 1)
+    monkeypatch.setattr(divided_jobs, "TASK_BYTES", 1)
     world = make()
     directory = Directory.of(world)
     run_pass(world, set()) if change == "compaction" else append(world, 20)
 
     def run(tasks):
-        results = steps.run_here(tasks)
+        results = divided_jobs.run_here(tasks)
         directory.clear()
         directory.update(Directory.of(world))
         return results
@@ -262,7 +262,7 @@ def test_kept_batches_are_compared_once_each_in_tasks_of_bounded_size(entries, h
     assert (whole.queue, whole.partition, whole.offset) == (5, 3, min(wrong))
     assert whole.detail.startswith(f"{len(wrong)} kept batches differ")
 
-    monkeypatch.setattr(steps, "TASK_ROWS", 15)
+    monkeypatch.setattr(divided_jobs, "TASK_ROWS", 15)
     assert differences([group], executor := Executor()) == [[whole]]
     assert scan_all([(nodes["b"].node(), 1)], executor) == [found["b"]]
     assert max(executor.read) < 20_000 < sum(executor.read)

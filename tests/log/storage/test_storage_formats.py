@@ -18,31 +18,29 @@ from raftq.log.storage import horizon, patch, small_file
 from raftq.log.storage.group_log import Sizes
 from raftq.log.storage.horizon import Packed
 from raftq.log.storage.segment import (
+    MAGIC,
     SEGMENT_HEADER_BYTES,
     SEGMENT_MAGIC,
-    SegmentHeader,
-    UnitScanner,
-    encode_segment_header,
-    is_segment,
-    is_spare,
-    read_segment_header,
-    segment_name,
-    sequence_of,
-    spare_name,
-)
-from raftq.log.storage.unit import (
-    MAGIC,
     UNIT_HEADER_BYTES,
+    SegmentHeader,
     UnitHeader,
+    UnitScanner,
     body_checksum,
     decode_reset,
     decode_truncate,
     encode_reset,
+    encode_segment_header,
     encode_truncate,
+    is_segment,
+    is_spare,
+    read_segment_header,
     read_unit_header,
     records,
     seal,
     seed_of,
+    segment_name,
+    sequence_of,
+    spare_name,
 )
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "storage"

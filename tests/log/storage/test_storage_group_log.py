@@ -10,8 +10,8 @@ from storage_world import MEMBERS, ReplicaStorage
 from raftq.base.limits import STALLED_SYNC_US
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.group_log import GroupLog, Sizes
-from raftq.log.storage.old_snapshots import OLD_SNAPSHOTS, OLD_SNAPSHOTS_BYTES, OldSnapshots
-from raftq.log.storage.unit import MARK, SHUTDOWN
+from raftq.log.storage.segment import MARK, SHUTDOWN
+from raftq.log.storage.snapshot_store import OLD_SNAPSHOTS, OLD_SNAPSHOTS_BYTES, OldSnapshots
 
 SMALL = Sizes(2_048, 8_192, 0)
 

@@ -2,7 +2,7 @@
 
 from compaction_world import judge_by, make
 
-from raftq.log.storage.index import PATCH
+from raftq.log.storage.entry_index import PATCH
 
 
 def test_what_will_be_released_is_not_packed():

@@ -8,9 +8,9 @@ import pytest
 from support.pieces import encode_piece
 
 from raftq.log.storage import small_file
-from raftq.log.storage.kept import format as formats
+from raftq.log.storage.file_reads import StoredBatch
+from raftq.log.storage.kept import kept_format as formats
 from raftq.log.storage.kept.files import KeptFiles
-from raftq.log.storage.reading import StoredBatch
 
 KEY = formats.PlacementKey(queue=7, partition=2, arrival=1)
 GOLDEN = Path(__file__).parents[2] / "golden" / "storage"

@@ -1,7 +1,7 @@
 """A merge of key runs that drops removed rows takes short steps, unless that would leave it behind a writer."""
 
-from raftq.log.storage.kept.format import PlacementKey
-from raftq.log.storage.keys.index import KeyIndex
+from raftq.log.storage.kept.kept_format import PlacementKey
+from raftq.log.storage.key_index import KeyIndex
 
 ROWS = [b"%016d" % number for number in range(4_000)]
 

@@ -4,15 +4,15 @@ import pytest
 from storage_world import MEMBERS, ReplicaStorage
 
 from raftq.log.raft.ready import SnapshotMeta
-from raftq.log.storage import snapshots
+from raftq.log.storage import snapshot_store
 
 SLICES = [bytes([number]) * 600 for number in range(9)]
 
 
 @pytest.fixture
 def world(monkeypatch):
-    monkeypatch.setattr(snapshots, "WRITE_BYTES", 100)
-    monkeypatch.setattr(snapshots, "SYNC_BYTES", 1_000)
+    monkeypatch.setattr(snapshot_store, "WRITE_BYTES", 100)
+    monkeypatch.setattr(snapshot_store, "SYNC_BYTES", 1_000)
     world = ReplicaStorage(1)
     world.create()
     world.write_and_sync(3)

@@ -9,13 +9,13 @@ from storage_world import ReplicaStorage
 from typer.testing import CliRunner
 
 from raftq.base.env import Environment
-from raftq.broker.server.replicas.copying import copy_log
+from raftq.broker.server.replicas.salvaged_log import copy_log
 from raftq.cli.main import app
 from raftq.log.raft.entry import is_whole
+from raftq.log.storage.file_access import open_directory
+from raftq.log.storage.file_reads import batches_in
 from raftq.log.storage.group_log import GroupLog
-from raftq.log.storage.offline import open_directory
-from raftq.log.storage.reader import entries_in, read_replica
-from raftq.log.storage.reading import batches_in
+from raftq.log.storage.offline_reader import entries_in, read_replica
 from raftq.log.storage.salvage import SalvagedLog
 from raftq.log.storage.walk import Condition
 

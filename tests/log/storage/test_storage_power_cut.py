@@ -11,7 +11,7 @@ from power_cuts import SMALL, crash, play, recovering_a_tail, rolling, run_to_th
 from storage_world import MEMBERS, ReplicaStorage
 
 from raftq.log.raft.ready import SnapshotMeta
-from raftq.sim.environment.disk import SimulatedCrash
+from raftq.sim.environment.sim_disk import SimulatedCrash
 
 SEEDS = range(1, 6)
 

@@ -9,7 +9,7 @@ from raftq.base import batch
 from raftq.log.raft.entry import Command
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.group_log import Sizes
-from raftq.log.storage.reader import entries_in, read_replica
+from raftq.log.storage.offline_reader import entries_in, read_replica
 
 QUEUE = 3
 

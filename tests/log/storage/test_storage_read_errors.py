@@ -7,10 +7,10 @@ import pytest
 from storage_world import INCARNATION, ReplicaStorage
 
 from raftq.log.storage.group_log import GroupLog, Sizes
-from raftq.log.storage.keys.runs import ROW, DamagedRun, KeyRun, RunFiles
-from raftq.log.storage.read_guard import ReadGuard, UnreadableLogError
+from raftq.log.storage.key_index import ROW, DamagedRun, KeyRun, RunFiles
+from raftq.log.storage.recovery import ReadGuard, UnreadableLogError
 from raftq.log.storage.segment import BLOCK_BYTES
-from raftq.sim.environment.disk import SimFile
+from raftq.sim.environment.sim_disk import SimFile
 
 SIZES = Sizes(16_384, 16_384, 0)
 

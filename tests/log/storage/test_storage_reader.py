@@ -5,10 +5,10 @@ from storage_files import directory_of, find_unit, read_all
 from storage_world import MEMBERS, ReplicaStorage
 
 from raftq.log.raft.ready import SnapshotMeta
+from raftq.log.storage.file_access import open_directory
 from raftq.log.storage.group_log import Condition, Sizes
-from raftq.log.storage.offline import open_directory
-from raftq.log.storage.reader import entries_in, read_replica
-from raftq.log.storage.unit import UNIT_HEADER_BYTES
+from raftq.log.storage.offline_reader import entries_in, read_replica
+from raftq.log.storage.segment import UNIT_HEADER_BYTES
 
 SMALL = Sizes(2_048, 4_096, 0)
 

@@ -12,8 +12,8 @@ from raftq.errors import Corrupted
 from raftq.log.raft.entry import BODY_IS_DIGEST, HEADER
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.batch_index import BatchIndex
+from raftq.log.storage.file_reads import LogFiles
 from raftq.log.storage.group_log import Condition, Sizes
-from raftq.log.storage.reading import LogFiles
 
 SMALL = Sizes(2_048, 8_192, 0)
 

@@ -22,9 +22,9 @@ from raftq.errors import Corrupted
 from raftq.log.raft.entry import without_bodies
 from raftq.log.raft.ready import SnapshotMeta
 from raftq.log.storage.group_log import Condition, suffix
+from raftq.log.storage.offline_reader import read_replica
 from raftq.log.storage.patch import Patch, patch_name
-from raftq.log.storage.reader import read_replica
-from raftq.sim.environment.disk import SimulatedCrash
+from raftq.sim.environment.sim_disk import SimulatedCrash
 from raftq.sim.faults.mutations import planted
 
 

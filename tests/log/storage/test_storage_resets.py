@@ -9,9 +9,9 @@ from storage_world import MEMBERS, ReplicaStorage, publish
 
 from raftq.errors import Corrupted
 from raftq.log.raft.ready import SnapshotMeta
+from raftq.log.storage.entry_index import EntryIndex
 from raftq.log.storage.group_log import Condition, suffix
-from raftq.log.storage.index import EntryIndex
-from raftq.log.storage.reader import read_replica
+from raftq.log.storage.offline_reader import read_replica
 from raftq.log.storage.unconfirmed import STUCK_ROUNDS_MAX
 
 
@@ -257,7 +257,7 @@ def test_a_new_replica_is_not_rewound_and_starts_without_reading_its_patches(pee
         world.log.patches.write(piece(peer, first, first + 19), lambda _: None)
         world.time.run()
     with monkeypatch.context() as patched:
-        patched.setattr("raftq.log.storage.patches.read", lambda *_, **__: pytest.fail("it is read"))
+        patched.setattr("raftq.log.storage.patch_store.read", lambda *_, **__: pytest.fail("it is read"))
         world.kill()
         world.open()
     assert (world.log.holes, world.log.compaction.base.index) == ([], 20)

@@ -10,7 +10,7 @@ from raftq.base.batch import IMPORTED, encode, encode_stamp
 from raftq.base.limits import MIB, STALLED_SYNC_US
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import Command
-from raftq.log.storage import reading
+from raftq.log.storage import file_reads
 from raftq.log.storage.damage import UnrecordedDamageError
 from raftq.log.storage.group_log import Condition, Sizes, StoredBatch
 
@@ -69,7 +69,7 @@ def flip(world: ReplicaStorage, data: bytes, byte: int) -> None:
 @pytest.mark.parametrize("seed", range(8))
 def test_reads_agree_with_a_list_before_and_after_damage_in_a_run(seed, monkeypatch):
     chance = random.Random(seed)
-    monkeypatch.setattr(reading, "SPAN_BYTES", chance.choice([3_000, MIB]))
+    monkeypatch.setattr(file_reads, "SPAN_BYTES", chance.choice([3_000, MIB]))
     world, written = fill(chance, imported_entries=100 * (seed % 2))
     compare(world, written, chance)
     log = world.log

@@ -10,8 +10,8 @@ from storage_world import ReplicaStorage
 from raftq.base.ids import NEVER
 from raftq.errors import Corrupted
 from raftq.log.storage.group_log import Condition, Sizes
-from raftq.log.storage.unit import UNIT_HEADER_BYTES
-from raftq.sim.environment.disk import SimulatedCrash
+from raftq.log.storage.segment import UNIT_HEADER_BYTES
+from raftq.sim.environment.sim_disk import SimulatedCrash
 from raftq.sim.faults.mutations import planted
 
 

@@ -6,16 +6,14 @@ import pytest
 
 from raftq.base import batch
 from raftq.base.env.disk import RealDisk
-from raftq.broker.server.replicas.copying import write_snapshot
+from raftq.broker.server.replicas.salvaged_log import write_snapshot
 from raftq.log.raft import Membership
 from raftq.log.raft.entry import COMMANDS, GENESIS, Command, build, without_bodies
 from raftq.log.raft.ready import SnapshotMeta
-from raftq.log.storage.append import AppendedState, Appender
 from raftq.log.storage.entry_flips import correct_entry
 from raftq.log.storage.patch import Patch, encode, patch_name
 from raftq.log.storage.salvage import SalvagedLog
-from raftq.log.storage.segment import segment_name
-from raftq.log.storage.unit import encode_reset, encode_truncate
+from raftq.log.storage.segment import AppendedState, Appender, encode_reset, encode_truncate, segment_name
 
 INCARNATION = 7
 MEMBERS = Membership((1, 2, 3))

@@ -7,7 +7,7 @@ import pytest
 from storage_world import ReplicaStorage
 
 from raftq.log.storage.group_log import Condition, Sizes
-from raftq.log.storage.reader import read_replica
+from raftq.log.storage.offline_reader import read_replica
 
 
 def small_log(seed=1, writes=3):

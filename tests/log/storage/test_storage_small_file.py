@@ -6,7 +6,7 @@ import pytest
 from storage_world import ReplicaStorage
 
 from raftq.log.storage import small_file
-from raftq.sim.environment.disk import SimulatedCrash
+from raftq.sim.environment.sim_disk import SimulatedCrash
 
 
 def test_load_returns_the_last_saved_value_or_none():

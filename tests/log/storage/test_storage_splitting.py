@@ -12,15 +12,14 @@ from raftq.base.batch import HEADER_BYTES, Batch, codecs, encode
 from raftq.base.batch.format import CHECKED_BYTES, checksum
 from raftq.broker.queue.structures.ranges import union
 from raftq.log.machine import PartitionRetention
-from raftq.log.storage.kept import erasing, merging
-from raftq.log.storage.kept.format import MANIFEST, PlacementKey
-from raftq.log.storage.kept.live import LiveOffsets, PartlyLiveBatch
-from raftq.log.storage.kept.splitting import BatchSplitter
-from raftq.log.storage.kept.store import KeptStore
+from raftq.log.storage.disk_space import Sizes
+from raftq.log.storage.file_reads import StoredBatch
+from raftq.log.storage.kept import merging
+from raftq.log.storage.kept.kept_format import MANIFEST, PlacementKey
+from raftq.log.storage.kept.kept_store import KeptStore
+from raftq.log.storage.kept.splitting import BatchSplitter, LiveOffsets, PartlyLiveBatch
 from raftq.log.storage.listings import FileListings
-from raftq.log.storage.reading import StoredBatch
-from raftq.log.storage.sizes import Sizes
-from raftq.sim.environment.disk import SimDisk, SimulatedCrash
+from raftq.sim.environment.sim_disk import SimDisk, SimulatedCrash
 
 KEY = PlacementKey(queue=7, partition=2, arrival=0)
 COUNT = 20
@@ -111,7 +110,7 @@ class Replica:
         return merges
 
     def erase(self):
-        return self.run(erasing.erase(self.store, self.find_live))
+        return self.run(merging.erase(self.store, self.find_live))
 
     def complete(self):
         declare_complete = self.store.begin_check()
@@ -225,7 +224,7 @@ def test_a_step_encodes_few_singles(monkeypatch):
     replica = Replica(range(5_000), splits_first=True)
     replica.copy(batch_at(0, 5_000, body=lambda _: b"x"))
     replica.live.remove(1)
-    for size in erasing.erase(replica.store, replica.find_live):
+    for size in merging.erase(replica.store, replica.find_live):
         assert len(encoded) <= 64
         encoded.clear()
         if not size:

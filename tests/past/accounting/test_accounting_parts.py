@@ -3,7 +3,7 @@
 from random import Random
 
 from raftq.past.accounting.balance import Balance
-from raftq.past.accounting.filters import wants
+from raftq.past.accounting.queue_rules import wants
 from raftq.past.accounting.range_map import RangeMap
 from raftq.past.accounting.stretches import History, Stretch
 

@@ -7,8 +7,8 @@ from support.books import apply_commands, audit_simulation, audited, recorded_st
 
 from raftq.past.accounting.stretches import History
 from raftq.sim.copy_scenario import run_copies
-from raftq.sim.failover import run_failover
-from raftq.sim.run import simulate
+from raftq.sim.failover_mode import run_failover
+from raftq.sim.simulation import simulate
 
 SHORT = {"nodes": 3, "seconds": 8, "operations": 300, "faults": 6}
 

@@ -20,11 +20,11 @@ from stock_watch import Watch, WatchedJournal
 
 from raftq.sim.environment.entropy import generator
 from raftq.sim.environment.hardware import Hardware
-from raftq.sim.environment.loop import SimLoop
-from raftq.sim.environment.network import Fabric, Latency
+from raftq.sim.environment.sim_network import Fabric, Latency
 from raftq.sim.environment.trace import Trace
+from raftq.sim.environment.virtual_loop import SimLoop
+from raftq.sim.faults.fault_plan import Fault, draw_plan
 from raftq.sim.faults.nemesis import Nemesis
-from raftq.sim.faults.plan import Fault, draw_plan
 
 SECOND = 1_000_000
 SECONDS = 10

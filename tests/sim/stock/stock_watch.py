@@ -19,8 +19,8 @@ import struct
 import xxhash
 from pysyncobj.journal import FileJournal
 
-from raftq.sim.checks.ledger import Ledger, Position
-from raftq.sim.checks.replication import Durability, ElectionSafety, LeaderCompleteness, LogAgreement, ViolationError
+from raftq.sim.checks.message_ledger import Ledger, Position
+from raftq.sim.checks.replicated_log import Durability, ElectionSafety, LeaderCompleteness, LogAgreement, ViolationError
 
 GROUP = 1
 QUEUE = "stock"

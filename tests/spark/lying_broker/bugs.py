@@ -66,7 +66,7 @@ BUGS = (
     ),
     Bug(
         name="expiry_reaches_the_next_message",
-        file="broker/queue/administration/expiry.py",
+        file="broker/queue/administration/message_expiry.py",
         right="partition.annul(start, stop)",
         wrong="partition.annul(start, stop + 1)",
         chosen_by=Chooser.BLIND,
@@ -88,7 +88,7 @@ BUGS = (
     ),
     Bug(
         name="cancel_takes_ready_messages",
-        file="broker/queue/administration/cancelling.py",
+        file="broker/queue/administration/chosen_messages.py",
         right="list(partition.timers.scheduled.waiting.covered(*part))",
         wrong="[part]",
         chosen_by=Chooser.BLIND,
@@ -101,7 +101,7 @@ BUGS = (
     ),
     Bug(
         name="overflow_drops_one_too_many",
-        file="broker/queue/consuming/eviction.py",
+        file="broker/queue/consuming/overflow.py",
         right="fitting(start, stop, message_bytes - 1) + 1",
         wrong="fitting(start, stop, message_bytes) + 1",
         chosen_by=Chooser.BLIND,
@@ -305,7 +305,7 @@ BUGS = (
     ),
     Bug(
         name="limit_in_flight_is_per_receive",
-        file="broker/queue/state/throttle.py",
+        file="broker/queue/state/subscription.py",
         right="min(self.limits.in_flight - in_flight, self._tokens())",
         wrong="min(self.limits.in_flight, self._tokens())",
         chosen_by=Chooser.INFORMED,
@@ -316,7 +316,7 @@ BUGS = (
     ),
     Bug(
         name="pause_is_ignored",
-        file="broker/queue/state/throttle.py",
+        file="broker/queue/state/subscription.py",
         right=("        if self.limits.is_paused:\n            return 0\n        return max("),
         wrong="        return max(",
         chosen_by=Chooser.INFORMED,
@@ -414,7 +414,7 @@ BUGS = (
     ),
     Bug(
         name="lease_timeout_counts_from_delivery",
-        file="broker/queue/consuming/lease_changes.py",
+        file="broker/queue/consuming/leases.py",
         right="held, meta.log_time, visibility=change.action)",
         wrong="held, held.flight.since, visibility=change.action)",
         chosen_by=Chooser.INFORMED,
@@ -473,7 +473,7 @@ BUGS = (
     ),
     Bug(
         name="expiry_forgets_messages_in_flight",
-        file="broker/queue/administration/expiry.py",
+        file="broker/queue/administration/message_expiry.py",
         right="        partition.annul(start, stop)\n",
         wrong="",
         chosen_by=Chooser.BLIND_LATER,
@@ -562,7 +562,7 @@ BUGS = (
     ),
     Bug(
         name="matcher_keeps_the_old_filter",
-        file="broker/queue/administration/filter_changes.py",
+        file="broker/queue/administration/subscription_changes.py",
         right="    partition.filters.follow(partition.subscriptions.values())\n",
         wrong="",
         chosen_by=Chooser.BLIND_LATER,
@@ -609,7 +609,7 @@ BUGS = (
     ),
     Bug(
         name="cancel_stops_at_one_subscription",
-        file="broker/queue/administration/cancelling.py",
+        file="broker/queue/administration/chosen_messages.py",
         right="            has_discarded = True\n",
         wrong="            has_discarded = True\n        if has_discarded:\n            break\n",
         chosen_by=Chooser.BLIND_LATER,

@@ -25,7 +25,7 @@ from typing import (
 from raftq.base.ids import GroupId, QueueId
 from raftq.base.levels import Rule
 from raftq.base.limits import MAX_ANSWER_BYTES, MAX_PARTITIONS, TIMESTAMP_US_MAX
-from raftq.base.wire import cbor, control
+from raftq.base.wire import cbor, names
 from raftq.errors import InvalidArgument
 
 U32_MAX: Final = (1 << 32) - 1
@@ -153,9 +153,9 @@ class Operation(Generic[_Arguments, _Request, Reply]):
 
 SHAPES: Final = {str: "text", int: "integer", bool: "boolean", dict: "map", bytes: "bytes", list: "pairs"}
 _NAMES: Final = {
-    "queue name": control.check_queue_name,
-    "subscription": control.check_subscription,
-    "cursor": control.check_cursor,
+    "queue name": names.check_queue_name,
+    "subscription": names.check_subscription,
+    "cursor": names.check_cursor,
 }
 
 

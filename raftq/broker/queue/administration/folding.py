@@ -14,21 +14,64 @@ Rules:
 5. Duplicates and cancelled messages stay on record within the audit retention, because readers still get them.
 6. A removal by key folds at once those of its messages that were visited before. Behind many keys that never
    change, rule 3 would come back to them too rarely, and the state would grow with the writes.
+
+Of the records that folding or a truncation drops, a partition remembers which messages with a dedup id have ended
+unhandled, for as long as it knows their ids. The same goes for a dead letter's reason when it is forwarded or purged.
+The sender of a duplicate could otherwise not tell a cancelled original from an acknowledged one. Only `find_original`
+reads this record, which is about the default subscription.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
+from raftq.base import levels
+from raftq.base.endings import UNHANDLED
 from raftq.base.reserved_names import UNFOLDED_UNTIL_CURSOR
-from raftq.broker.queue.administration import unhandled
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.broker.queue.state.dead_letters import DeadSpan
 from raftq.broker.queue.state.group import QueueGroupState, is_unsorted
 from raftq.broker.queue.state.partition import FoldProgress, Partition
-from raftq.broker.queue.structures.ranges import union
+from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.structures.ranges import RangeSet, union
 
 _REMOVAL_STEP_SHARE: Final = 6
 """A log with removals folds at every truncation, so its steps are shorter by this factor. Long ones would
 be frequent enough to raise the p99 of its senders."""
+
+
+def note_unhandled_discards(state: QueueGroupState, partition: Partition, start: int, stop: int) -> None:
+    """Take over the records of [start, stop), before they are reduced to totals."""
+    subscription = partition.subscriptions.get(DEFAULT_SUBSCRIPTION)
+    if partition.unhandled:
+        partition.unhandled.forget_below(partition.dedup.first_offset(default=partition.next_offset))
+    if subscription is not None:
+        for reason, discarded in subscription.discarded_ranges.items():
+            if reason in UNHANDLED:
+                _note(state, partition, discarded.covered(start, stop))
+
+
+def note_unhandled_dead(
+    state: QueueGroupState, partition: Partition, subscription: Subscription, dead: list[DeadSpan]
+) -> None:
+    """Take over the reasons of dead letters that are leaving the subscription."""
+    if subscription.name == DEFAULT_SUBSCRIPTION:
+        _note(state, partition, sorted((span.start, span.stop) for span in dead if span.reason in UNHANDLED))
+
+
+def _note(state: QueueGroupState, partition: Partition, ascending: Iterable[tuple[int, int]]) -> None:
+    """Add the ranges that have a remembered id. So the record is never larger than the index of ids."""
+    if not partition.dedup or not state.has(levels.UNHANDLED_ORIGINALS):
+        return
+    ranges = list(ascending)
+    if not ranges:
+        return
+    originals = partition.dedup.offsets_between(ranges[0][0], ranges[-1][1])
+    for start, stop in ranges:
+        if bisect_left(originals, start) < bisect_left(originals, stop):
+            partition.unhandled = partition.unhandled or RangeSet()
+            partition.unhandled.include(start, stop)
 
 
 def begin(state: QueueGroupState, partition: Partition, now: int, refold_from: int) -> None:
@@ -123,7 +166,7 @@ def _fold(state: QueueGroupState, partition: Partition, start: int, stop: int) -
     """Fold the messages of [start, stop) that nobody needs, and return the work done."""
     gone = partition.gone(start, stop)
     for part in gone if partition.dedup else ():
-        unhandled.note_discards(state, partition, *part)
+        note_unhandled_discards(state, partition, *part)
     return _fold_gone(partition, gone)
 
 

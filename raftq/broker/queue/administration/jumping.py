@@ -16,7 +16,7 @@ from typing import Final
 
 from raftq.base.ids import GENERATION_EPOCHS
 from raftq.base.jumps import OFFSETS_PER_MICROSECOND, stop_after
-from raftq.broker.queue.commands.jump import JumpGroup
+from raftq.broker.queue.commands.recovery_commands import JumpGroup
 from raftq.broker.queue.effects import Result
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition

@@ -10,7 +10,7 @@ from heapq import merge
 from itertools import islice, takewhile
 from typing import Any, Final
 
-from raftq.broker.queue.administration.expiry import end_messages
+from raftq.broker.queue.administration.message_expiry import end_messages
 from raftq.broker.queue.administration.tick import (
     IN_STEPS,
     ON_DEADLINE,

@@ -17,14 +17,14 @@ Rules:
 from itertools import islice
 
 from raftq.base.endings import FILTERED, FOREIGN, SETTLED_BEFORE
-from raftq.base.filters.periods import FilterPeriod
+from raftq.base.filters.revisions import FilterPeriod
 from raftq.broker.queue.commands.core import MatchCount
-from raftq.broker.queue.commands.matches import MatchStored
+from raftq.broker.queue.commands.subscription_commands import MatchStored
 from raftq.broker.queue.effects import Result
 from raftq.broker.queue.replies import no_partition
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.join_capacity import capacity_to_accept
-from raftq.broker.queue.state.matching import Matching
+from raftq.broker.queue.state.operation_progress import Matching
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.log.machine import Applied, Meta

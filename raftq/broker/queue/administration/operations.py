@@ -5,8 +5,12 @@ ticks carry out in steps (`sweeps`).
 
 Sessions store the errors of subscribe, unsubscribe, purge, set_cursor, purge_dead and redrive as
 replies. Their texts are therefore snapshot data, and must not change.
+
+CLAIM and OPEN_AS record which user owns a session or a producer, and the server enforces that ownership. A user is
+an id here, and 0 is no owner.
 """
 
+from collections.abc import Iterable
 from itertools import chain, islice
 from typing import Final
 
@@ -21,18 +25,21 @@ from raftq.base.endings import (
     UNSUBSCRIBED,
 )
 from raftq.base.filters.revisions import rule_of_filters
-from raftq.base.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, ProducerId
+from raftq.base.ids import GENERATION_EPOCHS, GENERATION_OFFSETS, PartitionNumber, ProducerId, QueueId
 from raftq.base.limits import MAX_ACK_RANGES, MAX_CURSORS, MAX_PRODUCERS, MAX_SUBSCRIBE_RANGES
 from raftq.base.queue_options import DELIVERY_OPTIONS
-from raftq.broker.queue.administration import filter_rules, jumping, matching, unhandled
+from raftq.base.security.permissions import NODE_USER
+from raftq.broker.queue.administration import folding, jumping, matching, subscription_changes
 from raftq.broker.queue.administration.reconfigure import apply_to_backlog
 from raftq.broker.queue.commands.core import (
     EARLIEST,
     LATEST,
+    Claim,
     Configure,
     Drop,
     MatchCount,
     OpenProducer,
+    OpenSession,
     Purge,
     PurgeDead,
     Redrive,
@@ -40,15 +47,16 @@ from raftq.broker.queue.commands.core import (
     Subscribe,
     Unsubscribe,
 )
-from raftq.broker.queue.commands.forward import Forward
-from raftq.broker.queue.commands.offsets import SetCursor
-from raftq.broker.queue.commands.restart import RestartPartition
-from raftq.broker.queue.commands.sweep import Sweep
+from raftq.broker.queue.commands.dead_letter_commands import Forward
+from raftq.broker.queue.commands.offset_commands import SetCursor
+from raftq.broker.queue.commands.recovery_commands import RestartPartition
+from raftq.broker.queue.commands.subscription_commands import Sweep
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery
+from raftq.broker.queue.consuming.checked_sources import return_dead_letters
+from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery, find_delivery
 from raftq.broker.queue.consuming.fairness import apply_limits
-from raftq.broker.queue.consuming.receive_limit import return_dead_letters
 from raftq.broker.queue.consuming.requeueing import dead_letter, requeue_rest
+from raftq.broker.queue.consuming.session_commands import open_session
 from raftq.broker.queue.effects import Effect, Ended, Result
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
 from raftq.broker.queue.replies import (
@@ -60,20 +68,22 @@ from raftq.broker.queue.replies import (
     ProducerOpened,
     Purged,
     Redriven,
+    SessionOpened,
     Subscribed,
     Unsubscribed,
     no_partition,
 )
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state import operation_progress
 from raftq.broker.queue.state.dead_letters import DeadSpan
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.group import DELETED_QUEUES, QueueGroupState
 from raftq.broker.queue.state.join_capacity import capacity_to_accept
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.producers import EPOCH_MAX
+from raftq.broker.queue.state.sessions import Session
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.tenants import displaces, make_room_for_producer
-from raftq.broker.queue.state.transit import GONE
+from raftq.broker.queue.state.transit import FENCED, GONE, VERIFIED
 from raftq.broker.queue.structures.chunks import run
 from raftq.broker.queue.structures.spans import MessageSpan
 from raftq.errors import (
@@ -241,14 +251,14 @@ def drop(state: QueueGroupState, meta: Meta, command: Drop) -> Result[Dropped | 
 def _dead_letter_in_steps(state: QueueGroupState, partition: Partition, now: int) -> bool:
     """Start a sweep for each subscription with too many ranges for one command; return whether there is any."""
     end, scheduled = partition.next_offset, partition.timers.scheduled.waiting
-    most = sweeps.STEP_SPANS // len(partition.subscriptions) or 1
+    most = operation_progress.STEP_SPANS // len(partition.subscriptions) or 1
     large = [
         each
         for each in partition.subscriptions.values()
         if each.unfinished - each.in_flight_messages > most and each.reach(0, end, scheduled, most) < end
     ]
     for subscription in large:
-        subscription.start_sweep(sweeps.SweepProgress(sweeps.DEAD_LETTER, now, end))
+        subscription.start_sweep(operation_progress.SweepProgress(operation_progress.DEAD_LETTER, now, end))
     state.watch_sweeps(partition)
     return bool(large)
 
@@ -257,7 +267,7 @@ def _deliveries_to_end(state: QueueGroupState, subscription: Subscription) -> li
     """Choose the deliveries that a DROP ends. From feature level 3 that is a bounded number, and DROP is repeated."""
     chosen, spans = [], 0
     for delivery, flight in subscription.in_flight.items():
-        if state.has(levels.BACKLOGS_IN_STEPS) and spans >= sweeps.STEP_SPANS:
+        if state.has(levels.BACKLOGS_IN_STEPS) and spans >= operation_progress.STEP_SPANS:
             break
         chosen.append(delivery)
         spans += 1 + flight.span_count
@@ -281,7 +291,7 @@ def no_room_to_subscribe(partition: Partition, filter_text: str) -> InvalidArgum
     """The error if one more subscription, with this filter or none, would exceed a limit."""
     if len(partition.subscriptions) >= MAX_SUBSCRIPTIONS:
         return InvalidArgument(f"a queue has at most {MAX_SUBSCRIPTIONS} subscriptions")
-    return filter_rules.over_limits(partition, filter_text) if filter_text else None
+    return subscription_changes.over_filter_limits(partition, filter_text) if filter_text else None
 
 
 def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[Subscribed]:
@@ -289,7 +299,7 @@ def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
         return Applied(no_partition(command.queue, command.partition))
-    if command.filter and (refusal := filter_rules.refusal(partition, command)):
+    if command.filter and (refusal := subscription_changes.filter_refusal(partition, command)):
         return Applied(refusal)
     name, start = command.subscription, command.start
     known = partition.subscriptions.get(name)
@@ -371,7 +381,9 @@ def _join_in_steps(state: QueueGroupState, meta: Meta, partition: Partition, com
         subscription.ready_queue.postpone(start, end)
     if command.matches is not None:
         matching.begin(partition, subscription, start, command.matches)
-    subscription.start_sweep(sweeps.SweepProgress(sweeps.JOIN, meta.log_time, end, cursor=start))
+    subscription.start_sweep(
+        operation_progress.SweepProgress(operation_progress.JOIN, meta.log_time, end, cursor=start)
+    )
     state.watch_sweeps(partition)
 
 
@@ -444,7 +456,7 @@ def may_be_bare(level: int, config: QueueConfig) -> bool:
 def has_other_subscription(partition: Partition, subscription: Subscription) -> bool:
     """Whether the partition has another subscription that is neither being deleted nor reading its backlog."""
     others = (each for each in partition.subscriptions.values() if each is not subscription)
-    return not all(each.is_running(sweeps.REMOVE) or each.is_joining for each in others)
+    return not all(each.is_running(operation_progress.REMOVE) or each.is_joining for each in others)
 
 
 def remove_subscription(
@@ -456,12 +468,14 @@ def remove_subscription(
 ) -> bool:
     """Delete a subscription and return True, or start a sweep that does if its messages are scattered."""
     scattered = subscription.unfinished - subscription.in_flight_messages
-    is_small = min(scattered, len(subscription.finished)) <= sweeps.STEP_SPANS
+    is_small = min(scattered, len(subscription.finished)) <= operation_progress.STEP_SPANS
     if is_small or not state.has(levels.BACKLOGS_IN_STEPS):
         end_subscription(state, partition, subscription, reason)
         return True
     state.touch(partition)
-    subscription.start_sweep(sweeps.SweepProgress(sweeps.REMOVE, now, partition.next_offset, reason))
+    subscription.start_sweep(
+        operation_progress.SweepProgress(operation_progress.REMOVE, now, partition.next_offset, reason)
+    )
     state.watch_sweeps(partition)
     return False
 
@@ -585,7 +599,7 @@ def purge_dead(state: QueueGroupState, _: Meta, command: PurgeDead) -> Result[Pu
     partition, subscription = found
     state.touch(partition)
     dead = list(subscription.dead.chosen("", (), 0))
-    unhandled.note_dead(state, partition, subscription, dead)
+    folding.note_unhandled_dead(state, partition, subscription, dead)
     discard_dead(partition, subscription, dead, PURGED_DEAD)
     return Applied(Purged(sum(span.stop - span.start for span in dead)))
 
@@ -612,7 +626,7 @@ def forward(state: QueueGroupState, meta: Meta, command: Forward) -> Result[Forw
     dead, before = subscription.dead, subscription.dead.shipment
     forwarding = dead.end_forwarding()
     if before is not None and before.has_arrived_before(command.shipment):
-        unhandled.note_dead(state, partition, subscription, forwarding)
+        folding.note_unhandled_dead(state, partition, subscription, forwarding)
         discard_dead(partition, subscription, forwarding, FORWARDED)
     chosen = list(dead.chosen("", command.ranges, 0)) if command.ranges else []
     dead.start_forwarding(chosen, command.shipment)
@@ -674,3 +688,69 @@ def too_full(partition: Partition, more: int, more_bytes: int) -> QueueFull | No
             "the limit"
         )
     return None
+
+
+def claim(state: QueueGroupState, _: Meta, command: Claim) -> Result[None]:
+    """Give a session or a producer to a user. This does nothing if it no longer exists."""
+    partition = state.partitions.get((command.queue, command.partition))
+    # `number` is a session's id if `queue` is 0, and otherwise a producer's.
+    if not command.queue and (session := state.sessions.get(command.number)) is not None:
+        state.touch(session)
+        state.set_session_owner(session, command.owner)
+    elif partition is not None and command.number in partition.producers:
+        state.touch(partition)
+        state.set_producer_owner(partition, command.number, command.owner)
+    return Applied(None)
+
+
+def open_as(
+    state: QueueGroupState, meta: Meta, command: OpenSession | OpenProducer
+) -> Result[SessionOpened | ProducerOpened]:
+    """Open a session or producer that the command's user owns."""
+    if isinstance(command, OpenSession):
+        return open_session(state, meta, command)
+    return open_producer(state, meta, command)
+
+
+class OwnerLookup:
+    """A read-only view of the owners of a group's sessions, producers and deliveries."""
+
+    def __init__(self, state: QueueGroupState) -> None:
+        self._state = state
+
+    def of_sessions(self) -> Iterable[int]:
+        return self._state.session_holdings.owners()
+
+    def of_named_producers(self) -> Iterable[int]:
+        return self._state.producer_holdings.owners()
+
+    def session(self, session: int) -> int | None:
+        """Return the session's owner; None for an unknown session."""
+        found = self._state.sessions.get(session)
+        return None if found is None else found.owner
+
+    def subscriptions_held(self, session: Session) -> set[str]:
+        """Return the names of the subscriptions in which a session has deliveries in flight."""
+        places = (self._state.held(session, each) for each in self._state.held_from(session, 0))
+        return {subscription.name for _, subscription in filter(None, places)}
+
+    def producer(self, queue: QueueId, partition: PartitionNumber, producer: int) -> int:
+        found = self._state.partitions.get((queue, partition))
+        return found.producers[producer].owner if found and producer in found.producers else 0
+
+    def delivery(self, queue: QueueId, partition: PartitionNumber, subscription: str, delivery: int) -> int | None:
+        """Return a delivery's owner; None if it has not been made yet, or its partition may be about to open.
+
+        The owner of a delivery in a partition that has left is checked in its present group.
+        """
+        if (queue, partition) not in self._state.partitions:
+            transit = self._state.transits.get((queue, partition))
+            # In these phases of a move, the partition may yet go into service here.
+            return None if transit is not None and transit.phase in (FENCED, VERIFIED) else 0
+        if delivery >= self._state.shared.next_delivery:
+            return None
+        held = find_delivery(self._state, (queue, partition, subscription, delivery, 0, 0))
+        if held is None:
+            return 0
+        # A lease has no session: only its signed receipt handle settles it.
+        return self.session(held.flight.session) if held.flight.session else NODE_USER

@@ -1,15 +1,19 @@
 """Read-only queries of one partition's applied state: its statistics, and the state of chosen messages.
 
 The server uses them to describe queues and messages, and to find the dead letters that it must forward.
+
+For metrics and alerts, `message_counts` and the functions after it read a subscription's counts and oldest messages.
+Unlike `describe_partition`, they visit few deliveries and no keys, so they are cheap.
 """
 
 from collections.abc import Iterable, Iterator
 from heapq import nsmallest
+from itertools import islice
 from typing import Final, NamedTuple
 
 from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId, SessionId, ranges_of_offsets
-from raftq.broker.queue.commands.forward import DeadLetterShipment
-from raftq.broker.queue.commands.packing import OFFSET_MAX
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment
+from raftq.broker.queue.commands.layout import OFFSET_MAX
 from raftq.broker.queue.ordering.fair import FairQueue, KeyStats
 from raftq.broker.queue.ordering.per_key import BlockedMessages, PerKeyQueue
 from raftq.broker.queue.state.dead_letters import DeadLetter
@@ -25,6 +29,8 @@ DEAD: Final = "dead"
 DISCARDED: Final = "discarded"
 RELEASED: Final = "released"
 """The state of a message below the truncation point, of which only totals remain."""
+
+_RANGES_SEARCHED: Final = 256
 
 
 class SubscriptionStats(NamedTuple):
@@ -353,3 +359,61 @@ def _implied_standings(partition: Partition, subscription: Subscription, start: 
         start = high
     if start < stop:
         yield Standing(start, stop, READY)
+
+
+class MessageCounts(NamedTuple):
+    """A subscription's messages by state."""
+
+    ready: int
+    in_flight: int
+    delayed: int
+    settled: int
+    dead: int
+    discarded: int
+
+
+class Unfinished(NamedTuple):
+    """Messages that somebody has yet to finish."""
+
+    oldest: int
+    """The lowest of their offsets."""
+    messages: int
+
+
+def message_counts(subscription: Subscription) -> MessageCounts:
+    return MessageCounts(
+        subscription.ready_queue.messages,
+        subscription.in_flight_messages,
+        subscription.delayed_messages,
+        subscription.settled,
+        subscription.dead.messages,
+        sum(subscription.discarded.values()),
+    )
+
+
+def due(partition: Partition, subscription: Subscription) -> Unfinished | None:
+    """The unfinished messages, without those that are scheduled for later."""
+    messages = subscription.unfinished - subscription.scheduled_messages
+    if not messages:
+        return None
+    unfinished = subscription.finished.missing(subscription.start, partition.next_offset)
+    for start, stop in islice(unfinished, _RANGES_SEARCHED):
+        for offset, _ in partition.timers.scheduled.waiting.missing(start, stop):
+            return Unfinished(offset, messages)
+    # So many scheduled messages come first that each state is asked for its oldest instead.
+    offsets = [span.start for span in islice(subscription.in_flight.spans(), _RANGES_SEARCHED)]
+    offsets += [span.start for _, span in islice(subscription.delayed, 1)]
+    if (ready := first_ready(partition, subscription)) is not None:
+        offsets.append(ready)
+    return Unfinished(min(offsets), messages) if offsets else None
+
+
+def untaken(subscription: Subscription) -> Unfinished | None:
+    """The messages that are ready, or that wait for a retry after their consumer reported an error."""
+    delayed = (span for _, span in islice(subscription.delayed, _RANGES_SEARCHED))
+    failed = [span for span in delayed if span.history and span.history[-1].error]
+    offsets = [span.start for span in failed]
+    if subscription.ready_queue.messages and (ready := subscription.ready_queue.oldest()) is not None:
+        offsets.append(ready)
+    messages = subscription.ready_queue.messages + sum(span.stop - span.start for span in failed)
+    return Unfinished(min(offsets), messages) if offsets else None

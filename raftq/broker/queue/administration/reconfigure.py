@@ -21,9 +21,8 @@ from typing import Final
 
 from raftq.base.limits import SECOND
 from raftq.broker.queue.config import BY_KEY, QueueConfig
-from raftq.broker.queue.consuming.receive_limit import return_dead_letters
-from raftq.broker.queue.effects import Effect
-from raftq.broker.queue.journal import WAITING
+from raftq.broker.queue.consuming.checked_sources import return_dead_letters
+from raftq.broker.queue.effects import WAITING, Effect
 from raftq.broker.queue.ordering.message_groups import MessageGroups
 from raftq.broker.queue.ordering.per_key import ENCODED_FIELDS
 from raftq.broker.queue.state.group import QueueGroupState

@@ -16,15 +16,26 @@ Rules:
    It also marks one that is still in flight, or that could become a dead letter, which a redrive would deliver.
 4. A key is forgotten only if it still has the version that the leader saw. A concurrent write would otherwise
    become unreadable.
+
+A *leftover* is a message that was removed by key or expired by retention, but that a subscription still has. It is a
+dead letter, is in flight, was redriven, or has expired only for readers. Its body stays on disk until it is purged or
+acknowledged, so an erasure or a deletion of its key is not complete before then.
+
+The acknowledged messages that `delete_key` cannot remove are *withheld* from log readers (`withholding_command`).
 """
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.base import levels
 from raftq.base.endings import KEY_DELETED, SUPERSEDED
+from raftq.base.ids import Offset
+from raftq.base.limits import MAX_CURSORS
+from raftq.base.reserved_names import WITHHELD_CURSOR
 from raftq.broker.queue.administration import folding
-from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages, SetErasure
+from raftq.broker.queue.commands.layout import SESSIONLESS
+from raftq.broker.queue.commands.offset_commands import encode_set_cursor
+from raftq.broker.queue.commands.retention_commands import ForgetKeys, RemoveMessages, SetErasure
 from raftq.broker.queue.effects import Result
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.broker.queue.replies import Forgotten, Removed, no_partition
@@ -42,6 +53,9 @@ _MESSAGES_PER_RANGE: Final = 16
 """It removes at most this many messages for each of those ranges."""
 _RANGE_APPLY_COST: Final = 4
 """The work of removing one range from one subscription, in the units of `Costed`."""
+
+_STEP_LOOKUPS: Final = 128
+"""One step searches a subscription about this many times."""
 
 
 def ranges_max(partition: Partition) -> int:
@@ -196,3 +210,121 @@ def set_erasure(state: QueueGroupState, _: Meta, command: SetErasure) -> Result[
         shared.has_had_erasure = True
         state.opt_in_all()  # Marks every partition as one that uses erasure.
     return Applied(None)
+
+
+class LeftoverOffsets(NamedTuple):
+    """The ascending offsets of all leftovers from the start of a search up to `stop`."""
+
+    offsets: list[int]
+    stop: int
+
+
+def next_leftovers(partition: Partition, start: int, stop: int) -> LeftoverOffsets:
+    """Take one step of the search in [start, stop)."""
+    # A subscription that never had a consumer, like a log's "default", has few ways to get leftovers.
+    subscriptions = [
+        subscription
+        for subscription in partition.subscriptions.values()
+        if subscription.used
+        or subscription.dead.messages
+        or subscription.spared
+        or partition.bounds.deleted_in_use
+        or subscription.first_unfinished(0) < partition.bounds.floor
+    ]
+    offsets: list[int] = []
+    for _ in range(1 + _STEP_LOOKUPS // (len(partition.subscriptions) or 1)):
+        if start >= partition.bounds.floor:
+            start, _ = next(partition.bounds.removed.covered(start, stop), (stop, stop))
+        if start >= stop:
+            break
+        candidates = [_next_candidate(partition, each, start, stop) for each in subscriptions]
+        candidate = min(candidates, default=stop)
+        if candidate == start:
+            offsets.append(start)
+        start = max(candidate, start + 1)
+    return LeftoverOffsets(offsets, min(start, stop))
+
+
+def _next_candidate(partition: Partition, subscription: Subscription, start: int, stop: int) -> int:
+    """Return `start` if the subscription has that message, or else an offset up to which it has no leftover."""
+    first = subscription.finished.first_missing(max(start, subscription.start))
+    if start >= partition.bounds.floor:
+        # In its backlog, it has finished only the removed messages. Visiting each of those would take seconds.
+        first = max(first, partition.bounds.removed.equal_until(subscription.finished, start))
+    first = min(first, stop)
+    if subscription.dead.messages and start < first:
+        first, _ = next(subscription.dead.ranges(start, first), (first, first))
+    return max(first, start)
+
+
+def is_spared(partition: Partition, offset: int) -> bool:
+    """Whether any subscription would deliver the leftover: it was redriven, or has expired only for readers."""
+    is_aged = partition.bounds.trimmed <= offset < partition.bounds.floor
+    return any(
+        each.spared.overlaps(offset, offset + 1) or (is_aged and each.first_unfinished(offset) == offset)
+        for each in partition.subscriptions.values()
+    )
+
+
+def may_die(partition: Partition, offset: int) -> bool:
+    """Whether the leftover could become a dead letter, because it had left the log before its key was deleted."""
+    is_unfinished = any(each.first_unfinished(offset) == offset for each in partition.subscriptions.values())
+    return is_unfinished and not partition.bounds.deleted_in_use.overlaps(offset, offset + 1)
+
+
+def has_dead_letter(partition: Partition, start: int, stop: int) -> bool:
+    """Whether any subscription has a dead letter in [start, stop)."""
+    return any(each.dead.any_in(start, stop) for each in partition.subscriptions.values())
+
+
+def has_dead_letter_of_deleted_key(partition: Partition) -> bool:
+    """Whether `delete_key` has removed a message that is still a dead letter."""
+    end = partition.bounds.deleted_in_use.end
+    for subscription in partition.subscriptions.values():
+        start = 0
+        while subscription.dead.messages and start < end:
+            dead_start, dead_stop = next(subscription.dead.ranges(start, end), (end, end))
+            start, _ = next(partition.bounds.deleted_in_use.covered(dead_start, end), (end, end))
+            if start < min(dead_stop, end):
+                return True
+    return False
+
+
+def withholding_command(partition: Partition, below: int) -> bytes | None:
+    """Return the command that raises the marker to an offset, or None if that would change nothing.
+
+    Readers get settled messages for as long as those are stored, so `delete_key` removes them too. It cannot
+    do that in two cases, and a deleted key would then return with an older value:
+
+    1. The leader's compaction has deleted a message, and so the leader cannot tell its key. Another may still store it.
+    2. A message has expired, so a removal ignores it. Below feature level 9, it is readable again if its queue drops
+       retain="log". So it is in a copy at such a level.
+
+    In both cases a marker records an offset, below which readers get only the messages that are still needed.
+    A reader sees the others as a gap, as if every replica had deleted them. The marker is a cursor, because
+    moves, backups and standbys keep those at every feature level.
+    """
+    if below <= partition.bounds.skip_truncated(withheld_below(partition)):
+        return None
+    return encode_set_cursor(
+        SESSIONLESS, queue=partition.queue, partition=partition.number, cursor=WITHHELD_CURSOR, offset=below
+    )
+
+
+def can_withhold_expired(partition: Partition) -> bool:
+    """Whether expired messages can be hidden. They cannot if they need a marker, and all cursors are taken."""
+    has_room = WITHHELD_CURSOR in partition.cursors or len(partition.cursors) < MAX_CURSORS
+    return has_room or withholding_command(partition, partition.bounds.floor) is None
+
+
+def skip_withheld(partition: Partition, offset: int) -> Offset:
+    """Return the first offset from `offset` on that is not withheld."""
+    below = withheld_below(partition)
+    if offset >= below:
+        return Offset(offset)
+    return Offset(min(partition.first_needed(offset), below))
+
+
+def withheld_below(partition: Partition) -> int:
+    """The marker's offset, or 0."""
+    return partition.cursors.get(WITHHELD_CURSOR, 0)

@@ -1,7 +1,7 @@
 """Runs sweeps: purges, redrives and similar operations that pass over a subscription's messages in bounded steps.
 
-One command for a large backlog would stall the group. Sweeps need feature level 3, and `state.sweeps` has their
-replicated progress.
+One command for a large backlog would stall the group. Sweeps need feature level 3, and `state.operation_progress` has
+their replicated progress.
 
 Rules:
 1. SWEEP starts a sweep, and ticks continue it, so it survives its caller and its leader. The caller polls
@@ -28,8 +28,8 @@ from typing import Final
 from raftq.base import levels
 from raftq.base.endings import PURGED, PURGED_DEAD, QUEUE_DELETED, SETTLED_BEFORE
 from raftq.base.limits import MAX_SWEEPS, SECOND
-from raftq.broker.queue.administration import matching, operations, seeking, trimming, unhandled
-from raftq.broker.queue.commands.sweep import (
+from raftq.broker.queue.administration import folding, matching, operations, seeking, trimming
+from raftq.broker.queue.commands.subscription_commands import (
     CLOSE,
     COUNT_DEAD,
     HAND_OVER,
@@ -41,17 +41,16 @@ from raftq.broker.queue.commands.sweep import (
     STARTS,
     Sweep,
 )
-from raftq.broker.queue.consuming import eviction, receive_limit
+from raftq.broker.queue.consuming import checked_sources, overflow
 from raftq.broker.queue.consuming.requeueing import dead_letter
-from raftq.broker.queue.effects import Effect, Ended, Result
-from raftq.broker.queue.journal import WAITING
+from raftq.broker.queue.effects import WAITING, Effect, Ended, Result
 from raftq.broker.queue.replies import SweepStep, Swept
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state import operation_progress
 from raftq.broker.queue.state.dead_letters import DeadSpan
 from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.operation_progress import DONE, MEASURING, RUNNING, UNDECIDED, SweepProgress
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
-from raftq.broker.queue.state.sweeps import DONE, MEASURING, RUNNING, UNDECIDED, SweepProgress
 from raftq.broker.queue.structures.deadlines import Deadline
 from raftq.broker.queue.structures.ranges import union
 from raftq.broker.queue.structures.spans import BOUNDS, MessageSpan
@@ -94,14 +93,14 @@ class _SweepRunner:
             PURGE_DEAD: self._purge_dead,
             REDRIVE: self._measure if is_measuring else self._redrive,
             COUNT_DEAD: lambda: self._count(self._next_dead()),
-            sweeps.REMOVE: self._remove,  # Empties a subscription that is being deleted.
-            sweeps.DEAD_LETTER: self._dead_letter,  # Empties a queue that is being deleted.
+            operation_progress.REMOVE: self._remove,  # Empties a subscription that is being deleted.
+            operation_progress.DEAD_LETTER: self._dead_letter,  # Empties a queue that is being deleted.
             # Makes dead letters ready that an SQS queue cannot forward.
-            sweeps.RETURN: self._return,
-            sweeps.RAISE_FLOOR: self._discard_below_floor,  # Applies a log's retention.
-            sweeps.JOIN: self._join,
-            sweeps.SEEK: self._seek,
-            sweeps.EVICT: self._evict,  # Drops old messages of a full queue (`overflow`).
+            operation_progress.RETURN: self._return,
+            operation_progress.RAISE_FLOOR: self._discard_below_floor,  # Applies a log's retention.
+            operation_progress.JOIN: self._join,
+            operation_progress.SEEK: self._seek,
+            operation_progress.EVICT: self._evict,  # Drops old messages of a full queue (`overflow`).
         }
         actions[progress.action]()
         self._partition.trim()
@@ -130,7 +129,7 @@ class _SweepRunner:
         for at in range(bisect_right(edges, progress.cursor) & ~1, len(edges), 2):
             start, stop = max(edges[at], progress.cursor), edges[at + 1]
             progress.cursor = dead.reach(start, stop, left)
-            if traits.size and progress.action in {REDRIVE, sweeps.RETURN}:
+            if traits.size and progress.action in {REDRIVE, operation_progress.RETURN}:
                 letters = dead.ranges(start, progress.cursor)
                 inside = [(max(low, start), min(high, progress.cursor)) for low, high in letters]
                 progress.cursor, spans = traits.reach(inside, progress.cursor, left)
@@ -165,7 +164,7 @@ class _SweepRunner:
 
     def _purge_dead(self) -> None:
         dead = self._next_dead()
-        unhandled.note_dead(self._state, self._partition, self._subscription, dead)
+        folding.note_unhandled_dead(self._state, self._partition, self._subscription, dead)
         operations.discard_dead(self._partition, self._subscription, dead, PURGED_DEAD)
         self._count(dead)
 
@@ -280,19 +279,19 @@ class _SweepRunner:
 
     def _evict(self) -> None:
         partition, progress = self._partition, self._progress
-        if eviction.is_over(partition):
-            progress.cursor = eviction.step_end(partition, progress.cursor)
-            self._effects += eviction.evict(self._state, partition, self._now, progress.cursor)
+        if overflow.is_over(partition):
+            progress.cursor = overflow.step_end(partition, progress.cursor)
+            self._effects += overflow.evict(self._state, partition, self._now, progress.cursor)
             self._effects += partition.freed
-        if not eviction.is_over(partition):
+        if not overflow.is_over(partition):
             progress.stage = DONE
 
     def _return(self) -> None:
         partition, subscription = self._partition, self._subscription
-        if not receive_limit.returns_dead_letters(partition, self._subscription) or partition.config.is_bounded:
+        if not checked_sources.returns_dead_letters(partition, self._subscription) or partition.config.is_bounded:
             self._progress.stage = DONE
             return
-        receive_limit.make_ready(partition, subscription, self._next_dead(), self._now)
+        checked_sources.make_ready(partition, subscription, self._next_dead(), self._now)
         self._effects += subscription.available
 
 
@@ -332,7 +331,9 @@ def _tidy(state: QueueGroupState, partition: Partition, subscription: Subscripti
     if current is None or not any(_runs_by_ticks(partition, each) for each in subscription.sweeps):
         subscription.sweep_at = 0
         return
-    if current.action in {sweeps.JOIN, sweeps.SEEK} and matching.awaits_leader(subscription, current.cursor):
+    if current.action in {operation_progress.JOIN, operation_progress.SEEK} and matching.awaits_leader(
+        subscription, current.cursor
+    ):
         subscription.sweep_at = 0  # The next MATCH_STORED sets it.
         return
     # The next step comes after every other timer that is due now.
@@ -351,7 +352,7 @@ def continue_sweep(state: QueueGroupState, meta: Meta, due: Deadline, redriven: 
     progress = _current(partition, subscription, meta.log_time)
     if progress is not None and _runs_by_ticks(partition, progress):
         step = _SweepRunner(state, partition, subscription, progress, meta.log_time)
-        effects = step.run(sweeps.STEP_SPANS)
+        effects = step.run(operation_progress.STEP_SPANS)
         redriven += step.redriven
     _tidy(state, partition, subscription, meta.log_time)
     return effects
@@ -388,10 +389,10 @@ def sweep(state: QueueGroupState, meta: Meta, command: Sweep) -> Result[Swept]:
     step = _SweepRunner(state, partition, subscription, progress, now)
     has_turn = progress is _current(partition, subscription, now)
     if has_turn and is_new and progress.stage in {MEASURING, RUNNING}:
-        effects = step.run(-(-sweeps.STEP_SPANS // _FIRST_STEP_SHARE))
+        effects = step.run(-(-operation_progress.STEP_SPANS // _FIRST_STEP_SHARE))
     elif has_turn and (progress.stage == MEASURING or _needs_command(partition, progress)):
-        state.apply_cost += sweeps.STEP_SPANS
-        effects = step.run(sweeps.STEP_SPANS)
+        state.apply_cost += operation_progress.STEP_SPANS
+        effects = step.run(operation_progress.STEP_SPANS)
     _tidy(state, partition, subscription, now)
     if progress.refusal and command.phase != CLOSE:
         return Applied(QueueFull(progress.refusal), tuple(effects))

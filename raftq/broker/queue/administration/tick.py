@@ -25,10 +25,10 @@ from raftq.base import levels
 from raftq.base.ids import Micros
 from raftq.base.limits import DEADLINE_FLOOR_US, SESSION_EXPIRES_US, VISIBILITY_US_MAX
 from raftq.broker.queue.administration import folding
-from raftq.broker.queue.administration.expiry import end_lifetimes
+from raftq.broker.queue.administration.message_expiry import end_lifetimes
 from raftq.broker.queue.administration.operations import has_other_subscription, remove_subscription
 from raftq.broker.queue.administration.sweeps import continue_sweep
-from raftq.broker.queue.commands.lead import SetLead
+from raftq.broker.queue.commands.core import SetLead
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery
 from raftq.broker.queue.consuming.requeueing import DELIVERY_WORK, time_out
 from raftq.broker.queue.consuming.session_commands import continue_requeue

@@ -11,6 +11,9 @@ Rules:
    messages below that, and those in flight when they are requeued. Below feature level 10, it serves age too.
 4. From feature level 3, ticks continue the work if the messages are too many for one command.
 5. Dead letters stay, and so do redriven ones. Below feature level 9, those go when the floor rises again.
+
+`RetainedMessages` tells the leader which messages count against `retain_bytes`. `raftq.log.storage.retained_size`
+reads that view while it measures their size on disk.
 """
 
 from collections.abc import Callable
@@ -18,10 +21,10 @@ from itertools import islice
 
 from raftq.base import levels
 from raftq.base.endings import RETENTION
-from raftq.broker.queue.commands.retention import AgeOut, DiscardUnasked, Expire
+from raftq.broker.queue.commands.retention_commands import AgeOut, DiscardUnasked, Expire
 from raftq.broker.queue.effects import Effect, Result
 from raftq.broker.queue.replies import LogsExpired
-from raftq.broker.queue.state import sweeps
+from raftq.broker.queue.state import operation_progress
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
@@ -110,13 +113,15 @@ def _discard(
         if start >= stop:
             return 0
         for running in subscription.sweeps:
-            if running.action == sweeps.RAISE_FLOOR and running.stage == sweeps.RUNNING:
+            if running.action == operation_progress.RAISE_FLOOR and running.stage == operation_progress.RUNNING:
                 running.stop = max(running.stop, stop)
     end = stop
     if state.has(levels.BACKLOGS_IN_STEPS):
-        end = step_end(partition, subscription, start, stop, sweeps.STEP_SPANS)
+        end = step_end(partition, subscription, start, stop, operation_progress.STEP_SPANS)
     if end < stop:
-        subscription.start_sweep(sweeps.SweepProgress(sweeps.RAISE_FLOOR, now, stop, cursor=end))
+        subscription.start_sweep(
+            operation_progress.SweepProgress(operation_progress.RAISE_FLOOR, now, stop, cursor=end)
+        )
         state.watch_sweeps(partition)
     return discard_waiting(state, partition, subscription, start, end)
 
@@ -135,3 +140,58 @@ def discard_waiting(
     parts = list(subscription.spared.missing(start, stop)) if subscription.spared else [(start, stop)]
     waiting = [span for part in parts for span in state.withdraw(partition, subscription, *part)]
     return partition.discard_all(subscription, waiting, RETENTION)
+
+
+class RetainedMessages:
+    """A live view of one partition. Implements `raftq.log.storage.retained_size.RetainedView`."""
+
+    def __init__(self, partition: Partition, find_in_service: Callable[[], Partition | None]) -> None:
+        self._find_in_service = find_in_service
+        self._version = partition.version
+        self._partition = partition
+        self.queue = partition.queue
+        self.partition = partition.number
+        self.codec = partition.strongest_codec
+
+    @property
+    def is_current(self) -> bool:
+        in_service = self._find_in_service()
+        return in_service is self._partition and self._partition.version == self._version
+
+    @property
+    def span(self) -> range:
+        partition = self._partition
+        stop = partition.examined_to if partition.config.keep_last else partition.next_offset
+        return range(partition.bounds.deliverable_from, stop)
+
+    @property
+    def may_have_gaps(self) -> bool:
+        partition = self._partition
+        all_retained_from = max(partition.bounds.removed.end, partition.bounds.keep_from)
+        return bool(partition.config.keep_last) or partition.bounds.deliverable_from < all_retained_from
+
+    @property
+    def unsplit_from(self) -> int:
+        partition = self._partition
+        # Only batches that have left the Raft log (below `passed`) are split into partial batches. But a
+        # partition that came from another group (`arrival` > 0) may have brought some into the log.
+        return partition.next_offset if partition.arrival else partition.bounds.passed
+
+    def first_from(self, start: int) -> int:
+        partition = self._partition
+        return partition.first_needed(max(start, partition.bounds.deliverable_from))
+
+    def ranges(self, start: int, stop: int) -> list[tuple[int, int]]:
+        partition = self._partition
+        start = max(start, partition.bounds.deliverable_from)
+        if start >= min(stop, partition.bounds.keep_from):
+            return list(partition.bounds.removed.missing(start, stop))
+        # What is below the floor, or was sent before the queue became a log, counts only until it is settled.
+        unsettled = partition.gone(start, stop).missing(start, stop)
+        return [part for each in unsettled for part in partition.bounds.removed.missing(*each)]
+
+    def count(self, start: int, stop: int) -> int:
+        partition = self._partition
+        if start < partition.bounds.keep_from:
+            return sum(high - low for low, high in self.ranges(start, stop))
+        return stop - start - partition.bounds.removed.count_between(start, stop)

@@ -1,6 +1,6 @@
 """The queue state machine's commands and their encoding in the log.
 
-`layout` defines the bytes, `packing` has the primitives, and `reader` decodes and validates. `core` and the
+`layout` defines the bytes and packs their parts, and `decoding` decodes and validates. `core` and the
 other modules define the commands and their encoders.
 """
 
@@ -39,6 +39,6 @@ from raftq.broker.queue.commands.core import encode_start as encode_start
 from raftq.broker.queue.commands.core import encode_subscribe as encode_subscribe
 from raftq.broker.queue.commands.core import encode_tick as encode_tick
 from raftq.broker.queue.commands.core import encode_unsubscribe as encode_unsubscribe
-from raftq.broker.queue.commands.origin import NO_SESSION as NO_SESSION
-from raftq.broker.queue.commands.origin import SESSIONLESS as SESSIONLESS
-from raftq.broker.queue.commands.origin import CommandSender as CommandSender
+from raftq.broker.queue.commands.layout import NO_SESSION as NO_SESSION
+from raftq.broker.queue.commands.layout import SESSIONLESS as SESSIONLESS
+from raftq.broker.queue.commands.layout import CommandSender as CommandSender

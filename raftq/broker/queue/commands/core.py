@@ -1,27 +1,70 @@
 """The basic commands of the queue state machine, and the encoders with which the server proposes them.
 
 The docstring of `raftq.broker.queue` describes the commands, and `layout` their bytes. An encoder raises
-InvalidArgument for a value that does not fit its field; `reader` does all other validation.
+InvalidArgument for a value that does not fit its field; `decoding` does all other validation.
 """
 
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
+from struct import Struct
 from typing import Final, NamedTuple
 
 import msgspec
 
+from raftq.base.batch import STAMP_BYTES, Stamp
 from raftq.base.ids import PartitionNumber, ProducerId, QueueId, SessionId
-from raftq.base.limits import FORMAT_VERSION, MAX_REASON_BYTES, MAX_RECEIVE_BYTES
+from raftq.base.limits import FEATURE_LEVEL, FORMAT_VERSION, MAX_REASON_BYTES, MAX_RECEIVE_BYTES
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy, SubscriptionSpec
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.origin import CommandSender, encode_named, session_prefix
-from raftq.broker.queue.commands.packing import NameTable, packed, packed_items, packed_names, packed_ranges
-from raftq.broker.queue.commands.tenant import Tenant
+from raftq.broker.queue.commands.layout import (
+    CommandSender,
+    NameTable,
+    encode_named,
+    exactly,
+    packed,
+    packed_items,
+    packed_names,
+    packed_ranges,
+    session_prefix,
+    unpacked,
+)
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, ProtocolError
+from raftq.log.machine import ClockLead, check_known_level
+
+DELETED_USERS_MAX: Final = 1_000
+_OPENINGS: Final = frozenset((layout.OPEN_SESSION, layout.OPEN_PRODUCER, layout.OPEN_PRODUCER_AT))
 
 EARLIEST: Final = "earliest"
 LATEST: Final = "latest"
+
+
+class Tenant(NamedTuple):
+    """A user's id and quota, copied into the command because a queue group cannot read the metadata group."""
+
+    user: int
+    quota: int = 0
+    """The user's quota of sessions or producers, whichever the command opens; 0 is none."""
+    deleted_users: tuple[int, ...] = ()
+    """The sessions or producers of these users may be evicted to make space."""
+
+
+def encode_open_as(tenant: Tenant, opening: bytes) -> bytes:
+    user, quota, deleted = tenant
+    head = packed(layout.OPEN_AS_STRUCT, layout.OPEN_AS, FORMAT_VERSION, len(deleted), user, quota)
+    return head + packed(Struct(f"<{len(deleted)}I"), *deleted) + opening
+
+
+def split_open_as(header: bytes) -> tuple[Tenant, bytes]:
+    """Split an OPEN_AS into its user and the header of the command inside. Raises: ProtocolError."""
+    _, _, count, user, quota = unpacked(layout.OPEN_AS_STRUCT, header)
+    if not user or count > DELETED_USERS_MAX:
+        raise ProtocolError(f"OPEN_AS names user {user} and {count} deleted users")
+    ids, start = Struct(f"<{count}I"), layout.OPEN_AS_STRUCT.size
+    deleted, opening = unpacked(ids, header, start), header[start + ids.size :]
+    if not opening or opening[0] not in _OPENINGS:
+        raise ProtocolError("OPEN_AS must end with OPEN_SESSION or OPEN_PRODUCER")
+    return Tenant(user, quota, tuple(deleted)), opening
 
 
 class DeliveryItem(NamedTuple):
@@ -129,7 +172,7 @@ class DeliverRequest(NamedTuple):
     visibility_us: int = 0
     partitions: tuple[PartitionNumber, ...] = ()
     prefetch: bool = False
-    """Whether the consumer fetches ahead of its handler; see `state/suspects.py`. Needs feature level 2."""
+    """Whether the consumer fetches ahead of its handler; see `state/in_flight.py`. Needs feature level 2."""
 
     @property
     def by(self) -> CommandSender:
@@ -431,3 +474,87 @@ def encode_redrive(
     body = packed(layout.REDRIVE_STRUCT, queue, partition, dry_run, limit)
     head = encode_named(layout.REDRIVE, by, body, subscription, reason)
     return head + packed_ranges(ranges)
+
+
+class Commit(NamedTuple):
+    """Acknowledge `items` and publish the stamped batches, atomically.
+
+        COMMIT | PUBLISH | PUBLISH ...
+
+    The publishes are ordinary commands, so a reader of the log can ignore transactions. The COMMIT header repeats
+    their stamps (their headers, with partition and offsets), so it describes the whole transaction and identifies the
+    commands that belong to it.
+    """
+
+    by: CommandSender
+    items: Sequence[DeliveryItem]
+    stamps: tuple[Stamp, ...]
+
+
+def encode_commit(by: CommandSender, items: Iterable[ItemFields], stamps: Iterable[bytes]) -> bytes:
+    """The header of a proposal. Its stamps are placeholders until the leader assigns offsets."""
+    acks = encode_ack(by, items)
+    return b"".join((bytes((layout.COMMIT,)), acks[1:], *stamps))
+
+
+def with_stamps(header: bytes, stamps: Sequence[bytes]) -> bytes:
+    """Replace the header's stamps with the same number of new ones."""
+    return b"".join((header[: len(header) - len(stamps) * STAMP_BYTES], *stamps))
+
+
+class Claim(NamedTuple):
+    """Give the user `owner` the session `number` if `queue` is 0, or else that producer of the partition."""
+
+    owner: int
+    queue: QueueId
+    partition: PartitionNumber
+    number: int
+
+
+def encode_claim(owner: int, number: int, queue: int = 0, partition: int = 0) -> bytes:
+    return packed(layout.CLAIM_STRUCT, layout.CLAIM, FORMAT_VERSION, owner, queue, partition, number)
+
+
+def read_claim(header: bytes) -> Claim:
+    """Decode a CLAIM. Raises: ProtocolError."""
+    owner, queue, partition, number = exactly(layout.CLAIM_STRUCT, header)[2:]
+    return Claim(owner, QueueId(queue), PartitionNumber(partition), number)
+
+
+class ActivateLevel(NamedTuple):
+    """Raise the group's feature level to `level`, whose rules later commands follow. It is never lowered."""
+
+    level: int
+
+
+def encode_activate_level(level: int = FEATURE_LEVEL) -> bytes:
+    return packed(layout.ACTIVATE_LEVEL_STRUCT, layout.ACTIVATE_LEVEL, FORMAT_VERSION, level)
+
+
+def read_activate_level(header: bytes) -> ActivateLevel:
+    """Decode an ACTIVATE_LEVEL. Raises: ProtocolError, UnsupportedVersion."""
+    _, _, level = exactly(layout.ACTIVATE_LEVEL_STRUCT, header)
+    check_known_level(level)
+    return ActivateLevel(level)
+
+
+class SetLead(NamedTuple):
+    """Later publishes convert their absolute times with this lead.
+
+    Log time never goes back, so it stays ahead after a node's clock was too fast. Publishes then need that lead to
+    convert wall-clock times such as `deliver_at`.
+    """
+
+    lead: ClockLead
+
+
+def encode_set_lead(lead: ClockLead) -> bytes:
+    return packed(layout.SET_LEAD_STRUCT, layout.SET_LEAD, FORMAT_VERSION, *lead)
+
+
+def read_set_lead(header: bytes) -> SetLead:
+    """Decode a SET_LEAD. Raises: ProtocolError, InvalidArgument."""
+    lead = ClockLead(*exactly(layout.SET_LEAD_STRUCT, header)[2:])
+    if lead.log_time < lead.wall:
+        raise InvalidArgument(f"a lead cannot be negative: {lead}")
+    return SetLead(lead)

@@ -112,12 +112,24 @@ The command that remains in the log as the summary of the entries that it trunca
       the outcomes are those of the first range, then those of the second, and so on
     RELEASE_PAST     the same, and each range ends with | passed u64 | arrival u32
                      last, unless all are 0: audit_from u64 for each range
+
+The functions here pack and unpack the parts of these headers. Packing raises InvalidArgument for a value that does not
+fit, and unpacking raises ProtocolError for a truncated header. The start of a session command is a `CommandSender`, by
+which a retry is recognized (`state.sessions`). The `peek_...` functions read a few fields of a command that is already
+validated, where a full decode of every ack or nack would cost the leader too much.
 """
 
+from collections.abc import Iterable, Sequence
 from struct import Struct
-from typing import Final
+from struct import error as StructError  # noqa: N812 - it is a class, only named like a module.
+from typing import Any, Final, NamedTuple
 
 from raftq.base import levels
+from raftq.base.ids import QueueId, SessionId
+from raftq.base.limits import FORMAT_VERSION
+from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
+from raftq.errors import InvalidArgument, ProtocolError
+from raftq.log.machine import Buffer
 
 TICK: Final = 2
 CONFIGURE: Final = 3
@@ -292,3 +304,165 @@ CHOSEN_ROW_STRUCT: Final = Struct("<QB")
 ANNOUNCE_STRUCT: Final = Struct("<BB2xIIQ")
 REPORT_STRUCT: Final = Struct("<BBHIIIQQ")
 REPORT_ROW_STRUCT: Final = Struct("<QQB")
+
+OFFSET_MAX: Final = 1 << 62
+"""Higher offsets are invalid. No partition reaches it, and sums of offsets stay within 64 bits."""
+
+_ACKING: Final = frozenset((ACK, COMMIT))
+_ITEMS_MAX: Final = 64
+
+
+def packed(fields: Struct, *values: int | bytes) -> bytes:
+    try:
+        found: bytes = fields.pack(*values)
+    except StructError as error:
+        raise _does_not_fit(error) from error
+    return found
+
+
+def _does_not_fit(error: StructError) -> InvalidArgument:
+    return InvalidArgument(f"a number does not fit its field in a command: {error}")
+
+
+class NameTable:
+    """The string table of one command, in order of first use. Its other fields refer to a string by number."""
+
+    __slots__ = ("_numbers", "_parts")
+
+    def __init__(self) -> None:
+        self._numbers = {DEFAULT_SUBSCRIPTION: 0}
+        self._parts: list[bytes] = []
+
+    def number(self, name: str) -> int:
+        known = self._numbers.get(name)
+        return self.add(name) if known is None else known
+
+    def add(self, name: str) -> int:
+        encoded = name.encode()
+        if len(encoded) > 255:
+            raise InvalidArgument(f"a name has at most 255 bytes, {name[:40]!r}... has more")
+        self._parts += (bytes((len(encoded),)), encoded)
+        number = self._numbers[name] = len(self)
+        return number
+
+    def __len__(self) -> int:
+        return len(self._parts) // 2
+
+    def encoded(self) -> bytes:
+        return b"".join(self._parts)
+
+
+def packed_names(*texts: str) -> bytes:
+    """Pack each text with its length, even one that is repeated or is the default subscription."""
+    names = NameTable()
+    for text in texts:
+        names.add(text)
+    return names.encoded()
+
+
+def packed_ranges(ranges: Iterable[Sequence[int]]) -> bytes:
+    return b"".join([packed(RANGE_STRUCT, start, stop) for start, stop in ranges])
+
+
+def packed_items(fields: Struct, names: NameTable, items: Iterable[tuple[int, int, str, int, int, int]]) -> list[bytes]:
+    """Pack the ranges of an ack or nack. There may be one per message, so this avoids a call of `packed` for each."""
+    pack, number, last_name, rows = fields.pack, 0, DEFAULT_SUBSCRIPTION, []
+    try:
+        for queue, partition, name, delivery, start, stop in items:
+            if name != last_name:
+                last_name, number = name, names.number(name)
+            rows.append(pack(queue, partition, number, delivery, start, stop))
+    except StructError as error:
+        raise _does_not_fit(error) from error
+    return rows
+
+
+def unpacked(fields: Struct, header: bytes, position: int = 0) -> tuple[Any, ...]:
+    try:
+        return fields.unpack_from(header, position)
+    except StructError as error:
+        raise ProtocolError(f"a command of {len(header)} bytes is cut short") from error
+
+
+def exactly(fields: Struct, header: bytes) -> tuple[int, ...]:
+    if len(header) != fields.size:
+        raise ProtocolError(f"a command has {len(header)} bytes instead of {fields.size}")
+    return fields.unpack(header)
+
+
+def read_names(header: bytes, position: int, count: int) -> tuple[list[str], int]:
+    """Read `count` names at `position`; return them after the default name, with their end position."""
+    names = [DEFAULT_SUBSCRIPTION]
+    for _ in range(count):
+        if position >= len(header):
+            raise ProtocolError("a command has fewer names than it declares")
+        end = position + 1 + header[position]
+        if end > len(header):
+            raise ProtocolError("a name in a command is cut short")
+        try:
+            names.append(header[position + 1 : end].decode())
+        except UnicodeDecodeError as error:
+            raise ProtocolError("a name in a command is not UTF-8") from error
+        position = end
+    return names, position
+
+
+def check_end(header: bytes, position: int) -> None:
+    if position != len(header):
+        raise ProtocolError(f"a command has {len(header) - position} trailing bytes")
+
+
+class CommandSender(NamedTuple):
+    """The session that sent a command, and the command's number in it."""
+
+    session: SessionId
+    attachment: int
+    """The number of the client's connection. A reconnect raises it, and fences the old connection."""
+    number: int
+    wanted: int
+    """The lowest number whose reply is still wanted. Invariant: wanted <= number."""
+
+
+NO_SESSION: Final = SessionId(0)
+"""Marks an operator's command that is not deduplicated. A receive always has a session."""
+SESSIONLESS: Final = CommandSender(NO_SESSION, 0, 0, 0)
+"""The sender of administrative commands, which are idempotent and need no session."""
+
+
+def session_prefix(kind: int, by: CommandSender, names: int, count: int = 0) -> bytes:
+    """The start of a session command's header."""
+    return packed(BY_STRUCT, kind, FORMAT_VERSION, names, count, *by)
+
+
+def encode_named(kind: int, by: CommandSender, body: bytes, *texts: str) -> bytes:
+    """A session command that has fixed fields, and then names."""
+    return session_prefix(kind, by, len(texts)) + body + packed_names(*texts)
+
+
+def peek_acked_queues(commands: Iterable[tuple[bytes, Buffer]]) -> dict[QueueId, int]:
+    """The number of messages that the commands acknowledge, by queue.
+
+    Only the first ranges of each command are counted.
+    """
+    acked: dict[QueueId, int] = {}
+    begin = BY_STRUCT.size
+    for header in [header for header, _ in commands if header[0] in _ACKING]:
+        count = min(BY_STRUCT.unpack_from(header)[3], _ITEMS_MAX)
+        items = header[begin : begin + count * ITEM_STRUCT.size]
+        for queue, _, _, _, start, stop in ITEM_STRUCT.iter_unpack(items):
+            acked[queue] = acked.get(queue, 0) + stop - start
+    return acked
+
+
+def peek_sender(header: bytes) -> CommandSender:
+    """The session and number of a session command."""
+    session, attachment, number, wanted = BY_STRUCT.unpack_from(header)[4:]
+    return CommandSender(SessionId(session), attachment, number, wanted)
+
+
+def peek_nacked_messages(header: bytes) -> int:
+    """The number of messages in the ranges of a NACK."""
+    begin = BY_STRUCT.size + NACK_STRUCT.size
+    end = begin + BY_STRUCT.unpack_from(header)[3] * ITEM_STRUCT.size
+    items = ITEM_STRUCT.iter_unpack(header[begin:end])
+    return sum([max(stop - start, 0) for _, _, _, _, start, stop in items])

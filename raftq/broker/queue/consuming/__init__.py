@@ -20,18 +20,15 @@ Layout
 ------
 Read `deliver`, `settle` and `requeueing` first. Imports go downwards only.
 
-    transactions, pending_settles   COMMIT; the leader's check that its acks cannot be stale
-    lease_changes, leases           deliveries without a session
-    session_commands                a session opens, reconnects or disconnects
-    predictions                     the replies that a leader can tell before it applies a command
-    deliver, numbering              DELIVER; applying each command of a session only once
-    bulk_expiry                     expiring many overdue messages at once
-    limited                         how many messages a receive may take from each partition
-    overdue, receive_limit          which ready messages it must not take; both use `checked_source`
-    settle, bulk_acks               ACK, NACK, EXTEND and START
-    eviction, fairness              evicting from a full queue; converting its ready queues
-    requeueing                      retries, dead letters and expiry after a delivery
-    delivery_lookup                 finding and ending a delivery
+    transactions               COMMIT, and the leader's check that its acks cannot be stale
+    leases                     deliveries without a session
+    session_commands           a session opens, reconnects or disconnects
+    deliver, command_numbers   DELIVER; applying each command of a session only once
+    checked_sources            which ready messages a receive must not take
+    settle                     ACK, NACK, EXTEND and START
+    overflow, fairness         evicting from a full queue; converting its ready queues
+    requeueing                 retries, dead letters and expiry after a delivery
+    delivery_lookup            finding and ending a delivery
 
 Rules
 -----

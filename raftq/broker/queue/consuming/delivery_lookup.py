@@ -11,7 +11,7 @@ from itertools import groupby
 from typing import Final
 
 from raftq.broker.queue.commands.core import SUBSCRIPTION_OF, DeliveryItem, ItemFields
-from raftq.broker.queue.commands.item_columns import BULK_ITEMS, ItemColumns, by_delivery, fields_of
+from raftq.broker.queue.commands.decoding import BULK_ITEMS, ItemColumns, by_delivery, fields_of
 from raftq.broker.queue.state import deliveries
 from raftq.broker.queue.state.deliveries import InFlight
 from raftq.broker.queue.state.group import QueueGroupState

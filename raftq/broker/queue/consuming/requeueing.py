@@ -8,20 +8,22 @@ Rules:
    nothing. A failure is a nack (unless count=False), a timeout, or a disconnect without `goodbye`.
    A timeout or disconnect counts only against the oldest message of each delivery, or a slow batch would
    dead-letter messages that nobody has started. In a prefetched delivery, it counts against the started
-   messages instead (`state.suspects`). In an SQS queue, a timeout counts against all, as at Amazon.
+   messages instead (`state.in_flight`). In an SQS queue, a timeout counts against all, as at Amazon.
 2. At the limit, the same command dead-letters the message, so that no receive can take it again.
-   A lease of an SQS queue leaves that to the next receive (`receive_limit`).
+   A lease of an SQS queue leaves that to the next receive (`checked_sources`).
    A limit that nobody has asked for spares leases, which would vanish from an SQS client's counts, and the keyed
    messages of a queue ordered by key, whose key would go on without them.
 3. Retention, removal by key and times to live leave a message in flight, where it can still be
    acknowledged. They take effect if it comes back, or it would be delivered again after its end.
    The message of a deleted key is discarded even if it is rejected, or a redrive would bring it back.
-   Only in an SQS queue does an expiry end a lease at once (`administration.expiry`).
+   Only in an SQS queue does an expiry end a lease at once (`administration.message_expiry`).
    A redriven message is spared those that came before its redrive, and retention (`Subscription.spared`).
 4. A failed message waits for the nack's delay, or else for the subscription's backoff, which doubles with
    each failure up to `max_backoff`. A lease does not wait for the default backoff: SQS makes it visible at once.
-5. None of this applies to a message that was skipped or redelivered in flight (`state.marks`). It becomes a dead
+5. None of this applies to a message that was skipped or redelivered in flight (`state.in_flight`). It becomes a dead
    letter, or ready as a new one, even after an ack.
+
+A delivery is *overtaken* if it was in flight when a seek began. `skip_or_renew` has the rules for its end.
 """
 
 from collections.abc import Iterable, Iterator
@@ -32,18 +34,25 @@ from typing import Final, NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from raftq.base import levels
-from raftq.base.endings import DELIVERY_LIMIT, KEY_DELETED, REJECTED, RETENTION, SKIPPED, TTL_EXPIRED
+from raftq.base.endings import (
+    DELIVERY_LIMIT,
+    FILTERED,
+    KEY_DELETED,
+    REJECTED,
+    RETENTION,
+    SKIPPED,
+    SOUGHT_PAST,
+    TTL_EXPIRED,
+)
 from raftq.broker.queue.config import BY_KEY, DISCARD, QueueConfig
-from raftq.broker.queue.consuming import overtaken
 from raftq.broker.queue.consuming.delivery_lookup import FoundDelivery, end_delivery
-from raftq.broker.queue.effects import DeadLettered, Effect
-from raftq.broker.queue.journal import AGAIN, GIVEN_BACK
+from raftq.broker.queue.effects import AGAIN, GIVEN_BACK, DeadLettered, Effect
 from raftq.broker.queue.state.dead_letters import DeadSpan
 from raftq.broker.queue.state.group import QueueGroupState
-from raftq.broker.queue.state.marks import MarkedSpans
+from raftq.broker.queue.state.in_flight import EXPIRED, INTERRUPTED, MarkedSpans
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
-from raftq.broker.queue.state.suspects import EXPIRED, INTERRUPTED
+from raftq.broker.queue.structures.ranges import union
 from raftq.broker.queue.structures.spans import HISTORY_ATTEMPTS, Attempt, MessageSpan, cut, last_error
 from raftq.log.machine import Meta
 
@@ -52,6 +61,58 @@ RELEASED = "released"
 """The stored outcome of a delivery that was requeued without a nack or a timeout, as after a disconnect."""
 ACKED_AFTER_SKIP: Final = "its consumer acknowledged it after the skip"
 """The error of such a dead letter, which tells an operator that a redrive would handle it twice."""
+
+
+def coming_again(partition: Partition, target: int, start: int, stop: int) -> list[tuple[int, int]]:
+    """The parts of a range in flight that an ack does not settle after a seek to `target`."""
+    first = partition.bounds.skip_trimmed(min(max(start, target), stop), stop)
+    return list(partition.bounds.receivable(first, stop))
+
+
+def ack_overtaken(held: FoundDelivery, taken: list[MessageSpan]) -> list[MessageSpan]:
+    """Make the acknowledged spans ready that come again, and return the others, which the caller settles."""
+    partition = held.partition
+    subscription = held.subscription
+    assert subscription.seek is not None, "a seek has overtaken the delivery"
+    others = taken.copy()
+    unwanted = union(subscription.seek.unwanted)
+    for span in taken:
+        again = coming_again(partition, subscription.seek.target, span.start, span.stop)
+        for start, stop in [part for each in again for part in unwanted.missing(*each)]:
+            cut(others, start, stop)
+            attempt = (held.delivery, held.flight.session, span.delivery_count)
+            partition.record("acked", subscription, start, stop, "", attempt)
+            partition.record("redriven", subscription, start, stop, AGAIN)
+            subscription.spared.take(start, stop)
+            subscription.in_flight_messages -= stop - start
+            subscription.ready_queue.requeue(MessageSpan(start, stop, 0, 0, ()))
+    return others
+
+
+def skip_or_renew(partition: Partition, subscription: Subscription, span: MessageSpan) -> list[MessageSpan]:
+    """Discard the part of a returning span that is below the target, and return the rest as new.
+
+    Such a delivery goes on, and blocks its keys, or two consumers would have one key at once.
+
+    Rules:
+    1. Its messages from the seek's target on come again when it ends, however it ends, and without a history. If an ack
+       settled them, the subscription would get the others of their key again, but not these.
+    2. A message below the target can still be acknowledged. If it comes back instead, it is skipped.
+    3. What has expired or was removed meanwhile does not come again, so its ack settles it.
+    4. Nor does what only a former filter has matched. If it comes back, it is discarded as filtered.
+    """
+    assert subscription.seek is not None, "a seek has overtaken the delivery"
+    first = min(max(span.start, subscription.seek.target), span.stop)
+    if span.start < first:
+        partition.discard(subscription, span.start, first, SOUGHT_PAST)
+        subscription.ready_queue.end(span.start, first)  # This unblocks its key.
+    if first >= span.stop:
+        return []
+    unwanted = union(subscription.seek.unwanted)
+    for part in unwanted.covered(first, span.stop):
+        partition.discard(subscription, *part, FILTERED)
+        subscription.ready_queue.end(*part)
+    return [MessageSpan(*part, 0, 0, ()) for part in unwanted.missing(first, span.stop)]
 
 
 class AttemptEnd(NamedTuple):
@@ -104,7 +165,7 @@ def blame_oldest(state: QueueGroupState, meta: Meta, held: FoundDelivery, failur
 
 
 def interrupt(state: QueueGroupState, meta: Meta, held: FoundDelivery, failure: AttemptEnd) -> list[Effect]:
-    """End a prefetched delivery: started messages get `failure`, the others only suspicion (`state.suspects`)."""
+    """End a prefetched delivery: started messages get `failure`, the others only suspicion (`state.in_flight`)."""
     flight = held.flight
     started = [span for part in flight.started or () for span in cut(flight.held, *part)]
     effects = requeue(state, meta, held, started, failure) if started else []
@@ -235,7 +296,7 @@ def ack_marked(meta: Meta, held: FoundDelivery, taken: list[MessageSpan], effect
     for span in marked.repeated:
         subscription.marks = subscription.marks.without(span.start, span.stop)
         rest = [span]
-        for start, stop in overtaken.coming_again(partition, 0, span.start, span.stop):
+        for start, stop in coming_again(partition, 0, span.start, span.stop):
             [part] = cut(rest, start, stop)
             _take_ack_back(held, part)
             _end_mark(subscription, part)
@@ -280,7 +341,7 @@ def _requeue_overtaken(
         subscription.in_flight_messages -= span.stop - span.start
         if partition.journal is not None:
             _record_end(held, span, ending, due=meta.log_time)
-        for renewed in overtaken.skip_or_renew(partition, subscription, span):
+        for renewed in skip_or_renew(partition, subscription, span):
             for piece in _still_deliverable(partition, subscription, renewed, meta.log_time, dead_lettered):
                 subscription.ready_queue.requeue(piece)
     if not (held.flight.held or held.flight.stored) and held.delivery in subscription.in_flight:

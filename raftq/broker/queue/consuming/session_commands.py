@@ -29,6 +29,7 @@ from raftq.broker.queue.consuming.requeueing import (
 from raftq.broker.queue.effects import Effect, Result
 from raftq.broker.queue.replies import Attached, Released, SessionOpened
 from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.in_flight import VANISHED
 from raftq.broker.queue.state.sessions import (
     RequeueProgress,
     Session,
@@ -37,7 +38,6 @@ from raftq.broker.queue.state.sessions import (
     taken_over,
     unknown_session,
 )
-from raftq.broker.queue.state.suspects import VANISHED
 from raftq.broker.queue.state.tenants import make_room_for_session
 from raftq.errors import Busy
 from raftq.log.machine import Applied, Meta

@@ -31,14 +31,13 @@ Rules:
 6. Replicas decode a state at their own pace, so a command that needs the result first finishes the
    decoding. Otherwise they would decide differently.
 
-    dispatch                 applies MOVE, and keeps other commands from partitions in transit
-    source, target           the steps on each side
-    standby, promotion       the steps of a standby
-    backups                  capturing the state for a backup, and how it becomes importable
-    loading                  decodes a state, and puts it into service
-    rebase, shift, rewrite   adapt it to this group's sessions, log indexes and log time
-    guests                   the proxies of sessions, which move with a partition
-    losses                   in a forced recovery, gives up messages that no replica has
-    pieces, state_stream     the formats of batches and state; `delta` shortens a standby's states
-    totals                   the digest by which an audit compares the two sides
+    dispatch                     applies MOVE, and keeps other commands from partitions in transit
+    source_steps, target_steps   the steps on each side
+    standby_steps                the steps of a standby, and its promotion
+    backups                      capturing the state for a backup, and how it becomes importable
+    loading                      decodes a state, and puts it into service
+    rebase                       adapts it to this group's sessions, log indexes and log time
+    guests                       the proxies of sessions, which move with a partition
+    lost_messages                in a forced recovery, gives up messages that no replica has
+    pieces, state_stream         the formats of batches and state
 """

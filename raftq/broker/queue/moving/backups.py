@@ -16,14 +16,13 @@ from raftq.base.jumps import FIRST_FLOOR
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.reserved_names import HOLD_PREFIX
 from raftq.broker.queue.administration.operations import end_subscription, forward, has_other_subscription
-from raftq.broker.queue.commands.forward import Forward
+from raftq.broker.queue.commands.dead_letter_commands import Forward
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION, QueueConfig
-from raftq.broker.queue.moving import loading, losses, source, state_stream
-from raftq.broker.queue.state.export import DetachedPartition
+from raftq.broker.queue.moving import loading, lost_messages, source_steps, state_stream
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
-from raftq.broker.queue.state.transit import VERIFIED, TransitRecord
+from raftq.broker.queue.state.transit import VERIFIED, DetachedPartition, TransitRecord
 from raftq.broker.queue.structures.chunks import run
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.log.machine import Meta, finish
@@ -131,11 +130,11 @@ def importable(
             # FORWARD takes a higher sequence number as proof that the batch has arrived.
             following = shipment._replace(sequence=shipment.sequence + (name in arrived))
             forward(state, meta, Forward(partition.queue, partition.number, name, following, ()))
-        losses.requeue_all(state, meta, partition, subscription)
+        lost_messages.requeue_all(state, meta, partition, subscription)
     if ends_old_holds:
         _end_old_holds(state, partition)
     if lost:
-        losses.discard(state, meta, partition, lost)
+        lost_messages.discard(state, meta, partition, lost)
         if partition.dedup:
             # Otherwise a sender who replaces a lost message would be told that it is a duplicate.
             partition.dedup = partition.dedup.without(lost)
@@ -194,7 +193,7 @@ def empty(
 
 
 def _detached(state: QueueGroupState, partition: Partition, now: int) -> DetachedPartition:
-    detached = source.detach(state, partition, origin=0, now=now)
+    detached = source_steps.detach(state, partition, origin=0, now=now)
     for subscription in partition.subscriptions.values():
         subscription.slot = 0  # It would name another subscription in the next group.
     # The mirrors of the original cannot go on from this copy, and would never release what they hold.

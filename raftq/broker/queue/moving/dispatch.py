@@ -9,11 +9,10 @@ from typing import Any, Final
 
 from raftq.base.batch import Buffer
 from raftq.base.ids import PartitionNumber, QueueId
-from raftq.broker.queue.commands import move
-from raftq.broker.queue.commands.chosen import Redeliver, Skip
-from raftq.broker.queue.commands.claim import Claim
+from raftq.broker.queue.commands import move_commands
 from raftq.broker.queue.commands.core import (
     Ack,
+    Claim,
     Configure,
     Drop,
     Extend,
@@ -26,21 +25,14 @@ from raftq.broker.queue.commands.core import (
     Subscribe,
     Unsubscribe,
 )
-from raftq.broker.queue.commands.forward import Forward, SetMissingTarget
-from raftq.broker.queue.commands.holds import SetHold
-from raftq.broker.queue.commands.leases import SettleLeases
-from raftq.broker.queue.commands.matches import MatchStored
-from raftq.broker.queue.commands.move import Move, OpenGuest
-from raftq.broker.queue.commands.offsets import Cancel, SetCursor
-from raftq.broker.queue.commands.removal import ForgetKeys, RemoveMessages
-from raftq.broker.queue.commands.reports import AnnounceDeath, ReportDeaths
-from raftq.broker.queue.commands.seek import OrderSeek, Seek
-from raftq.broker.queue.commands.set_filter import SetFilter
-from raftq.broker.queue.commands.set_policy import SetPolicy
-from raftq.broker.queue.commands.sweep import Sweep
-from raftq.broker.queue.commands.wake import Wake
+from raftq.broker.queue.commands.dead_letter_commands import AnnounceDeath, Forward, ReportDeaths, SetMissingTarget
+from raftq.broker.queue.commands.lease_commands import SettleLeases
+from raftq.broker.queue.commands.move_commands import Move, OpenGuest
+from raftq.broker.queue.commands.offset_commands import Cancel, Redeliver, SetCursor, Skip, Wake
+from raftq.broker.queue.commands.retention_commands import ForgetKeys, RemoveMessages, SetHold
+from raftq.broker.queue.commands.subscription_commands import MatchStored, OrderSeek, Seek, SetFilter, SetPolicy, Sweep
 from raftq.broker.queue.effects import Result
-from raftq.broker.queue.moving import loading, promotion, source, standby, target
+from raftq.broker.queue.moving import loading, source_steps, standby_steps, target_steps
 from raftq.broker.queue.replies import Configured, Dropped, MoveStep, PartlySettled, Settled
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.transit import FENCED, GONE, ReplacedSettings, TransitRecord
@@ -65,31 +57,31 @@ def _load(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveStep]
     if transit.phase == FENCED and not transit.loaded_at:
         state.touch(transit)
         transit.loaded_at = meta.index  # So that a replica that restores also decodes in advance.
-    if transit.phase == FENCED or target.begin_loading(state, meta, command, transit):
+    if transit.phase == FENCED or target_steps.begin_loading(state, meta, command, transit):
         run(islice(loading.steps(transit), loading.LOAD_STEPS))
-    return Applied(target.progress(transit))
+    return Applied(target_steps.progress(transit))
 
 
 _ACTIONS: Final[dict[int, Callable[[QueueGroupState, Meta, Move], Result[MoveStep]]]] = {
-    move.FENCE: source.fence,
-    move.UNFENCE: source.unfence,
-    move.DEPART: source.depart,
-    move.FORGET: source.forget,
-    move.BEGIN: target.begin,
-    move.BATCHES: target.batches,
-    move.LOAD: _load,
-    move.VERIFY: target.verify,
-    move.ACTIVATE: promotion.activate,
-    move.ABORT: target.abort,
-    move.FOLLOW: standby.follow,
+    move_commands.FENCE: source_steps.fence,
+    move_commands.UNFENCE: source_steps.unfence,
+    move_commands.DEPART: source_steps.depart,
+    move_commands.FORGET: source_steps.forget,
+    move_commands.BEGIN: target_steps.begin,
+    move_commands.BATCHES: target_steps.batches,
+    move_commands.LOAD: _load,
+    move_commands.VERIFY: target_steps.verify,
+    move_commands.ACTIVATE: standby_steps.promote,
+    move_commands.ABORT: target_steps.abort,
+    move_commands.FOLLOW: standby_steps.follow,
 }
 
 
 def apply_move(state: QueueGroupState, meta: Meta, command: Move, body: Buffer) -> Result[MoveStep]:
-    if command.action == move.STATE:
-        return target.add_state(state, command, body)
-    if command.action in (move.STAGE, move.PREPARE, move.SAVE, move.CONFIRM):
-        return standby.continue_run(state, meta, command, body)
+    if command.action == move_commands.STATE:
+        return target_steps.add_state(state, command, body)
+    if command.action in (move_commands.STAGE, move_commands.PREPARE, move_commands.SAVE, move_commands.CONFIRM):
+        return standby_steps.continue_run(state, meta, command, body)
     return _ACTIONS[command.action](state, meta, command)
 
 

@@ -12,7 +12,7 @@ from xxhash import xxh3_64_intdigest
 
 from raftq.base.ids import ClusterId, GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import MAX_SESSIONS, SESSION_EXPIRES_US
-from raftq.broker.queue.commands.move import OpenGuest
+from raftq.broker.queue.commands.move_commands import OpenGuest
 from raftq.broker.queue.consuming.session_commands import evict_session
 from raftq.broker.queue.effects import Result
 from raftq.broker.queue.replies import SessionOpened, no_partition

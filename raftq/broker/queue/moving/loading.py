@@ -19,11 +19,9 @@ from raftq.broker.queue.moving.guests import guest_id
 from raftq.broker.queue.moving.rebase import rebase
 from raftq.broker.queue.replies import Committed
 from raftq.broker.queue.state import portable
-from raftq.broker.queue.state.export import DetachedPartition
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.standby import StandbyGeneration
-from raftq.broker.queue.state.transit import TransitRecord
+from raftq.broker.queue.state.transit import DetachedPartition, StandbyGeneration, TransitRecord
 from raftq.broker.queue.structures.chunks import Steps, batches, run
 from raftq.errors import Corrupted, RaftqError
 

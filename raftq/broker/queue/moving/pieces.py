@@ -21,7 +21,7 @@ from raftq.base import batch
 from raftq.base.batch import Buffer
 from raftq.base.ids import Offset, PartitionNumber, QueueId
 from raftq.base.limits import MAX_COMMANDS, TIMESTAMP_US_MAX
-from raftq.broker.queue.commands.packing import OFFSET_MAX
+from raftq.broker.queue.commands.layout import OFFSET_MAX
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 

@@ -14,20 +14,33 @@ part of it:
     3   level 6   it has removed or forgotten keys, or used erasure
     2   level 5   it has replaced old messages' records by totals (`is_folded`), or has `index_keys`
     1             any other
+
+A standby gets one checkpoint of the primary's state after another. Each is sent as a *delta*, a binary diff against
+an earlier one, so that the standby's log grows only with the changes. A delta is a sequence of
+
+    position u64 | copied u32 | length u32 | `length` bytes
+
+each of which stands for `copied` bytes of the base from `position` on, followed by its own bytes.
+
+Both sides of a move log `totals_digest`, a hash of the state's message counts, so that an audit can compare them.
 """
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from itertools import chain, islice
+from struct import Struct
 from typing import Final
 
-from xxhash import xxh3_64
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 from raftq.base import levels
+from raftq.base.batch import Buffer
+from raftq.base.limits import KIB
+from raftq.base.reserved_names import STAND_IN_SUBSCRIPTION
 from raftq.broker.queue.snapshots import encoding
-from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, read_item
-from raftq.broker.queue.snapshots.reader import SliceReader
-from raftq.broker.queue.state.export import DetachedPartition
+from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, SliceReader, read_item
 from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.transit import DetachedPartition
 from raftq.errors import Corrupted, RaftqError, UnsupportedVersion
 
 _MAGIC: Final = b"rqps"
@@ -43,6 +56,14 @@ _RULES: Final = {
 """The feature that each version needs."""
 _KIND: Final = 1
 _CHECKSUM_BYTES: Final = 8
+
+PART_BYTES: Final = 256 * KIB
+"""What one delta expands to. Only the last of a sequence is shorter."""
+
+_RECORD: Final = Struct("<QII")
+_BLOCK_BYTES: Final = 128
+_SEARCH_BYTES: Final = 128 * KIB
+"""How far from its expected position a block is looked for."""
 
 
 def _version_for(partition: Partition) -> int:
@@ -134,3 +155,92 @@ def decode(parts: Iterable[bytes]) -> Generator[None, None, DetachedPartition]:
         raise
     except Exception as error:
         raise Corrupted("the state of a partition cannot be read") from error
+
+
+@dataclass(slots=True)
+class _DeltaRecord:
+    """One record of a delta: `copied` bytes of the base from `position` on, followed by the bytes `own`."""
+
+    position: int
+    copied: int
+    own: bytearray
+
+    def encoded(self) -> bytes:
+        return _RECORD.pack(self.position, self.copied, len(self.own)) + self.own
+
+
+def encode_delta(data: bytes, base: bytes) -> Iterator[bytes]:
+    """Yield one delta against `base` for each `PART_BYTES` of the data."""
+    drift = 0  # The last found block's position in the base, less that in the data.
+    misses = 0  # The blocks since that one.
+    for first in range(0, len(data), PART_BYTES):
+        end = min(first + PART_BYTES, len(data))
+        records = [_DeltaRecord(0, 0, bytearray())]
+        for at in range(first, end, _BLOCK_BYTES):
+            block = data[at : min(at + _BLOCK_BYTES, end)]
+            found = at + drift
+            if not base.startswith(block, found):
+                misses += 1
+                # Searches become rare within a long stretch of new bytes.
+                is_due = misses < 8 or not misses % 32
+                low = max(found - _SEARCH_BYTES, 0)
+                found = base.find(block, low, found + _SEARCH_BYTES) if is_due else -1
+            last = records[-1]
+            if found < 0:
+                last.own += block
+                continue
+            drift = found - at
+            misses = 0
+            if not last.own and found == last.position + last.copied:
+                last.copied += len(block)
+            else:
+                records.append(_DeltaRecord(found, len(block), bytearray()))
+        yield b"".join([record.encoded() for record in records])
+
+
+def expand_delta(delta: Buffer, base: Sequence[bytes]) -> bytes:
+    """The part that a delta stands for. `base` has the parts of the earlier version. Raises: Corrupted."""
+    view = memoryview(delta)
+    part = bytearray()
+    while len(view) >= _RECORD.size:
+        position, copied, length = _RECORD.unpack_from(view)
+        own = view[_RECORD.size :][:length]
+        view = view[_RECORD.size + length :]
+        stop = len(part) + copied
+        if len(own) < length or stop + length > PART_BYTES:
+            raise Corrupted("a delta is cut short, or expands to too much")
+        while len(part) < stop:
+            number, at = divmod(position, PART_BYTES)
+            some = base[number][at : at + stop - len(part)] if number < len(base) else b""
+            if not some:
+                raise Corrupted("a delta refers to bytes that its base lacks")
+            part += some
+            position += len(some)
+        part += own
+    if len(view):
+        raise Corrupted("a delta has trailing bytes")
+    return bytes(part)
+
+
+def totals_digest(partition: Partition) -> int:
+    """A number that is equal before and after a move, and never 0. It takes no time per message.
+
+    Logs store it, so a change to these tuples would fail the audit of every earlier move.
+    """
+    subscriptions = [
+        (
+            name,
+            each.start,
+            each.ready_queue.messages,
+            each.in_flight_messages,
+            each.delayed_messages,
+            each.settled,
+            each.dead.messages,
+            sum(each.discarded.values()),
+        )
+        for name, each in sorted(partition.subscriptions.items())
+        if name != STAND_IN_SUBSCRIPTION  # Only a copy has it.
+    ]
+    sizes = len(partition.producers), len(partition.dedup), len(partition.cursors)
+    totals = (partition.next_offset, partition.backlog.messages, partition.backlog.message_bytes, sizes)
+    return xxh3_64_intdigest(repr((totals, subscriptions)).encode()) >> 1 or 1

@@ -12,12 +12,21 @@ from itertools import islice
 from typing import Any, Final
 
 from raftq.broker.queue.ordering.traits import MessageColumn
-from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches
-from raftq.broker.queue.structures.combined import combine, separate
+from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches, combine, separate
 from raftq.broker.queue.structures.packed_rows import PackedRows, Row
 from raftq.broker.queue.structures.ranges import RangeSet
-from raftq.broker.queue.structures.span_rows import SpanRows, bounds, narrowed, read_row, span_row
-from raftq.broker.queue.structures.spans import ROWS_PER_SPAN, START, MessageSpan, SpanFields, read_spans
+from raftq.broker.queue.structures.spans import (
+    ROWS_PER_SPAN,
+    START,
+    MessageSpan,
+    SpanFields,
+    SpanRows,
+    bounds,
+    narrowed,
+    read_row,
+    read_spans,
+    span_row,
+)
 
 _SIGN: Final = 1 << 63
 """Added to a timestamp, so that its bytes sort correctly: -1 becomes 0x7f...ff, and 0 becomes 0x80...00."""

@@ -29,15 +29,11 @@ from itertools import chain, islice, starmap
 from typing import Any, Final, NamedTuple
 
 from raftq.broker.queue.delivery_limits import DeliveryLimits, KeyLimits
-from raftq.broker.queue.ordering.key_backlog import NOT_OFFERED, KeyBacklog
-from raftq.broker.queue.ordering.key_rates import KeyRates
-from raftq.broker.queue.ordering.per_key import BlockedMessages
+from raftq.broker.queue.ordering.fair_state import NOT_OFFERED, KeyBacklog, KeyRates, ReadySpans
+from raftq.broker.queue.ordering.per_key import BlockedMessages, KeySuccessors
 from raftq.broker.queue.ordering.ready_queue import OFFSETS_END
-from raftq.broker.queue.ordering.ready_spans import ReadySpans
-from raftq.broker.queue.ordering.successors import KeySuccessors
 from raftq.broker.queue.ordering.traits import MessageColumn
-from raftq.broker.queue.structures.chunks import BATCH_ROWS, Steps, batches
-from raftq.broker.queue.structures.deferred import array_chunks, read_numbers
+from raftq.broker.queue.structures.chunks import BATCH_ROWS, Steps, array_chunks, batches, read_numbers
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.queue.structures.spans import BOUNDS, ROWS_PER_SPAN, MessageSpan, SpanFields
 

@@ -10,7 +10,7 @@ messages with one delivery history.
 
 Rules:
 1. A requeued message precedes all later ones of its key, so requeuing it also requeues the later ones in its
-   delivery (`successors`).
+   delivery (`KeySuccessors`).
 2. A message that is not yet due blocks the later ones in its FIFO.
 3. A receive scans when nothing is deliverable. Below feature level 8 it stops at `WINDOW` scanned messages.
    From then on only the command's budget stops it, and ticks continue (`needs_scan`).
@@ -29,17 +29,24 @@ from itertools import chain, starmap
 from operator import and_
 from typing import Any, Final, NamedTuple
 
-from raftq.broker.queue.ordering.key_fifos import KeyFifos
-from raftq.broker.queue.ordering.key_runs import KeyRuns, count_runs, joined_ranges, key_runs
-from raftq.broker.queue.ordering.outstanding_keys import OutstandingKeys
+from raftq.broker.queue.ordering.key_fifos import (
+    KeyFifos,
+    KeyRuns,
+    OutstandingKeys,
+    count_runs,
+    joined_ranges,
+    key_runs,
+)
 from raftq.broker.queue.ordering.priorities import PriorityScheduler
 from raftq.broker.queue.ordering.ready_queue import OFFSETS_END
-from raftq.broker.queue.ordering.successors import KeySuccessors
-from raftq.broker.queue.ordering.traits import MessageTraits
+from raftq.broker.queue.ordering.traits import MessageColumn, MessageTraits
 from raftq.broker.queue.structures.chunks import Steps, batches
 from raftq.broker.queue.structures.offset_index import OffsetSet
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.broker.queue.structures.spans import BOUNDS, MessageSpan, SpanFields
+
+_STOP: Final = 1
+"""The position of the stop in a (start, stop) pair."""
 
 WINDOW = 65_536
 """The scanned messages at which scanning stops below feature level 8."""
@@ -56,6 +63,52 @@ _OFFSETS_PER_WORK: Final = 32
 """Reading this many keys costs as much as adding one run to its FIFO."""
 _PASSED_FIRST: Final = 32
 """The number of staged messages that `_pass_blocked` examines first, since an unblocked key is often near."""
+
+
+class KeySuccessors:
+    """Finds successors for one ready queue. It caches the last delivery's ranges by key, for further nacks.
+
+    If a delivery has the offsets 3, 5 and 8 of one key and 5 is nacked, 8 must return to the queue too.
+    """
+
+    __slots__ = ("_column", "_delivery", "_runs_by_key")
+
+    def __init__(self, column: MessageColumn) -> None:
+        self._column = column
+        """Each message's key hash."""
+        self._delivery: list[MessageSpan] | None = None
+        """The message ranges of the delivery that `_runs_by_key` describes; None if nothing is cached."""
+        self._runs_by_key: dict[int, list[tuple[int, int]]] | None = None
+        """Its ascending (start, stop) ranges, by key, without those that were returned as successors."""
+
+    def forget(self) -> None:
+        self._delivery = None
+        self._runs_by_key = None
+
+    def of(self, in_flight: list[MessageSpan], requeued: list[MessageSpan]) -> list[tuple[int, int]]:
+        """Return the ranges of `in_flight` that follow a message of `requeued` with the same key.
+
+        `in_flight` is the rest of a whole delivery, which only shrinks. The caller removes the result from it.
+        """
+        if self._runs_by_key is None or self._delivery is not in_flight:
+            self._delivery = in_flight
+            self._runs_by_key = {}
+            for span in in_flight:
+                for start, stop, key in self._column.runs(span.start, span.stop):
+                    self._runs_by_key.setdefault(key, []).append((start, stop))
+        found = []
+        for span in requeued:
+            for first, _, key in self._column.runs(span.start, span.stop):
+                runs = self._runs_by_key.get(key)
+                while runs and runs[-1][_STOP] > first:
+                    start, stop = runs.pop()
+                    found.append((max(start, first), stop))
+                    if start < first:
+                        runs.append((start, first))
+        if not in_flight:
+            self._delivery = None
+            self._runs_by_key = None
+        return sorted(found)
 
 
 class BlockedMessages(NamedTuple):
@@ -529,7 +582,7 @@ class PerKeyQueue:
         self._insert(span)
 
     def recover(self, start: int, stop: int) -> None:
-        """Add messages that `messages` counts already, but that no scan would find; see `state.stranded`."""
+        """Add messages that `messages` counts already, but that no scan would find; see `state.key_scans`."""
         self._insert(MessageSpan(start, stop, 0, 0, ()))
 
     def requeue(self, span: MessageSpan) -> None:

@@ -17,18 +17,19 @@ Rules:
 5. Everything waits behind a feature level activation, so a command is admitted and applied under the same rules,
    and behind the FENCE that starts a partition's move to another group, so nothing is admitted to a partition
    that has left by the time it is applied. It also waits behind a JUMP, which changes the offsets.
-6. While the unapplied commands would take long to apply, all but cheap publishes wait (`apply_budget`).
-7. Publishes are refused while the per-message state is at its limit (`state_budget`).
+6. While the unapplied commands would take long to apply, all but cheap publishes wait (`admission_budgets`).
+7. Publishes are refused while the per-message state is at its limit (`admission_budgets`).
 8. A COMMIT's body has its conditions (`conditions`), which are checked unless it is a retry. A conflict may
    rest on publishes in flight, so its reply waits for them, without deferring other proposals.
 9. With filters, only wanted messages count against limits, and matching is charged to the apply budget
    (`filter_admission`). A retry is recognized first, because its original may be older than a filter.
-10. The stamp says whether apply is to discard returned dead letters for other subscriptions (`foreign`).
+10. The stamp says whether apply is to discard returned dead letters for other subscriptions (`filtering`).
 """
 
 from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from raftq.base.batch import (
     HEADERS,
@@ -45,6 +46,7 @@ from raftq.base.batch import (
     read_stamp,
 )
 from raftq.base.batch.conditions import decode_conditions
+from raftq.base.endings import REPEATED
 from raftq.base.ids import Index, Micros, Offset, QueueId
 from raftq.base.limits import (
     DELAY_US_MAX,
@@ -55,47 +57,95 @@ from raftq.base.limits import (
     PRODUCER_WINDOW,
 )
 from raftq.broker.queue import feature_level
-from raftq.broker.queue.commands import move
-from raftq.broker.queue.commands.activate import ActivateLevel
-from raftq.broker.queue.commands.chosen import Redeliver
-from raftq.broker.queue.commands.commit import Commit, with_stamps
-from raftq.broker.queue.commands.core import Configure, Deliver, DeliverRequest, Drop, OpenProducer, Redrive, Subscribe
-from raftq.broker.queue.commands.forward import SetMissingTarget
-from raftq.broker.queue.commands.jump import JumpGroup
+from raftq.broker.queue.commands import move_commands
+from raftq.broker.queue.commands.core import (
+    ActivateLevel,
+    Commit,
+    Configure,
+    Deliver,
+    DeliverRequest,
+    Drop,
+    OpenProducer,
+    Redrive,
+    Subscribe,
+    with_stamps,
+)
+from raftq.broker.queue.commands.dead_letter_commands import SetMissingTarget
+from raftq.broker.queue.commands.decoding import check, decode
 from raftq.broker.queue.commands.layout import DELIVER
-from raftq.broker.queue.commands.leases import TakeLeases
-from raftq.broker.queue.commands.move import Move
-from raftq.broker.queue.commands.reader import check, decode
-from raftq.broker.queue.commands.removal import ForgetKeys
-from raftq.broker.queue.commands.seek import Seek
-from raftq.broker.queue.commands.set_filter import SetFilter
-from raftq.broker.queue.commands.sweep import Sweep
+from raftq.broker.queue.commands.lease_commands import TakeLeases
+from raftq.broker.queue.commands.move_commands import Move
+from raftq.broker.queue.commands.offset_commands import Redeliver
+from raftq.broker.queue.commands.recovery_commands import JumpGroup
+from raftq.broker.queue.commands.retention_commands import ForgetKeys
+from raftq.broker.queue.commands.subscription_commands import Seek, SetFilter, Sweep
 from raftq.broker.queue.config import REJECT
+from raftq.broker.queue.consuming import overflow
 from raftq.broker.queue.consuming.transactions import Transactions
-from raftq.broker.queue.producing import filter_admission, foreign, overflow
-from raftq.broker.queue.producing.apply_budget import ApplyBudget, command_us, publish_us, takers_us
+from raftq.broker.queue.producing import filter_admission, filtering
+from raftq.broker.queue.producing.admission_budgets import ApplyBudget, StateBudget, command_us, publish_us, takers_us
 from raftq.broker.queue.producing.conditions import ConditionChecker
 from raftq.broker.queue.producing.delivery_options import check_options
-from raftq.broker.queue.producing.gaps import declared_gap
 from raftq.broker.queue.producing.key_placement import misplaced_key
 from raftq.broker.queue.producing.largest_backlog import cause_of_refusal
 from raftq.broker.queue.producing.publish import check_batch, message_sizes
-from raftq.broker.queue.producing.retries import repeated_in
-from raftq.broker.queue.producing.state_budget import StateBudget
 from raftq.broker.queue.replies import Published, no_partition
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.join_capacity import capacity_to_join
 from raftq.broker.queue.state.key_versions import KeyVersions
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.producers import AssignedBatch, not_a_retry, out_of_order, possibly_evicted
+from raftq.broker.queue.state.producers import SEQUENCE_MAX, AssignedBatch, not_a_retry, out_of_order, possibly_evicted
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.transit import COPYING
 from raftq.errors import RETRY_SOON_SECONDS, Busy, Conflict, InvalidArgument, QueueFull, RaftqError
 from raftq.log.machine import Admitted, DuplicateOf, Later, Verdict
 
+_GAP_BYTES: Final = 8
+
 _Key = tuple[int, int]
 _FENCES = (Configure, Drop, Redeliver, Redrive, Subscribe, OpenProducer, Seek, SetFilter, SetMissingTarget, Sweep)
 _NO_INDEX = Index(0)
+
+
+def with_gap(stamp: bytes, batch: Header, gap: int) -> bytes:
+    """Return the header that proposes `batch` after a gap. Raises: InvalidArgument.
+
+    A mirror, which copies a queue to another cluster, needs this: its sequence numbers are its source's offsets, and
+    a source with `keep_last` can lack every other offset.
+
+    Rules:
+    1. The batch is admitted only if its sequence minus the gap is the producer's next sequence. So it names the end
+       of its predecessor, and cannot pass a batch that was lost in flight or refused.
+    2. The gap is appended to the proposal's placeholder header (its stamp), which admission replaces. So it never
+       enters the log. Apply takes a producer's next sequence from its last batch, so every release replays the entry
+       alike.
+    """
+    if not batch.producer:
+        raise InvalidArgument("a batch without a producer has no sequence; send it without a gap")
+    if batch.sequence > SEQUENCE_MAX:
+        raise InvalidArgument(f"a sequence is at most {SEQUENCE_MAX}, not {batch.sequence}")
+    if gap > batch.sequence:
+        raise InvalidArgument(f"the gap before sequence {batch.sequence} is at most that number, not {gap}")
+    return stamp + gap.to_bytes(_GAP_BYTES, "little")
+
+
+def declared_gap(header: bytes) -> int:
+    """Return the gap in the header of a proposed publish; 0 if it has none."""
+    return int.from_bytes(header[STAMP_BYTES:], "little")
+
+
+def repeated_in(partition: Partition, batch: AssignedBatch, ids: memoryview) -> tuple[tuple[int, int], ...]:
+    """Return `Published.repeated` for an applied batch. A duplicate whose id is forgotten names its own offset.
+
+    The dedup index alone cannot: by the time of the retry it may have forgotten an id, or given it to a later message.
+    """
+    base = batch.base_offset
+    end = base + batch.messages
+    recorded = partition.annulled_for(REPEATED, base, end)
+    dropped = {offset - base: offset for start, stop in recorded for offset in range(start, stop)}
+    known = partition.dedup.repeated(ids, base)
+    originals = {position: offset for position, offset in known if offset < base + position}
+    return tuple(sorted((dropped | originals).items()))
 
 
 class _PartitionTail:
@@ -161,7 +211,7 @@ class QueueAdmission:
         "expiring",
     )
 
-    def __init__(self, state: QueueGroupState, queue_names: foreign.QueueNames) -> None:
+    def __init__(self, state: QueueGroupState, queue_names: filtering.QueueNames) -> None:
         self._state = state
         self._queue_names = queue_names
         self._tails: dict[_Key, _PartitionTail] = {}
@@ -319,11 +369,11 @@ class QueueAdmission:
         key = (command.queue, command.partition)
         stamps = tuple([stamp for stamp, _ in batches])
         # The first part replaces what an earlier attempt has left.
-        adds_state = command.action in {move.STATE, move.STAGE} and command.position
+        adds_state = command.action in {move_commands.STATE, move_commands.STAGE} and command.position
         if adds_state and (full := self._state_budget.refuse_import(key, index)):
             return full
-        if command.action != move.BATCHES:
-            if command.action == move.FENCE:
+        if command.action != move_commands.BATCHES:
+            if command.action == move_commands.FENCE:
                 self._activation = index
             self._imported.pop(key, None)
             self._fence(key, index)
@@ -432,11 +482,11 @@ class QueueAdmission:
         if failed:
             return failed
         marker_steps = 0
-        if foreign.may_have_foreign(self._state, partition, batch, body):
+        if filtering.may_have_foreign(self._state, partition, batch, body):
             if (later := self._budget.wait()) is not None:
                 return later
-            name, most = self._queue_names(batch.queue), foreign.MAX_STEPS - self._filter_steps
-            marker_steps = foreign.admitted_steps(partition, batch, body, queue_name=name, most=most)
+            name, most = self._queue_names(batch.queue), filtering.MAX_STEPS - self._filter_steps
+            marker_steps = filtering.admitted_foreign_steps(partition, batch, body, queue_name=name, most=most)
         if tail is None:
             tail = self._tails[key] = _PartitionTail(partition.next_offset)
         unwanted = batch.count - count
@@ -481,7 +531,7 @@ class QueueAdmission:
             return None
         if self._check_producer(batch, b"", partition, tail) is not None:
             return None
-        if batch.flags & HEADERS and foreign.may_have_foreign(self._state, partition, batch, body):
+        if batch.flags & HEADERS and filtering.may_have_foreign(self._state, partition, batch, body):
             return None
         if partition.filters.matcher is not None:
             self._filter_steps = 0

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from raftq.base.batch import DEDUP, Buffer, Header, column, read_stamp
 from raftq.base.batch.conditions import NONE, AppendCondition
 from raftq.base.ids import Index
-from raftq.broker.queue.commands.removal import ForgetKeys
+from raftq.broker.queue.commands.retention_commands import ForgetKeys
 from raftq.broker.queue.producing.key_placement import misplaced_key
 from raftq.broker.queue.replies import no_partition
 from raftq.broker.queue.state.group import QueueGroupState

@@ -3,6 +3,10 @@
 `publish` calls this if the batch or its queue has any of them, or if subscriptions may get different messages.
 A batch stores a per-message option as a column, which takes one linear pass. The messages are then added to each
 subscription as ranges.
+
+`apply_together` is the fast path of `publish.publish_plain`. It takes many consecutive batches at once, whose delays,
+times to live and priorities are in their headers instead of their columns. The state must be the one that
+`apply_options` leaves after each batch in turn, because older replicas apply the same entries that way.
 """
 
 from collections.abc import Iterable, Sequence
@@ -28,11 +32,12 @@ from raftq.broker.queue.config import BY_TIME, QueueConfig
 from raftq.broker.queue.consuming.requeueing import dead_letter, expire
 from raftq.broker.queue.effects import Effect
 from raftq.broker.queue.ordering.by_time import NONE_DELIVERED, TimestampQueue
-from raftq.broker.queue.producing import filtering, foreign
+from raftq.broker.queue.producing import filtering
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.ranges import union
+from raftq.broker.queue.structures.schedule import Entry
 from raftq.broker.queue.structures.spans import MessageSpan
 from raftq.errors import InvalidArgument
 from raftq.log.machine import NO_LEAD, ClockLead
@@ -42,6 +47,9 @@ _SCANNED_MIN, _SCANNED_MAX = 64, 2_048
 
 _TimedRange = tuple[int, int, int]
 """(time, start, stop)"""
+
+BatchOptions = tuple[int, int, int, int, int]
+"""A batch's first offset, message count, delay, time to live and priority."""
 
 
 def has_options(header: Header) -> bool:
@@ -114,7 +122,7 @@ def apply_options(
         available = filtering.discard_unwanted(partition, masks, base, dict(repeated), now)
     if has_markers:
         state.apply_cost += header.count
-        foreign.discard(partition, header, body, base, duplicates=dict(repeated))
+        filtering.discard_foreign(partition, header, body, base, duplicates=dict(repeated))
     if not partition.subscriptions:
         _end_without_subscription(partition, [base + position for position, _ in repeated], stale)
     effects: dict[Effect, None] = {}
@@ -291,3 +299,42 @@ def _ready_until(state: QueueGroupState, partition: Partition, now: int) -> int:
         return now
     first_due, _, _ = first
     return min(now, first_due)
+
+
+def batches_before_cleanup(state: QueueGroupState, partition: Partition) -> int:
+    """The number of batches that `apply_together` may take next.
+
+    `apply_options` also drops finished messages from the timers. A batch for which that changes
+    anything must go through it, or replicas would keep different entries.
+    """
+    # Without a subscription, a message may be finished as soon as it is published.
+    if not (partition.subscriptions and state.has(levels.CLEANUP_IN_STEPS)):
+        return 0
+    schedules = [partition.timers.lifetimes, partition.timers.arrivals]
+    if not partition.awaits_all_scheduled():
+        schedules.append(partition.timers.scheduled)
+    return min([schedule.additions_before_cleanup(partition.is_gone) for schedule in schedules])
+
+
+def apply_together(state: QueueGroupState, partition: Partition, batches: Sequence[BatchOptions], now: int) -> None:
+    """Record the batches' priorities, due times and expiries. The caller then enqueues the messages."""
+    config = partition.config
+    queue_delay, queue_ttl = config.delay_us, config.message_ttl_us
+    dues: list[Entry] = []
+    expiries: list[Entry] = []
+    priorities: list[int] = []
+    top = config.priorities - 1
+    for start, count, delay, ttl, priority in batches:
+        if delay or queue_delay:
+            dues.append((now + (delay or queue_delay), start, start + count))
+        if ttl or queue_ttl:
+            lifetime = min(ttl, queue_ttl) or ttl or queue_ttl
+            expiries.append((now + lifetime, start, start + count))
+        if partition.traits.levels is not None:
+            priorities += [min(priority, top)] * count
+    if partition.traits.levels is not None:
+        partition.traits.levels.append(priorities)
+    partition.timers.lifetimes.add_each(expiries)
+    partition.timers.scheduled.add_each(dues)
+    state.apply_cost += min(len(expiries), len(dues))
+    state.watch_schedules(partition)

@@ -1,8 +1,9 @@
-"""Applies subscriptions' header filters to a batch that is being published.
+"""Discards a message that is being published in the subscriptions that must not get it.
 
-`publish` calls this on every replica. A message is discarded in each subscription whose filter does not match it.
+Those are the ones whose header filter does not match it, and for a returned dead letter all but the one that it is for
+(`discard_foreign`). `publish` calls this on every replica.
 
-Each message gets a *mask*, an integer whose bit i is set if the partition's subscription i wants the message.
+For the filters, each message gets a *mask*, an integer whose bit i is set if the partition's subscription i wants it.
 With the subscriptions A, B and C, the mask 0b101 means A and C, and 0 means none. A subscription without a
 filter has its bit set in every mask.
 
@@ -16,19 +17,23 @@ Rules:
    as it retains messages, so its state would otherwise grow with every match.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import chain
 from operator import xor
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.batch import HEADER_BYTES, HEADERS, PRIORITIES, Batch, Buffer, Header, columns_bytes
-from raftq.base.endings import FILTERED
+from raftq.base.batch.returned import Marker, markers_in, may_have_markers
+from raftq.base.endings import FILTERED, FOREIGN
+from raftq.base.ids import QueueId
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.ordering.priorities import PriorityQueue
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
+from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
-from raftq.errors import NotInstalled, ProtocolError
+from raftq.errors import NotInstalled, ProtocolError, RaftqError
 
 KEPT_RANGES = 4_096
 """A subscription keeps this many ranges of filtered offsets, and one more for each unfinished message."""
@@ -38,6 +43,16 @@ _RANGE_STEPS: Final = 3
 """The cost of adding one range of wanted messages to a subscription, in steps of up to a microsecond."""
 _ORDERED_STEPS: Final = 6
 """With fairness or priorities, a range takes this many more. Mixed priorities split ranges into messages."""
+
+QueueNames = Callable[[QueueId], str | None]
+"""Returns a queue's name, or None if this node does not know it."""
+
+MAX_STEPS: Final = 250_000
+"""The most work for one batch or transaction, in steps of up to a microsecond."""
+_MESSAGE_STEPS: Final = 6
+_HEADER_BYTES_PER_STEP: Final = 8
+_FOREIGN_RANGE_STEPS: Final = 8
+"""The cost of discarding one range in one subscription."""
 
 
 def masks_of(partition: Partition, header: Header, body: Buffer) -> list[int]:
@@ -197,3 +212,80 @@ def _discard(partition: Partition, subscription: Subscription, edges: list[int],
     if partition.journal is not None:
         for start, stop in zip(edges[::2], edges[1::2], strict=True):
             partition.record("discarded", subscription, start, stop, FILTERED)
+
+
+def may_have_foreign(state: QueueGroupState, partition: Partition, header: Header, body: Buffer) -> bool:
+    """Whether a new batch may have a message to discard. This decodes no headers."""
+    if not (header.flags & HEADERS and len(partition.subscriptions) > 1 and state.has(levels.FOREIGN_DISCARDS)):
+        return False
+    try:
+        return may_have_markers(Batch(body, header))
+    except RaftqError:
+        return False
+
+
+def admitted_foreign_steps(
+    partition: Partition, header: Header, body: Buffer, *, queue_name: str | None, most: int
+) -> int:
+    """Return the cost of discarding the batch's foreign messages, or 0 if its stamp is to stay plain (rule 1)."""
+    try:
+        batch = Batch(body, header)
+        header_bytes = sum(batch.column("header_length") or ())
+        steps = header.count * _MESSAGE_STEPS + header_bytes // _HEADER_BYTES_PER_STEP
+        markers = markers_in(batch) if steps <= most else {}
+    except RaftqError:
+        return 0
+    if {marker.queue for marker in markers.values()} != {queue_name}:
+        return 0
+    steps += len(_runs(markers, 0)) * len(partition.subscriptions) * _FOREIGN_RANGE_STEPS
+    return steps if steps <= most else 0
+
+
+def discard_foreign(
+    partition: Partition, header: Header, body: Buffer, base: int, *, duplicates: Container[int]
+) -> None:
+    """Discard the foreign messages of the batch at offset `base`, before it is enqueued.
+
+    The positions in `duplicates` are left to deduplication (rule 3).
+
+    A marker header names the message's queue and that subscription (`raftq.base.batch.returned`). The state machine
+    does not know its queues' names, so the leader checks those at admission, and says so in the batch's stamp. Only
+    with such a stamp does apply read the markers. Decision 0047 has the reasons.
+
+    Rules:
+    1. In doubt, the leader leaves the stamp plain. Every subscription then gets the message, and clients check the
+       marker themselves. So admission refuses nothing here, and can change without a feature level.
+    2. A message is foreign only if its addressee exists. Otherwise nobody would get it.
+    3. Deduplication and filters come first. Lateness and expiry come after, or a foreign message would become a
+       dead letter.
+    4. The message stays deliverable in the partition: readers get it, and so can a later subscription.
+    """
+    try:
+        markers = markers_in(Batch(body, header))
+    except ProtocolError:
+        return  # Apply never rejects an admitted publish.
+    except NotInstalled as error:
+        # Apply would make a reply of a RaftqError, and this replica would go on with another state.
+        raise ImportError(str(error)) from error
+    markers = {position: marker for position, marker in markers.items() if position not in duplicates}
+    subscriptions = partition.subscriptions
+    for addressee, start, stop in _runs(markers, base):
+        if addressee not in subscriptions:
+            continue
+        for name, subscription in subscriptions.items():
+            if name != addressee:
+                partition.discard_ranges(subscription, list(subscription.finished.missing(start, stop)), FOREIGN)
+
+
+def _runs(markers: dict[int, Marker], base: int) -> list[tuple[str, int, int]]:
+    """Group adjacent messages that have the same addressee, as (addressee, first offset, offset after the last)."""
+    runs: list[tuple[str, int, int]] = []
+    for position, marker in markers.items():
+        offset = start = base + position
+        if runs:
+            last_addressee, last_start, last_stop = runs[-1]
+            if (last_addressee, last_stop) == (marker.subscription, offset):
+                runs.pop()
+                start = last_start
+        runs.append((marker.subscription, start, offset + 1))
+    return runs

@@ -6,7 +6,7 @@ Only a leader's refusals and reports use it. No reply that a session stores may,
 from functools import partial
 from typing import Final
 
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.broker.queue.config import REJECT
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription

@@ -33,9 +33,9 @@ from raftq.base.batch import (
 )
 from raftq.base.ids import Offset, PartitionNumber, ProducerId, QueueId
 from raftq.broker.queue.config import REJECT, QueueConfig
-from raftq.broker.queue.consuming import eviction, fairness
+from raftq.broker.queue.consuming import fairness, overflow
 from raftq.broker.queue.effects import Effect, Result
-from raftq.broker.queue.producing import delivery_options, filtering, header_options, overflow
+from raftq.broker.queue.producing import delivery_options, filtering
 from raftq.broker.queue.replies import Published
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.key_scans import continue_scans
@@ -185,7 +185,7 @@ def publish(state: QueueGroupState, meta: Meta, stamp_header: bytes, body: Buffe
     config, now = partition.config, meta.log_time
     if not partition.is_plain:  # Its options affect the order or the time of deliveries.
         _choose_ready_queues(partition, header, body)
-    excess = eviction.excess(partition) if config.overflow != REJECT else eviction.NO_EXCESS
+    excess = overflow.excess(partition) if config.overflow != REJECT else overflow.NO_EXCESS
     run.store(state, meta, *message_sizes(header, body, config))
     effects: tuple[Effect, ...] = partition.available  # These wake waiting receives.
     repeated: tuple[tuple[int, int], ...] = ()
@@ -204,7 +204,7 @@ def publish(state: QueueGroupState, meta: Meta, stamp_header: bytes, body: Buffe
     if partition.versions is not None and (hashes := column(body, header, "key_hash")):
         partition.versions.publish(hashes, base_offset, dict(repeated))
         state.apply_cost += count // 4
-    if config.overflow != REJECT and eviction.is_over(partition):
+    if config.overflow != REJECT and overflow.is_over(partition):
         effects = (*effects, *overflow.make_room(state, partition, now, excess))
     if is_filtered:
         filtering.tidy(partition, base_offset)
@@ -261,7 +261,7 @@ def publish_plain(
     replies: list[Published] = []
     counts: list[int] = []
     sizes: list[int] = []
-    options: list[header_options.BatchOptions] = []
+    options: list[delivery_options.BatchOptions] = []
     options_max = 0
     for stamp_header, body in islice(commands, start, None):
         if len(body) < HEADER_BYTES:
@@ -279,7 +279,7 @@ def publish_plain(
             break
         if batch.delay or batch.ttl or batch.priority or not partition.is_plain:
             if not options:
-                options_max = header_options.batches_before_cleanup(state, partition)
+                options_max = delivery_options.batches_before_cleanup(state, partition)
             if len(options) == options_max:
                 break
             options.append((run.stop, batch.count, batch.delay, batch.ttl, batch.priority))
@@ -292,7 +292,7 @@ def publish_plain(
     state.touch(partition)
     run.store(state, meta, counts, sizes)
     if options:
-        header_options.apply_together(state, partition, options, meta.log_time)
+        delivery_options.apply_together(state, partition, options, meta.log_time)
     for subscription in partition.subscriptions.values():
         if options:
             partition.enqueue(subscription, run.start, run.stop)

@@ -22,7 +22,7 @@ changes. It plugs in with two methods, and the names in `raftq.broker.queue.stru
 
 A `SnapshotChunks` may stand anywhere in the values of `encoding` or `extensions`, which call its owner's `restore`.
 Its functions run later, while the structure changes, so they may use only their argument and immutable values.
-A structure that is not kept in chunks can produce them as they are written: see `structures.deferred`.
+A structure that is not kept in chunks can produce them as they are written: see `LazyChunks`.
 
 Rules:
 1. At feature levels 1 and 2, `inline` writes the value that releases have always stored there. So a structure
@@ -41,9 +41,11 @@ From feature level 3, an item is a frame, followed by one frame for each of its 
     +------+--------+-----------------+---------+
 
 In `values`, CBOR tag 29,297 holds the number of the structure that belongs there.
+
+`SliceReader` reads a snapshot as one stream of bytes, although it arrives as slices that may end anywhere.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from functools import lru_cache
 from struct import Struct
 from typing import Any, Final
@@ -52,7 +54,6 @@ import cbor2
 from xxhash import xxh3_64_intdigest, xxh3_128, xxh3_128_hexdigest
 
 from raftq.base import levels
-from raftq.broker.queue.snapshots.reader import SliceReader
 from raftq.broker.queue.structures.chunks import SnapshotChunks, array_head
 from raftq.errors import Corrupted, UnsupportedVersion
 
@@ -64,6 +65,33 @@ _CHECKSUM: Final = Struct("<Q")
 _CHUNK: Final = 4
 _SMALL_BYTES: Final = 4_096
 _TAG: Final = 29_297
+
+
+class SliceReader:
+    """A buffered reader over an iterable of byte strings, which it consumes only as they are needed."""
+
+    def __init__(self, slices: Iterable[bytes]) -> None:
+        self._slices = iter(slices)
+        self._buffer = bytearray()
+        self.position = 0
+
+    def peek(self, size: int) -> bytes:
+        """The next `size` bytes, or all that are left."""
+        while len(self._buffer) < size and (more := next(self._slices, None)) is not None:
+            self._buffer += more
+        return bytes(self._buffer[:size])
+
+    def read(self, size: int) -> bytes:
+        """Consume and return the next `size` bytes. Raises: Corrupted if fewer are left."""
+        found = bytes(self._buffer[:size]) if size <= len(self._buffer) else self.peek(size)
+        if len(found) < size:
+            raise Corrupted("a snapshot of a queue machine is cut short")
+        del self._buffer[:size]
+        self.position += size
+        return found
+
+    def at_end(self) -> bool:
+        return not self.peek(1)
 
 
 class CapturedItem:

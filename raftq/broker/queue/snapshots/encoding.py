@@ -26,28 +26,30 @@ from raftq.base import last_release, levels
 from raftq.base.ids import Index, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import FEATURE_LEVEL
 from raftq.base.queue_options import SubscriptionSpec
-from raftq.broker.queue.commands.forward import DeadLetterShipment
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment
 from raftq.broker.queue.config import QueueConfig, shared_config
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.replies import decode_stored, encode_stored
 from raftq.broker.queue.snapshots import extensions, legacy
-from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, read_item
-from raftq.broker.queue.snapshots.reader import SliceReader
+from raftq.broker.queue.snapshots.chunks import FRAME, CapturedItem, SliceReader, read_item
 from raftq.broker.queue.state import empties, portable
 from raftq.broker.queue.state.backlog import Backlog
-from raftq.broker.queue.state.cursors import Cursors
-from raftq.broker.queue.state.export import DetachedPartition
-from raftq.broker.queue.state.filters import PartitionFilters
 from raftq.broker.queue.state.group import QueueGroupState, SharedState, StateItem
 from raftq.broker.queue.state.offset_bounds import OffsetBounds
 from raftq.broker.queue.state.origins import PublishOrigins
-from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.partition import Cursors, Partition
+from raftq.broker.queue.state.partition_filters import PartitionFilters
 from raftq.broker.queue.state.producers import EvictedProducers, Producer
 from raftq.broker.queue.state.sessions import Session
-from raftq.broker.queue.state.standby import StandbyGeneration, StandbyState
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.timers import PartitionTimers
-from raftq.broker.queue.state.transit import ReplacedSettings, TransitRecord
+from raftq.broker.queue.state.transit import (
+    DetachedPartition,
+    ReplacedSettings,
+    StandbyGeneration,
+    StandbyState,
+    TransitRecord,
+)
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches, run
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.queue.structures.spans import ROWS_PER_SPAN

@@ -9,16 +9,19 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
-from raftq.base.filters.periods import periods_of_rows
+from raftq.base.filters.revisions import periods_of_rows
 from raftq.base.jumps import Jumps
 from raftq.base.queue_options import SubscriptionPolicy
-from raftq.broker.queue.state.chosen_requests import ChosenRequest
-from raftq.broker.queue.state.marks import DeliveryMarks
-from raftq.broker.queue.state.matching import restore_matching
-from raftq.broker.queue.state.seeks import SeekOrder, SeekPosition
+from raftq.broker.queue.state.in_flight import DeliveryMarks
+from raftq.broker.queue.state.operation_progress import (
+    ChosenRequest,
+    SeekOrder,
+    SeekPosition,
+    SweepProgress,
+    restore_matching,
+)
 from raftq.broker.queue.state.sessions import GuestIdentity, RequeueProgress
-from raftq.broker.queue.state.sweeps import SweepProgress
-from raftq.broker.queue.state.throttle import Throttle
+from raftq.broker.queue.state.subscription import Throttle
 from raftq.broker.queue.structures.chunks import Steps
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import UnsupportedVersion

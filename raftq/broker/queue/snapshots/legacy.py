@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import cbor2
 
-from raftq.broker.queue.snapshots.reader import SliceReader
+from raftq.broker.queue.snapshots.chunks import SliceReader
 from raftq.broker.queue.structures import chunks
 from raftq.broker.queue.structures.chunks import array_head
 from raftq.errors import Corrupted

@@ -1,8 +1,10 @@
 """Tracks which partitions of a group are in use, so that the leader's periodic work can skip the idle ones.
 
 A partition is *at rest* while the log has none of its messages and no command has changed it. This module also
-tells each background task which queues have changed since it last looked. None of this is in snapshots.
-Replicas may differ in it, so it must never affect what a command decides.
+tells each background task which queues have changed since it last looked. `PartitionRevisions` numbers the states of a
+partition, so that a leader can tell whether it has changed without reading it.
+
+None of this is in snapshots. Replicas may differ in it, so it must never affect what a command decides.
 """
 
 from collections.abc import Iterator
@@ -81,3 +83,19 @@ class PartitionActivity:
         taken = list(changed)
         changed.clear()
         return taken
+
+
+class PartitionRevisions:
+    """Numbers the states of partitions. `QueueGroupState.touch` calls `keep`, as it does for an open snapshot."""
+
+    def __init__(self, first: int) -> None:
+        self._next = first
+        self._unchanged: dict[object, int] = {}
+
+    def keep(self, item: object) -> None:
+        self._unchanged.pop(item, None)
+
+    def of(self, partition: Partition) -> int:
+        """Return the partition's number. It equals that of the last call only if nothing has changed since."""
+        self._next += 1
+        return self._unchanged.setdefault(partition, self._next)

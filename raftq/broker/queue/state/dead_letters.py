@@ -11,13 +11,12 @@ from functools import lru_cache
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from raftq.broker.queue.commands.forward import DeadLetterShipment
-from raftq.broker.queue.commands.packing import OFFSET_MAX
+from raftq.broker.queue.commands.dead_letter_commands import DeadLetterShipment
+from raftq.broker.queue.commands.layout import OFFSET_MAX
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches
 from raftq.broker.queue.structures.packed_rows import Row
 from raftq.broker.queue.structures.ranges import RangeSet, union
-from raftq.broker.queue.structures.span_rows import SpanRows, bounds, read_reason, read_row, span_row
-from raftq.broker.queue.structures.spans import Attempt, read_history
+from raftq.broker.queue.structures.spans import Attempt, SpanRows, bounds, read_history, read_reason, read_row, span_row
 
 _END = 1 << 64
 _NO_RANGES: Final = RangeSet()

@@ -21,15 +21,14 @@ from raftq.base import levels
 from raftq.base.ids import Index, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import MAX_PARTITIONS, MAX_UNNAMED_PRODUCERS, SESSION_EXPIRES_US
 from raftq.broker.queue.config import BY_KEY
-from raftq.broker.queue.journal import MessageChange
+from raftq.broker.queue.effects import MessageChange
 from raftq.broker.queue.ordering.by_time import TimestampQueue
 from raftq.broker.queue.ordering.fair import FairQueue
-from raftq.broker.queue.state import stranded
+from raftq.broker.queue.state import key_scans
 from raftq.broker.queue.state.activity import PartitionActivity
-from raftq.broker.queue.state.expiry_slack import expiry_slack_us
 from raftq.broker.queue.state.in_flight import InFlight
 from raftq.broker.queue.state.key_scans import KeyScans
-from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.partition import Partition, expiry_slack_us
 from raftq.broker.queue.state.producers import Producer, idle_us
 from raftq.broker.queue.state.sessions import Session
 from raftq.broker.queue.state.subscription import Subscription
@@ -51,8 +50,7 @@ from raftq.broker.queue.structures.deadlines import (
     Deadline,
     Deadlines,
 )
-from raftq.broker.queue.structures.eviction import LeastRecentlyUsed
-from raftq.broker.queue.structures.holdings import RowsByOwner
+from raftq.broker.queue.structures.eviction import LeastRecentlyUsed, RowsByOwner
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.queue.structures.spans import BOUNDS, MessageSpan
 from raftq.log.machine import NO_LEAD, KeptFilesStart
@@ -267,7 +265,7 @@ class QueueGroupState:
         """Add a partition that has moved here. The sessions that own its deliveries are here already."""
         self.open_partition(partition)
         if self.has(levels.FULL_KEY_SCANS):
-            stranded.recover(partition)  # Enqueues ready messages that lower levels overlooked.
+            key_scans.recover_stranded(partition)  # Enqueues ready messages that lower levels overlooked.
         holders: list[Iterator[tuple[int, int, int]]] = []
         run(self._watch_partition(partition, holders))
         run(self._restore_held(holders))

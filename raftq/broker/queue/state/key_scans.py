@@ -2,15 +2,21 @@
 
 That work is called a scan (`ordering.per_key`). The result follows from the replicated state alone. `KeyScans` only
 remembers where it may have changed, so replicas can differ in its contents.
+
+A message that is dead-lettered as it is published does not extend the range that is scanned. If it is redriven below
+feature level 8 while it is still the newest, it is *stranded*: it counts as ready, but is in no FIFO, and no scan
+reaches it. The group recovers such messages when it activates that feature level.
 """
 
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from typing import NamedTuple
 
 from raftq.broker.queue.ordering.per_key import PerKeyQueue
-from raftq.broker.queue.ordering.scan_budget import ScanBudget
+from raftq.broker.queue.ordering.traits import ScanBudget
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.structures.ranges import union
 
 _Key = tuple[int, int]
 """A queue and a partition number."""
@@ -80,3 +86,22 @@ class KeyScans:
                     yield PendingScan(partition, subscription, ready_queue)
             if is_scanned:
                 del self._changed[key]
+
+
+def recover_stranded(partition: Partition) -> None:
+    """Enqueue the stranded messages of a partition as it reaches feature level 8. Call `touch` on it first."""
+    for subscription in partition.subscriptions.values():
+        ready_queue = subscription.ready_queue
+        if not isinstance(ready_queue, PerKeyQueue):
+            continue
+        if _outside_fifos(subscription, ready_queue) > ready_queue.unscanned:
+            missing = union(subscription.finished.missing(subscription.start, partition.next_offset))
+            for span in chain(ready_queue.spans(), subscription.outstanding()):
+                missing.take(span.start, span.stop)
+            for start, stop in missing:
+                ready_queue.recover(start, stop)
+
+
+def _outside_fifos(subscription: Subscription, ready_queue: PerKeyQueue) -> int:
+    """Count the ready and scheduled messages that are unscanned or stranded."""
+    return ready_queue.messages + subscription.scheduled_messages - ready_queue.in_fifos

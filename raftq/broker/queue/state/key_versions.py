@@ -10,8 +10,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import Final
 
-from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps
-from raftq.broker.queue.structures.deferred import LazyChunks
+from raftq.broker.queue.structures.chunks import LazyChunks, SnapshotChunks, Steps
 
 _PAGE_ROWS: Final = 2_048
 _ROW_BYTES: Final = 16

@@ -9,22 +9,28 @@ A message is *finished* in a subscription once it is acknowledged, discarded or 
 while a queue with retain="log" retains it, or a subscription has it unfinished or dead. Any other message is
 *gone*: it may already have left the disk, so it is never delivered again, even to a new subscription. A mirror's
 retention hold (`held_from`) or the audit retention may keep it on disk for longer.
+
+`Cursors` are the stored positions of the partition's readers, and the markers that raftq keeps beside them.
+
+With `levels.JOINT_EXPIRY`, expired messages may gather for `expiry_slack_us` before a tick ends them. Meanwhile
+they still count as waiting, but a receive does not deliver them (`consuming.checked_sources`).
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import count
 from typing import Final, NamedTuple
 
+from raftq.base import levels
 from raftq.base.batch import CODECS
 from raftq.base.endings import KEY_DELETED, SETTLED_BEFORE, SUPERSEDED
 from raftq.base.ids import GENERATION_OFFSETS, PartitionNumber, QueueId
 from raftq.base.jumps import Jumps
+from raftq.base.limits import SECOND
 from raftq.base.queue_options import SubscriptionPolicy
 from raftq.broker.queue.config import BY_KEY, BY_TIME, DEFAULT_SUBSCRIPTION, REJECT, QueueConfig
 from raftq.broker.queue.delivery_limits import DeliveryLimits, limits_of
-from raftq.broker.queue.effects import Available
-from raftq.broker.queue.journal import REMOVED, WAITING, MessageChange
+from raftq.broker.queue.effects import REMOVED, WAITING, Available, MessageChange
 from raftq.broker.queue.ordering.by_time import TimestampQueue
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.ordering.message_groups import MessageGroups
@@ -34,15 +40,13 @@ from raftq.broker.queue.ordering.ready_queue import FifoQueue, ReadyQueue
 from raftq.broker.queue.ordering.traits import MessageTraits
 from raftq.broker.queue.state import empties
 from raftq.broker.queue.state.backlog import Backlog
-from raftq.broker.queue.state.cursors import Cursors
 from raftq.broker.queue.state.dedup import DedupIndex
-from raftq.broker.queue.state.filters import NO_FILTERS, PartitionFilters
-from raftq.broker.queue.state.in_seek import is_in_seek
 from raftq.broker.queue.state.key_versions import KeyVersions
 from raftq.broker.queue.state.offset_bounds import OffsetBounds
 from raftq.broker.queue.state.origins import NO_ORIGINS, PublishOrigins
+from raftq.broker.queue.state.partition_filters import NO_FILTERS, PartitionFilters
 from raftq.broker.queue.state.producers import EvictedProducers, Producers
-from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.state.subscription import Subscription, is_in_seek
 from raftq.broker.queue.state.timers import PartitionTimers
 from raftq.broker.queue.structures.message_bytes import MessageBytes
 from raftq.broker.queue.structures.ranges import RangeSet
@@ -50,6 +54,40 @@ from raftq.broker.queue.structures.spans import MessageSpan, joined
 
 _NO_REPORTS: Final[dict[int, RangeSet]] = {}
 """Shared, and never changed."""
+
+MANY_SUBSCRIPTIONS = 16
+_US_PER_SUBSCRIPTION: Final = 5_000
+"""About a hundred times the cost of visiting one, so that expiry takes about a hundredth of a core."""
+_SLACK_US_MAX: Final = SECOND
+
+
+class Cursors(dict[str, int]):
+    """Offsets by name. Change it only by assigning or deleting an item, or `starting_with` would be out of date."""
+
+    __slots__ = ("_by_prefix",)
+
+    def __init__(self, offsets: Iterable[tuple[str, int]] = ()) -> None:
+        super().__init__(offsets)
+        self._by_prefix: dict[str, tuple[str, ...]] | None = None
+
+    def __setitem__(self, name: str, offset: int) -> None:
+        if name not in self:
+            self._by_prefix = None
+        super().__setitem__(name, offset)
+
+    def __delitem__(self, name: str) -> None:
+        self._by_prefix = None
+        super().__delitem__(name)
+
+    def starting_with(self, prefix: str) -> tuple[str, ...]:
+        """The names of one kind of marker. They are remembered, so that a read need not visit every reader's cursor."""
+        if not self:
+            return ()  # Most partitions have no cursor, and then need no memory for this.
+        if self._by_prefix is None:
+            self._by_prefix = {}
+        if prefix not in self._by_prefix:
+            self._by_prefix[prefix] = tuple([name for name in self if name.startswith(prefix)])
+        return self._by_prefix[prefix]
 
 
 class FoldProgress(NamedTuple):
@@ -155,7 +193,7 @@ class Partition:
         self.forwards_from = 0
         """Below this offset, all dead letters that other queues have forwarded here count as reported."""
         self.reported_forwards = _NO_REPORTS
-        """By source queue, the offsets without an unreported dead letter of it (`administration.reports`)."""
+        """By source queue, the offsets without an unreported dead letter of it (`administration.death_reports`)."""
 
         # Its producers.
         self.producers = Producers()
@@ -165,7 +203,7 @@ class Partition:
         """What is remembered of the producers that were evicted from a full table."""
         self.dedup = empties.DEDUP
         self.unhandled = empties.RANGES
-        """Those of the ids' messages that have ended unhandled; see `administration.unhandled`."""
+        """Those of the ids' messages that have ended unhandled; see `administration.folding`."""
         # The key index: the offset of each key's last message.
         self.versions = KeyVersions() if config.index_keys else None
 
@@ -743,3 +781,19 @@ class Partition:
             subscription.note_truncated(self.bounds.released, bound)
         self.origins.forget_below(bound)
         self.bounds.truncate_below(bound)
+
+
+def expiry_slack_us(level: int, partition: Partition) -> int:
+    """It is 0 unless the partition expires its messages jointly. SQS's expiry also ends leases, which cannot wait."""
+    count = len(partition.subscriptions)
+    if count < MANY_SUBSCRIPTIONS or partition.config.is_sqs or not levels.JOINT_EXPIRY.at(level):
+        return 0
+    return min(count * _US_PER_SUBSCRIPTION, _SLACK_US_MAX)
+
+
+def has_gathered_expiries(level: int, partition: Partition, now: int) -> bool:
+    """Whether the partition has expired messages for which no tick need have come yet."""
+    if not expiry_slack_us(level, partition):
+        return False
+    expiry = partition.timers.next_expiry()
+    return expiry is not None and expiry[0] <= now

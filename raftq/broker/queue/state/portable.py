@@ -11,11 +11,10 @@ from raftq.base.endings import FAILOVER
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import NO_POLICY, SubscriptionSpec
 from raftq.base.reserved_names import STAND_IN_SUBSCRIPTION
-from raftq.broker.queue.commands.packing import OFFSET_MAX
+from raftq.broker.queue.commands.layout import OFFSET_MAX
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
-from raftq.broker.queue.state.in_seek import is_in_seek
 from raftq.broker.queue.state.partition import Partition
-from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.state.subscription import Subscription, is_in_seek
 from raftq.broker.queue.structures.ranges import RangeSet, union
 
 

@@ -30,8 +30,7 @@ from weakref import ref
 from raftq.base.batch import Header
 from raftq.base.ids import Index, Offset
 from raftq.base.limits import PRODUCER_EXPIRES_US, PRODUCER_WINDOW, UNNAMED_PRODUCER_EXPIRES_US
-from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps
-from raftq.broker.queue.structures.deferred import read_rows, row_chunks
+from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, read_rows, row_chunks
 from raftq.errors import Busy, InvalidArgument, ProducerFenced, RaftqError, SequenceGap, SessionExpired
 
 _FIELDS: Final = 5

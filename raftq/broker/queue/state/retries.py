@@ -12,8 +12,15 @@ from typing import Any, Final
 
 from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, batches
 from raftq.broker.queue.structures.packed_rows import PackedRows, Row
-from raftq.broker.queue.structures.span_rows import SpanRows, bounds, read_row, read_times, span_row
-from raftq.broker.queue.structures.spans import MessageSpan, read_spans
+from raftq.broker.queue.structures.spans import (
+    MessageSpan,
+    SpanRows,
+    bounds,
+    read_row,
+    read_spans,
+    read_times,
+    span_row,
+)
 
 _DUE: Final = Struct(">QQ")
 """Due time and first offset."""

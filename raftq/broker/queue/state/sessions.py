@@ -18,7 +18,7 @@ from raftq.base.ids import RECOVERY_TERMS, Index, PartitionNumber, QueueId, Sess
 from raftq.base.limits import MAX_COMMANDS, SESSION_REPLIES
 from raftq.broker.queue.commands import CommandSender
 from raftq.broker.queue.replies import StoredReply
-from raftq.broker.queue.structures.table import IntegerTable
+from raftq.broker.queue.structures.integer_table import IntegerTable
 from raftq.errors import Busy, InvalidArgument, RaftqError, SessionExpired
 
 

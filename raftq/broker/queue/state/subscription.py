@@ -6,6 +6,8 @@ waiting for a retry after a failure (`delayed`). State is kept per span, a run o
 delivery history.
 
 The lowest offset that the subscription needs is the lowest that is unfinished or dead.
+
+`Throttle` enforces the delivery limits of the subscription as a whole: `paused`, `max_in_flight` and `delivery_rate`.
 """
 
 from collections import OrderedDict
@@ -14,27 +16,36 @@ from itertools import chain, islice
 from typing import Final
 
 from raftq.base.endings import FILTERED
-from raftq.base.filters.periods import FilterHistory, FilterPeriod, with_period
+from raftq.base.filters.revisions import FilterHistory, FilterPeriod, with_period
 from raftq.base.ids import QueueId
 from raftq.base.queue_options import NO_POLICY, SubscriptionSpec
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.delivery_limits import DeliveryLimits
+from raftq.broker.queue.delivery_limits import NANOS, UNLIMITED, DeliveryLimits
 from raftq.broker.queue.effects import Available
 from raftq.broker.queue.ordering.fair import FairQueue
 from raftq.broker.queue.ordering.message_groups import MessageGroups
 from raftq.broker.queue.ordering.ready_queue import OFFSETS_END, FifoQueue, ReadyQueue
 from raftq.broker.queue.state import empties
-from raftq.broker.queue.state.chosen_requests import ChosenRequests
 from raftq.broker.queue.state.dead_letters import DeadLetters
 from raftq.broker.queue.state.deliveries import Deliveries
-from raftq.broker.queue.state.marks import NO_MARKS
-from raftq.broker.queue.state.matching import Matching
+from raftq.broker.queue.state.in_flight import NO_MARKS
+from raftq.broker.queue.state.operation_progress import (
+    JOIN,
+    RUNNING,
+    SEEK,
+    ChosenRequests,
+    Matching,
+    SeekOrder,
+    SeekPosition,
+    SweepProgress,
+)
 from raftq.broker.queue.state.retries import Retries
-from raftq.broker.queue.state.seeks import SeekOrder, SeekPosition
-from raftq.broker.queue.state.sweeps import JOIN, RUNNING, SEEK, SweepProgress
-from raftq.broker.queue.state.throttle import Throttle
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.queue.structures.spans import BOUNDS, START, MessageSpan
+
+PAUSED = "paused"
+MAX_IN_FLIGHT = "max_in_flight"
+DELIVERY_RATE = "delivery_rate"
 
 SETTLED: Final = "settled"
 SETTLED_OR_FILTERED: Final = "settled_or_filtered"
@@ -45,6 +56,75 @@ match, and a busy log would never be truncated.
 """
 _OFFSETS_PER_SPAN: Final = 4
 """Withdrawing this many messages of mixed priorities, keys or times costs as much as one failed span."""
+
+
+class Throttle:
+    """One subscription's token bucket in one partition.
+
+    A receive asks `Throttle` how many messages it may take. The rate is a token bucket, whose clock advances only when
+    a receive or a tick is applied. So what can be delivered follows from the state alone, and an empty bucket has a
+    timer.
+    """
+
+    __slots__ = ("full_at", "limits", "now")
+
+    def __init__(self, full_at: int = 0, now: int = 0) -> None:
+        self.limits = DeliveryLimits()
+        """The partition's share of the limits. It follows from the configuration, so it is not stored."""
+        self.full_at = full_at
+        """When the bucket will be full."""
+        self.now = now
+        """The bucket's clock. Both are log times in nanoseconds."""
+
+    def configure(self, limits: DeliveryLimits) -> None:
+        """Apply new limits. A new rate keeps the number of spent tokens."""
+        old, new, self.limits = self.limits.rate, limits.rate, limits
+        if new is None:
+            self.full_at = self.now = 0
+        elif old is not None and old != new:
+            self.full_at = new.take_over(old, self.full_at, self.now)
+
+    def advance(self, log_time: int) -> None:
+        if self.limits.rate is not None:
+            self.now = max(self.now, log_time * NANOS)
+
+    def _tokens(self) -> int:
+        rate = self.limits.rate
+        return UNLIMITED if rate is None else rate.tokens(self.full_at, self.now)
+
+    def room(self, in_flight: int) -> int:
+        """Return how many more messages may be delivered now."""
+        if self.limits.is_paused:
+            return 0
+        return max(min(self.limits.in_flight - in_flight, self._tokens()), 0)
+
+    def spend(self, messages: int) -> None:
+        if self.limits.rate is not None and messages:
+            self.full_at = self.limits.rate.spend(self.full_at, self.now, messages)
+
+    def refill_at(self) -> int:
+        """The log time at which to advance an empty bucket; 0 if it has tokens."""
+        rate = self.limits.rate
+        if rate is None or self._tokens():
+            return 0
+        return rate.refill_us(rate.next_token(self.full_at), self.now)
+
+    def reached(self, in_flight: int) -> str:
+        """Return the option that is limiting deliveries, or "". A rate counts once its bucket is half empty."""
+        limits = self.limits
+        if limits.is_paused:
+            return PAUSED
+        if in_flight >= limits.in_flight:
+            return MAX_IN_FLIGHT
+        return DELIVERY_RATE if limits.rate and 2 * self._tokens() < limits.rate.burst else ""
+
+    def encoded(self) -> list[int]:
+        return [self.full_at, self.now] if self.now else []
+
+    def shift(self, micros: int) -> None:
+        if self.now:
+            self.now = max(self.now + micros * NANOS, 1)
+            self.full_at = max(self.full_at + micros * NANOS, 0)
 
 
 class Subscription:
@@ -504,3 +584,13 @@ class Subscription:
     def outstanding_ranges(self) -> Iterator[tuple[int, int]]:
         """The bounds of the `outstanding` spans, in any order."""
         return chain(map(BOUNDS, self.in_flight.spans()), self.delayed.ranges(0, OFFSETS_END))
+
+
+def is_in_seek(subscription: Subscription) -> bool:
+    """Whether a seek has yet to reach a partition, is running here, or has overtaken a delivery that goes on."""
+    if subscription.seek_order is not None and subscription.seek_order.is_open:
+        return True
+    if subscription.seek is None:
+        return False
+    oldest = next(subscription.in_flight.heads(), None)
+    return subscription.is_running(SEEK) or (oldest is not None and subscription.is_overtaken(oldest[0]))

@@ -12,8 +12,8 @@ from typing import Final
 from raftq.base import levels
 from raftq.base.limits import MAX_NODE_PRODUCERS, SECOND
 from raftq.base.security.permissions import NODE_USER
-from raftq.base.security.shares import exceeds_share, share_used_up
-from raftq.broker.queue.commands.tenant import Tenant
+from raftq.base.security.user_limits import exceeds_share, share_used_up
+from raftq.broker.queue.commands.core import Tenant
 from raftq.broker.queue.state.group import QueueGroupState
 from raftq.broker.queue.state.producers import table_full
 from raftq.errors import RaftqError

@@ -2,6 +2,12 @@
 
 The steps of a move in `raftq.broker.queue.moving` advance its phase. Such a partition is not among the group's
 `partitions`, so no other command, timer or query can reach it.
+
+A `DetachedPartition` is a partition's state outside any group: what a move, a backup or a standby copies.
+
+`StandbyState` is that of a standby partition, a copy of another cluster's partition that serves nothing until it is
+promoted. A mirror process copies the primary's batches, and from time to time a checkpoint of its delivery state,
+called a generation. `moving.standby_steps` applies those steps, and opens the partition from a checkpoint.
 """
 
 from collections.abc import Generator
@@ -9,9 +15,10 @@ from typing import Final, NamedTuple
 
 from raftq.base.ids import Index, PartitionNumber, QueueId
 from raftq.base.limits import MOVING_RETRY_SECONDS
+from raftq.base.queue_options import SubscriptionSpec
 from raftq.broker.queue.config import QueueConfig
-from raftq.broker.queue.state.export import DetachedPartition
-from raftq.broker.queue.state.standby import StandbyState
+from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.sessions import Session
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.errors import Busy, QueueInStandby, QueueNotFound, RaftqError
 
@@ -25,6 +32,81 @@ VERIFIED: Final = "verified"
 """In the target: the copy is complete, and waits to be activated."""
 OPEN: Final = "open"
 """In a reply only: the partition is in service here."""
+
+
+class DetachedPartition(NamedTuple):
+    """Everything that leaves a group with a partition, except its batches."""
+
+    partition: Partition
+    guests: list[Session]
+    """The proxies of client sessions, which move with the partition; see `moving.guests`."""
+    holders: dict[int, int]
+    """The guest that takes over the deliveries of each of the group's own sessions."""
+    next_delivery: int
+    """The group's next delivery id."""
+    lease_key: bytes
+    """The key with which the group signs the receipt handles of leases."""
+    deleted: dict[str, int]
+    """The queue's row of `SharedState.deleted`, if this was its last partition in the group."""
+    fenced_at: int
+    """The log time at which the state was taken."""
+    unfinished_tick: int
+    """`SharedState.unfinished_tick`. Receives in the next group must still allow for the timers that were overdue."""
+
+
+class StandbyGeneration:
+    """One numbered checkpoint of the primary's partition, as `backups.BackupCaptures` encodes it."""
+
+    __slots__ = ("arrived", "loaded", "loading", "number", "parts", "shift")
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.parts: list[bytes] = []
+        """The encoded state."""
+        self.shift = 0
+        """This group's log time less the primary's."""
+        self.arrived: list[str] = []
+        """The subscriptions whose batch being forwarded had reached the dead-letter queue by this checkpoint."""
+        self.loading: Generator[None, None, DetachedPartition | RaftqError] | None = None
+        self.loaded: DetachedPartition | RaftqError | None = None
+        """The decoded state. It follows from `parts`, so replicas may decode at any pace."""
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.parts))
+
+    @property
+    def export(self) -> DetachedPartition:
+        """The state of a saved generation. Only the promotion, which drops all generations, changes it."""
+        assert isinstance(self.loaded, DetachedPartition), "a generation is decoded before it is saved"
+        return self.loaded
+
+    @property
+    def partition(self) -> Partition:
+        return self.export.partition
+
+
+class StandbyState:
+    """The checkpoints of one standby partition. The numbers of `saved` ascend, and that of `incoming` is higher."""
+
+    __slots__ = ("committed", "incoming", "last_batch", "saved", "source_queue", "subscriptions")
+
+    def __init__(self, source_queue: int, subscriptions: list[SubscriptionSpec]) -> None:
+        self.source_queue = source_queue
+        """The queue's id on the primary."""
+        self.subscriptions = subscriptions
+        """The subscriptions that it gets if it is promoted without a checkpoint."""
+        self.committed = 0
+        """The highest generation that this group knows to be committed in the metadata."""
+        self.saved: list[StandbyGeneration] = []
+        """The complete and verified checkpoints: at most one up to `committed`, and one above it."""
+        self.incoming: StandbyGeneration | None = None
+        self.last_batch = (0, 0)
+        """The offset of the last imported batch, and its checksum on the primary."""
+
+    def at(self, generation: int) -> StandbyGeneration | None:
+        """The partition's state in a generation. A partition that did not change was not sent."""
+        return next((each for each in reversed(self.saved) if each.number <= generation), None)
 
 
 def in_standby(queue: QueueId) -> QueueInStandby:

@@ -22,8 +22,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.limits import KIB, MAX_BATCH_BYTES
 from raftq.broker.queue.structures import chunks
-from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps
-from raftq.broker.queue.structures.deferred import array_chunks, read_bytes
+from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, array_chunks, read_bytes
 
 STRETCH_BYTES: Final = 256 * KIB
 """The longest interval that thinning creates; small compared with the byte limit of a receive."""

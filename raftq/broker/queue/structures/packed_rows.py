@@ -1,7 +1,8 @@
 """A sorted set of rows in immutable, compressed chunks. An operation touches only the chunks of its rows.
 
 It lets a subscription keep millions of retries, dead letters or timers in memory, and snapshot them without a
-copy. `integer_rows` and `span_rows` define row formats on top of it.
+copy. `IntegerRows` packs tuples of unsigned integers into such rows, for schedules and for indexes of deliveries.
+`spans` defines another row format.
 
 A row is a pair of byte strings, (numbers, text). The numbers begin with a unique key of a fixed length; pack
 them big-endian and in fixed widths, because a chunk stores only the byte columns that vary. The text may be
@@ -20,9 +21,9 @@ import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
-from functools import lru_cache
+from functools import cache, lru_cache
 from heapq import merge
-from itertools import chain, filterfalse, islice, starmap, takewhile
+from itertools import chain, filterfalse, islice, repeat, starmap, takewhile
 from operator import add, itemgetter
 from struct import Struct, pack, unpack_from
 from typing import Any, Final, Self
@@ -30,8 +31,7 @@ from typing import Any, Final, Self
 import cbor2
 from xxhash import xxh3_64_intdigest
 
-from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, array_head, as_array, encode_rows
-from raftq.broker.queue.structures.deferred import LazyChunks
+from raftq.broker.queue.structures.chunks import LazyChunks, SnapshotChunks, Steps, array_head, as_array, encode_rows
 
 Row = tuple[bytes, bytes]
 """(numbers, text). It is a plain tuple, because a named one is several times slower to create."""
@@ -72,6 +72,14 @@ RowChunk = tuple[int, bytes, tuple[Row, ...], bytes]
 several times cheaper to create than a named one.
 """
 _EMPTY: Final[RowChunk] = (0, b"", (), b"")
+
+Integers = tuple[int, ...]
+
+_NUMBERS: Final = itemgetter(0)
+"""Selects the packed integers of a `Row`, whose text is always empty here."""
+_START: Final = 0
+_LENGTH: Final = 1
+"""The columns that `overlapping` reads."""
 
 
 def _pack(numbers: list[bytes], texts: list[bytes]) -> RowChunk:
@@ -532,3 +540,96 @@ class PackedRows:
             self._chunks.append((size, packed, tuple(map(tuple, added)), b"".join(removed)))
             yield
         del self._bounds[0]
+
+
+@cache
+def _layout(columns: int) -> Struct:
+    return Struct(f">{columns}Q")
+
+
+def _key(key: Integers) -> bytes:
+    return _layout(len(key)).pack(*key)
+
+
+class IntegerRows:
+    """Tuples of `columns` integers in ascending order. No two agree in their first `unique` columns.
+
+    Searches take a key, which is any prefix of a tuple.
+    """
+
+    __slots__ = ("_first", "_key_bytes", "_layout", "packed")
+
+    def __init__(self, columns: int, *, unique: int) -> None:
+        self._layout = _layout(columns)
+        self._first: Integers | None = None
+        """The cached result of `first`; None after a change."""
+        self._key_bytes = 8 * unique
+        self.packed = PackedRows(self._key_bytes)
+
+    def __len__(self) -> int:
+        return len(self.packed)
+
+    def __iter__(self) -> Iterator[Integers]:
+        return self.since(())
+
+    def _packed(self, rows: Iterable[Integers]) -> Iterator[Row]:
+        return zip(starmap(self._layout.pack, rows), repeat(b""))
+
+    def add(self, rows: Iterable[Integers]) -> None:
+        self._first = None
+        self.packed.add(self._packed(rows))
+
+    def remove(self, rows: Iterable[Integers]) -> None:
+        """Remove rows that are in the set."""
+        self._first = None
+        self.packed.discard(self._packed(rows))
+
+    def take_below(self, key: Integers, most: int) -> list[Integers]:
+        """Remove and return the first `most` rows below `key`."""
+        self._first = None
+        rows = self.packed.remove(most, high=_key(key))
+        return list(map(self._layout.unpack, map(_NUMBERS, rows)))
+
+    def take_all(self) -> Iterator[Integers]:
+        """Empty the set at once, and return the rows that it had."""
+        rows = iter(self)
+        self._first = None
+        self.packed = PackedRows(self._key_bytes)
+        return rows
+
+    def first(self) -> Integers | None:
+        if self._first is None and self.packed:
+            numbers, _ = self.packed.first()
+            self._first = self._layout.unpack(numbers)
+        return self._first
+
+    def since(self, key: Integers) -> Iterator[Integers]:
+        """The rows from `key` on. Do not change the set while iterating."""
+        return map(self._layout.unpack, map(_NUMBERS, self.packed.since(_key(key))))
+
+    def starting(self, number: int) -> Iterator[Integers]:
+        """The rows whose first column is `number`."""
+        for row in self.since((number,)):
+            if row[0] != number:
+                return
+            yield row
+
+    def find(self, numbers: Iterable[int]) -> list[Integers]:
+        """Return the rows whose first column is one of `numbers`. That column must be unique."""
+        unpack = self._layout.unpack
+        return [unpack(row) for row, _ in self.packed.find(map(_layout(1).pack, numbers))]
+
+    def overlapping(self, start: int, stop: int) -> Iterator[Integers]:
+        """Yield the rows that overlap [start, stop). Rows must be disjoint ranges, as (start, length, ...)."""
+        if start >= stop or not self.packed:
+            return
+        before = self.packed.before(_key((start,)))
+        if before is not None:
+            numbers, _ = before
+            row = self._layout.unpack(numbers)
+            if row[_START] + row[_LENGTH] > start:
+                yield row
+        for row in self.since((start,)):
+            if row[_START] >= stop:
+                return
+            yield row

@@ -20,8 +20,7 @@ from operator import itemgetter
 from typing import Final
 
 from raftq.broker.queue.structures import chunks
-from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps
-from raftq.broker.queue.structures.deferred import LazyChunks, byte_chunks, read_bytes
+from raftq.broker.queue.structures.chunks import LazyChunks, SnapshotChunks, Steps, byte_chunks, read_bytes
 
 _BLOCK_EDGES: Final = 256
 """A block of more than twice this many edges is split. Even."""

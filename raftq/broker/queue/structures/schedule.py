@@ -10,10 +10,8 @@ from operator import itemgetter
 from struct import Struct
 from typing import Any, Final
 
-from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, as_array, batches
-from raftq.broker.queue.structures.combined import combine, separate
-from raftq.broker.queue.structures.integer_rows import IntegerRows, Integers
-from raftq.broker.queue.structures.packed_rows import PackedRows
+from raftq.broker.queue.structures.chunks import SnapshotChunks, Steps, as_array, batches, combine, separate
+from raftq.broker.queue.structures.packed_rows import IntegerRows, Integers, PackedRows
 from raftq.broker.queue.structures.ranges import RangeSet
 
 Entry = tuple[int, int, int]

@@ -1,51 +1,213 @@
 """Checks the login, permissions and quotas of one client connection's requests, and accounts for the responses.
 
-`listener.py` calls it before it routes a request. A node checks against its own copy of the metadata, which
-counts only while a recent linearizable read has confirmed it (`confirmation.py`). Otherwise the guard raises
-`NeedsConfirmation`, and the connection repeats the check later. Responses feed the usage records and the
-audit trail.
+`listener.py` calls it before it routes a request. The permissions that a CONTROL request needs follow from its
+operation's declaration. A node checks against its own copy of the metadata, which counts only while a recent
+linearizable read has confirmed it (`access_policy.py`). Otherwise the guard raises `NeedsConfirmation`, and the
+connection repeats the check later.
+
+Responses feed the audit trail and each user's usage records, for which their messages and bytes are counted in their
+encoded form.
 """
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq.base import batch
 from raftq.base.ids import QueueId
+from raftq.base.placement.federation_layout import subscription_note_prefix
+from raftq.base.reserved_names import LAYOUT_CURSOR_PREFIX
 from raftq.base.security.permissions import (
     NOBODY,
+    QUEUE_PERMISSIONS,
     REGISTRY_USER,
     SEPARATOR,
     SYSTEM_QUEUES,
     UNRESTRICTED,
+    User,
+    may_in_part,
     names_subscription,
 )
 from raftq.base.security.scram import TOKEN_LOGIN, ServerExchange
-from raftq.base.text.commands import raftq_command, with_options
-from raftq.base.wire import cbor, errors, handshake, reading, requests, transactions
+from raftq.base.text.shell_commands import raftq_command, with_options
+from raftq.base.wire import cbor, errors, handshake, names, read_requests, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import Frame, FrameKind
-from raftq.base.wire.planned import decode_planned
-from raftq.broker.server.access import metering
-from raftq.broker.server.access.confirmation import unconfirmed
+from raftq.base.wire.planned_batches import decode_planned
+from raftq.broker.server.access.access_policy import AccessPolicy, VerifiedLogin, unconfirmed
+from raftq.broker.server.access.audit_trail import RECEIVED, SENT, THROTTLED, AuditTrail, UsageMeter, details_of
 from raftq.broker.server.access.login import Authenticator
 from raftq.broker.server.access.ownership import OwnershipChecks
-from raftq.broker.server.access.policy import AccessPolicy, VerifiedLogin
 from raftq.broker.server.access.quotas import Quotas
-from raftq.broker.server.access.requirements import DESCRIBE, RequiredPermission, control_needs
-from raftq.broker.server.access.trail import RECEIVED, SENT, THROTTLED, AuditTrail, UsageMeter, details_of
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.dead_letters.rights import QuotaCharge
-from raftq.broker.server.routing.confirmation import MetadataConfirmation
+from raftq.broker.server.dead_letter_forwarder import QuotaCharge
+from raftq.broker.server.routing.metadata_confirmation import MetadataConfirmation
 from raftq.broker.server.routing.router import Router
 from raftq.errors import AccessDenied, ConnectionFailed, QueueNotFound, RaftqError, Throttled
 from raftq.log.machine import Buffer
+
+DESCRIBE: Final = "describe"
+"""Not a grant of its own: any permission on a queue, or audit, allows it."""
+
+_RETENTION: Final = frozenset({"retain_seconds", "retain_bytes"})
+
+_OF_ONE_SUBSCRIPTION: Final = frozenset(
+    {
+        ops.SUBSCRIBE.name,
+        ops.UNSUBSCRIBE.name,
+        ops.UPDATE_SUBSCRIPTION.name,
+        ops.UPDATE_POLICY.name,
+        ops.SEEK.name,
+        ops.LEASE.name,
+        ops.SETTLE_LEASES.name,
+        ops.PURGE_LEASES.name,
+        ops.PASS_LETTERS.name,
+        ops.PURGE_QUEUE.name,
+        ops.DEAD_LETTERS.name,
+        ops.REDRIVE.name,
+        ops.SKIP.name,
+        ops.REDELIVER.name,
+        ops.PURGE_DEAD.name,
+        ops.WHY.name,
+        ops.LIST_CONSUMERS.name,
+        ops.LARGEST_KEYS.name,
+        ops.MESSAGE_STATES.name,
+    }
+)
+"""These touch only the subscription that they name, so a grant on it is enough.
+
+Having a field `subscription` does not qualify an operation, so one that is forgotten here is refused.
+"""
 
 _ROWS_MIN: Final = 64
 """From this size on, a connection forgets deleted queues whenever its tables have doubled."""
 _LOG_READS_MAX: Final = 1_000
 _SUBSCRIPTIONS_MAX: Final = 256
 """A connection remembers this many allowed subscriptions. A wildcard allows endless names."""
+
+
+class RequiredPermission(NamedTuple):
+    """A permission on the cluster, or on a queue given by name or id."""
+
+    permission: str
+    queue: str | int | None = None
+    alternative: str | None = None
+    """Another permission that is enough."""
+    subscription: str | None = None
+    """A grant on this subscription is enough."""
+    is_for_any_subscription: bool = False
+    """A grant on any subscription of the queue is enough."""
+
+    def is_met(self, user: User, queue_name: str) -> bool:
+        if self.permission == DESCRIBE:
+            return user.sees(queue_name)
+        enough = filter(None, (self.permission, self.alternative))
+        if self.is_for_any_subscription:
+            return any(may_in_part(user, each, queue_name) for each in enough)
+        return any(user.may(each, queue_name or None, self.subscription) for each in enough)
+
+
+def _cursor_need(fields: dict[str, Any]) -> RequiredPermission:
+    """Return the permission for an operation on a cursor, a reader's stored position.
+
+    A federation also stores its own records ("notes") about subscriptions as cursors. Whoever creates a
+    federated queue, or changes a subscription, must be able to update those.
+    """
+    queue, cursor, subscription = fields["name"], fields.get("cursor"), fields.get("notes_of")
+    if subscription and (cursor is None or _is_note_of(subscription, fields)):
+        return RequiredPermission("receive", queue, "manage", subscription)
+    is_note = cursor is not None and cursor.startswith(LAYOUT_CURSOR_PREFIX)
+    return RequiredPermission("receive", queue, "manage" if is_note else None)
+
+
+def _is_note_of(subscription: str, fields: dict[str, Any]) -> bool:
+    is_of_reader = bool(fields.get("reads_all"))
+    return not is_of_reader and fields["cursor"].startswith(subscription_note_prefix(subscription))
+
+
+def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[RequiredPermission]:
+    """Return all that a validated request needs. Without a queue, a queue permission means `admin`."""
+    queues = [
+        fields[name]
+        for name, field in operation.fields.items()
+        if (field.shape == "queue name" or name == "queue") and fields.get(name) is not None
+    ]
+    permission = operation.permission
+    if permission == "authenticated":
+        return [RequiredPermission(DESCRIBE, queue) for queue in queues]
+    if permission not in QUEUE_PERMISSIONS:
+        return [RequiredPermission(permission)]
+    if operation.cleans_system_queues and fields["name"] in SYSTEM_QUEUES:
+        return [RequiredPermission("admin")]
+    if operation in (ops.CURSORS, ops.COMMIT_CURSOR, ops.DROP_CURSOR):
+        return [_cursor_need(fields)]
+    if operation is ops.HOLDS_BATCH:
+        # A redrive by receipt asks this first, and needs only `manage`.
+        return [RequiredPermission(permission, fields["name"], "manage", is_for_any_subscription=True)]
+    if operation in (ops.DEAD_LETTER_SOURCES, ops.RELEASE_IMPORTED):
+        # Consumers need these, which name no subscription. Their handlers limit them to the caller's.
+        return [RequiredPermission(permission, fields["name"], is_for_any_subscription=True)]
+    subscription = None
+    if operation.name in _OF_ONE_SUBSCRIPTION:
+        subscription = fields.get("subscription") or names.DEFAULT_SUBSCRIPTION
+    needs = [RequiredPermission(permission, each, subscription=subscription) for each in queues] or [
+        RequiredPermission("admin")
+    ]
+    if operation is ops.CANCEL and fields.get("ready"):
+        # Offsets are easy to guess, so with `send` alone any producer could empty the queue.
+        needs.append(RequiredPermission("receive", fields["name"]))
+    if operation not in (ops.CREATE_QUEUE, ops.UPDATE_QUEUE):
+        return needs
+
+    name, config, is_update = fields["name"], fields["config"], operation is ops.UPDATE_QUEUE
+    is_retention = config.keys() <= _RETENTION and all(config.values())
+    if is_update and name in SYSTEM_QUEUES and is_retention:
+        return [RequiredPermission("admin")]
+    if target := config.get("dead_letter_queue"):
+        needs.append(RequiredPermission("send", names.check_queue_name(target)))
+        if is_update:  # Redirecting a queue's messages is a way to read them.
+            needs.append(RequiredPermission("receive", name))
+    if neighbor := config.get("colocate_with"):
+        needs.append(RequiredPermission(DESCRIBE, names.check_queue_name(neighbor)))
+    return needs
+
+
+def _body(parts: tuple[Buffer, ...]) -> memoryview:
+    return memoryview(parts[0] if len(parts) == 1 else b"".join(parts))
+
+
+def is_duplicate(kind: int, parts: tuple[Buffer, ...]) -> bool:
+    return kind == FrameKind.PUBLISHED and requests.decode_published(_body(parts)).duplicate
+
+
+def _size_of(stored: read_requests.StoredBatch) -> tuple[int, int]:
+    """A batch's messages and payload bytes. A merged one counts as the batches that were sent."""
+    header = batch.read_header(stored.data)
+    if isinstance(stored, read_requests.MergedBatch):
+        return header.count, batch.unmerged_payload_bytes(stored.data, header)
+    return header.count, header.payload_bytes
+
+
+def received(kind: int, parts: tuple[Buffer, ...]) -> tuple[int, int]:
+    """Messages and bytes in a DELIVERED or BATCHES. Part of a batch counts for its share of bytes."""
+    if kind == FrameKind.BATCHES:
+        stored = read_requests.decode_batches(_body(parts)).batches
+        sizes = list(map(_size_of, stored))
+        return sum(count for count, _ in sizes), sum(payload_bytes for _, payload_bytes in sizes)
+    delivered = requests.decode_delivered(_body(parts))
+    ranges = sorted((item.partition, item.stop, item.start) for item in delivered.items())
+    size = 0
+    for each in delivered.batches:
+        partition, first, _, _ = each
+        count, payload_bytes = _size_of(each)
+        end = first + count
+        for position in range(bisect_right(ranges, (partition, first, first)), len(ranges)):
+            its_partition, stop, start = ranges[position]
+            if its_partition != partition or start >= end:
+                break
+            size += payload_bytes * (min(stop, end) - max(start, first)) // count
+    return sum(stop - start for _, stop, start in ranges), size
 
 
 class NeedsConfirmation(Exception):
@@ -242,11 +404,11 @@ class ConnectionGuard:
 
     def check_read(self, body: memoryview, pending: _CheckedRequest) -> None:
         pending.action = "read"
-        self._use("receive", reading.decode_read(body).queue, pending)
+        self._use("receive", read_requests.decode_read(body).queue, pending)
 
     def check_commit(self, body: memoryview, pending: _CheckedRequest) -> None:
         pending.action = "commit"
-        commit = transactions.decode_commit(body)
+        commit = requests.decode_commit(body)
         for acks in commit.acks:
             self._consume(acks.queue, acks.subscription, pending)
         for condition in commit.conditions:
@@ -255,7 +417,7 @@ class ConnectionGuard:
             (self._use("send", header.queue, pending), header.count, header.payload_bytes)
             for header in map(batch.read_header, commit.batches)
         )
-        if not transactions.is_probe(commit):
+        if not requests.is_probe(commit):
             self._spend(sent, commit.batches, pending)
 
     def check_control(self, body: memoryview, pending: _CheckedRequest) -> None:
@@ -367,12 +529,12 @@ class ConnectionGuard:
         elif kind == FrameKind.CONTROLLED:
             self._audit(pending, "ok")
         elif kind in {FrameKind.DELIVERED, FrameKind.BATCHES}:
-            messages, size = metering.received(kind, parts)
+            messages, size = received(kind, parts)
             if messages and pending.queue not in SYSTEM_QUEUES:
                 usage.add(self._name, pending.queue, RECEIVED, messages, size)
         else:
             self._settle(pending, is_refused=False)
-            if not metering.is_duplicate(kind, parts):
+            if not is_duplicate(kind, parts):
                 for queue, messages, size in pending.sent:
                     usage.add(self._name, queue, SENT, messages, size)
 

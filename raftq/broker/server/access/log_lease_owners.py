@@ -8,16 +8,16 @@ expires, which gives an archiver the time to come back with a login.
 Old metadata must not end a log lease. A node that restarts replays its metadata from a time when the
 owner may not have existed, and would otherwise compact what an archiver has not copied yet. So the local
 copy decides only if it is at least as new as the one that granted the log lease, or else after a
-linearizable read has confirmed it (`confirmation.py`).
+linearizable read has confirmed it (`access_policy.py`).
 """
 
 from typing import Final
 
-from raftq.broker.server.access.policy import AccessPolicy
-from raftq.broker.server.access.trail import AuditTrail
+from raftq.broker.server.access.access_policy import AccessPolicy
+from raftq.broker.server.access.audit_trail import AuditTrail
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.log_leases import LogLease, LogLeaseKey
-from raftq.broker.server.routing.confirmation import MetadataConfirmation
+from raftq.broker.server.routing.metadata_confirmation import MetadataConfirmation
 
 _REASON: Final = "its owner was deleted or lost the audit permission"
 

@@ -1,20 +1,114 @@
-"""Verifies a client's login by SCRAM, with a password or a token. A connection's guard calls it for each step."""
+"""Verifies a client's login by SCRAM, with a password or a token. A connection's guard calls it for each step.
+
+A throttle slows password guessing without locking the real user out. The node also remembers how the latest logins
+ended, so that `raftq cluster check` can name a program that is locked out.
+"""
 
 from collections import Counter
+from collections.abc import Callable
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftq.base.security import scram
 from raftq.base.security.permissions import ADMIN
-from raftq.base.security.rate import FailureLimit
+from raftq.base.security.user_limits import FailureLimit
 from raftq.base.wire import handshake
-from raftq.broker.server.access.confirmation import unconfirmed
-from raftq.broker.server.access.login_throttle import ROUND_SECONDS, LoginAttempt, LoginDelayed, LoginThrottle
-from raftq.broker.server.access.policy import AccessPolicy, VerifiedLogin
-from raftq.broker.server.access.recent_logins import RecentLogins
-from raftq.broker.server.access.securing import SecuritySetup
-from raftq.broker.server.access.trail import AuditTrail
+from raftq.base.wire import operations as ops
+from raftq.broker.server.access.access_policy import AccessPolicy, SecuritySetup, VerifiedLogin, unconfirmed
+from raftq.broker.server.access.audit_trail import AuditTrail
 from raftq.broker.server.context import NodeContext
 from raftq.errors import AccessDenied, AuthenticationFailed, Busy, RaftqError, Throttled
+
+ROUND_SECONDS: Final = 0.5
+CHECKS_PER_ROUND: Final = 10
+"""A round checks this many attempts for each address and user name."""
+_ROUNDS_MAX: Final = 4
+"""An attempt must get its response well within the handshake's deadline."""
+
+LOGINS_MAX: Final = 128
+"""Callers choose the names, so the table needs a bound."""
+
+
+class LoginAttempt:
+    """One waiting attempt."""
+
+    def __init__(self) -> None:
+        self.is_selected = False
+        self.rounds = 0
+        self.resume: Callable[[], None] | None = None
+        """Called when the attempt is selected or has waited too long. Set it to None to withdraw the attempt."""
+
+
+class LoginDelayed(Exception):
+    """The login must wait. Set `attempt.resume` to a callback that repeats the call."""
+
+    def __init__(self, attempt: LoginAttempt) -> None:
+        super().__init__()
+        self.attempt = attempt
+
+
+class LoginThrottle:
+    """The waiting attempts of a node.
+
+    A guess looks like the real user's login until it is checked, and the two may share an address.
+    So suspect attempts are not refused: they wait for the next round, which checks a random sample of
+    them. Right and wrong passwords wait alike, so hanging up early reveals nothing.
+    """
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._waiting: dict[tuple[str, str], list[LoginAttempt]] = {}
+
+    def enqueue(self, key: tuple[str, str]) -> LoginAttempt:
+        if key not in self._waiting:
+            self._context.loop.call_later(ROUND_SECONDS, self._run_round, key)
+        attempt = LoginAttempt()
+        self._waiting.setdefault(key, []).append(attempt)
+        return attempt
+
+    def _run_round(self, key: tuple[str, str]) -> None:
+        attempts = [attempt for attempt in self._waiting.pop(key) if attempt.resume is not None]
+        rest = list(attempts)
+        for _ in range(min(len(attempts), CHECKS_PER_ROUND)):
+            rest.pop(self._context.environment.entropy.below(len(rest))).is_selected = True
+        for attempt in attempts:
+            attempt.rounds += 1
+        if left := [attempt for attempt in rest if attempt.rounds < _ROUNDS_MAX]:
+            self._waiting[key] = left
+            self._context.loop.call_later(ROUND_SECONDS, self._run_round, key)
+        for each in attempts:
+            if each.resume is not None and (each.is_selected or each.rounds >= _ROUNDS_MAX):
+                each.resume()
+
+
+class _LoginOutcome(NamedTuple):
+    at: int
+    refusals: int
+
+
+class RecentLogins:
+    """The last outcome for each client host and login name, oldest first."""
+
+    def __init__(self) -> None:
+        self._outcomes: dict[tuple[str, str], _LoginOutcome] = {}
+
+    def record(self, peer: str, name: str, now: int, *, is_refused: bool) -> None:
+        """Record a login. `name` is its SCRAM user name, or empty if it had no credentials."""
+        if scram.is_session_token(name.removeprefix(scram.TOKEN_LOGIN)):
+            return  # A browser that is left open outlives its session.
+        key = (peer.rpartition(":")[0], name)
+        last = self._outcomes.pop(key, None)
+        earlier = last.refusals if last and now - last.at < ops.RECENT_LOGIN_US else 0
+        self._outcomes[key] = _LoginOutcome(now, refusals=earlier + 1 if is_refused else 0)
+        if len(self._outcomes) > LOGINS_MAX:
+            del self._outcomes[next(iter(self._outcomes))]
+
+    def rows(self, now: int) -> list[ops.RecentLogin]:
+        return [
+            {"host": host, "name": name, "refusals": last.refusals, "age_us": now - last.at}
+            for (host, name), last in self._outcomes.items()
+            if now - last.at < ops.RECENT_LOGIN_US
+        ]
 
 
 class Authenticator:

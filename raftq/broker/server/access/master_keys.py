@@ -14,13 +14,13 @@ from typing import Final
 
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.observability.logs import logger
-from raftq.base.security.records import AccessKeyRow
+from raftq.base.security.account_rows import AccessKeyRow
 from raftq.base.security.scram import TOKEN_ID
 from raftq.base.wire import cbor
 from raftq.base.wire import operations as ops
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, Corrupted, InvalidArgument, RaftqError, StorageFull
 from raftq.log.storage import small_file

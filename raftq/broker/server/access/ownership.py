@@ -13,13 +13,13 @@ from typing import Any, Final
 from raftq.base import batch
 from raftq.base.ids import GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.security.permissions import NODE_USER
-from raftq.base.wire import cbor, requests, transactions
+from raftq.base.wire import cbor, requests
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.queue.administration.owners import OwnerLookup
+from raftq.broker.queue.administration.operations import OwnerLookup
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.sessions import unknown_session
 from raftq.broker.queue.state.tenants import is_forwarding
-from raftq.broker.server.access.policy import AccessPolicy
+from raftq.broker.server.access.access_policy import AccessPolicy
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.router import Router
@@ -57,7 +57,7 @@ class OwnershipChecks:
             settle = requests.decode_settle(body)
             self._check_session(user, settle.group, settle.session, [settle])
         elif kind == FrameKind.COMMIT:
-            commit = transactions.decode_commit(body)
+            commit = requests.decode_commit(body)
             self._check_session(user, commit.group, commit.session, commit.acks)
         elif kind == FrameKind.CONTROL:
             self._check_control(user, cbor.decode(body))
@@ -107,7 +107,7 @@ class OwnershipChecks:
         user: int,
         group: GroupId,
         session: SessionId,
-        settled: Iterable[requests.Settle | transactions.SubscriptionAcks] = (),
+        settled: Iterable[requests.Settle | requests.SubscriptionAcks] = (),
     ) -> None:
         owners = self._owners(group)
         if owners is None:

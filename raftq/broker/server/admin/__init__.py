@@ -1,15 +1,13 @@
 """The handlers of CONTROL operations: queue and cluster administration, status and diagnostics.
 
-queues            queues, queue_names, colocation, create_pacing, declared_config, growth, federation, schedules
-their contents    messages, sweep, originals, offsets, all_readers, waking, chosen_messages, deaths
-sessions          sessions, tenants
-cluster           cluster, join, discovery, scaling, abandon, stop_notices, feature_level
-partition moves   partition_moves, partition_export, partition_import, departures, move_steps, move_checks,
-                  damage_check
-inspection        status, racks, cluster_facts, trial, describe, moved_erasure, queue_stats, keys, paging
-of messages       message_details, message_states, message_status, forgotten_outcomes
-of Raft logs      log_export, log_lease_operations
-`queue why`       why, reasons, limit_reasons, topic_reasons, oldest_message, oldest_reasons
-in one group      group_operations, group_description, subscription_status
-consumers         consumer_list, holders
+queues            queue_operations, queue_growth, federation_operations, schedule_operations
+their contents    queue_contents, offset_operations, message_changes, death_reports
+sessions          session_operations
+cluster           join, seed_discovery, scaling_operations, abandon
+partition moves   move_operations, partition_export, partition_import
+inspection        cluster_status, cluster_check, describe_queue, queue_stats, fair_keys, consumer_list, reply_pages
+of messages       message_status
+of Raft logs      log_export
+`queue why`       why, why_reasons, oldest_message
+in one group      group_operations, group_description
 """

@@ -9,23 +9,23 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from raftq.base.ids import GENERATION_OFFSETS, METADATA_GROUP, GroupId, PartitionNumber
-from raftq.base.placement.plan import plan_replicas
+from raftq.base.placement.replica_planner import plan_replicas
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Group, MetadataMachine, Queue
 from raftq.broker.metadata.commands import AbandonGroup
-from raftq.broker.metadata.lost_moves import returns_to_source
-from raftq.broker.server.controller.cluster import ClusterController
+from raftq.broker.metadata.recoveries import returns_to_source
+from raftq.broker.server.controller.cluster_controller import ClusterController
 from raftq.broker.server.controller.lost_groups import (
     RESTARTING,
     WORKS,
     is_passing,
     reason_to_keep,
+    restart_floor,
     restarted_queues,
     subscription_sources,
 )
-from raftq.broker.server.controller.planning import ClusterView
+from raftq.broker.server.controller.replica_plan import ClusterView
 from raftq.broker.server.controller.replica_search import ReplicaFindings, ReplicaSearch
-from raftq.broker.server.controller.restart import restart_floor
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, InvalidArgument

@@ -1,6 +1,6 @@
 """Serves, on a group's leader, that group's part of an operation on a whole queue.
 
-The node that got the client's request sends these to each of the queue's groups (`routing/fan_out.py`).
+The node that got the client's request sends these to each of the queue's groups (`routing/node_calls.py`).
 `group_propose` applies a queue command and returns the number of affected messages. The others are
 linearizable reads of the applied state.
 
@@ -17,22 +17,20 @@ from raftq.base.reserved_names import is_internal_cursor, node_only_prefix
 from raftq.base.wire import operations as ops
 from raftq.base.wire.cbor import MAX_ITEMS
 from raftq.broker.metadata.replies import Unfinished
-from raftq.broker.queue.administration.withholding import can_withhold_expired
+from raftq.broker.queue.administration.removal import can_withhold_expired
+from raftq.broker.queue.commands.decoding import decode
 from raftq.broker.queue.commands.layout import CANCEL_READY
-from raftq.broker.queue.commands.reader import decode
-from raftq.broker.queue.commands.sweep import PURGE, STARTS, Sweep
-from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.repeats import is_repeat
+from raftq.broker.queue.commands.subscription_commands import PURGE, STARTS, Sweep
+from raftq.broker.queue.machine import QueueMachine, is_repeat
 from raftq.broker.queue.replies import Purged, Redriven, Swept
-from raftq.broker.server.admin.all_readers import apply_with_marker, concerns_markers, cursor_command, is_reading_all
-from raftq.broker.server.dead_letters.read import LetterReader
+from raftq.broker.server.admin.queue_growth import apply_with_marker, concerns_markers, cursor_command, is_reading_all
+from raftq.broker.server.dead_letter_reader import LetterReader
 from raftq.broker.server.handlers.read import offset_at
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.locks import KeyedLocks
-from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.stats.hosted import check_available, check_count, check_readable, hosted
+from raftq.broker.server.routing.server_call import KeyedLocks, ServerCall
+from raftq.broker.server.stats.hosted_partitions import check_available, check_count, check_readable, hosted
 from raftq.broker.server.stats.lag import unread
-from raftq.broker.server.subscriptions.cancels import with_matches
+from raftq.broker.server.subscriptions.stored_matches import with_matches
 from raftq.errors import Busy, InvalidArgument, ProtocolError
 
 DEAD_PAGE_BYTES = 512 * 1024
@@ -45,7 +43,7 @@ _SCANNED_MAX = 2_000
 class GroupProposals:
     """Handles `group_propose`.
 
-    A cursor and its marker (`all_readers.py`) change under a lock, as the state machine has no conditional
+    A cursor and its marker (`queue_growth.py`) change under a lock, as the state machine has no conditional
     commands.
     """
 

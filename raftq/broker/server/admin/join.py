@@ -1,4 +1,11 @@
-"""Adds a node to a running cluster. Both ends of `join_node` are here: the starting node's, and the cluster's."""
+"""Adds a node to a running cluster, as a new member or in place of a lost one.
+
+Both ends of `join_node` are here: the starting node's, and the cluster's.
+
+With `replace_node`, an empty node takes over from a lost member of the same name. The metadata leader records the new
+data directory's identity (its incarnation). The groups then replace the old directory's replicas, and the response
+lists those that are still doing so.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -6,20 +13,20 @@ from typing import Final, cast
 
 from raftq.base.ids import METADATA_GROUP
 from raftq.base.observability.logs import logger
-from raftq.base.text.commands import raftq_command
+from raftq.base.text.shell_commands import raftq_command
 from raftq.base.wire import operations as ops
 from raftq.base.wire.handshake import pack_history, unpack_history
-from raftq.broker.metadata import JoinNode
-from raftq.broker.server.admin.discovery import Connect, SeedDiscovery
-from raftq.broker.server.admin.scaling import check_started
+from raftq.broker.metadata import JoinNode, MetadataMachine, ReplaceNode
+from raftq.broker.server.admin.scaling_operations import check_started
+from raftq.broker.server.admin.seed_discovery import Connect, SeedDiscovery
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.members import MembershipController
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, RaftqError, UnsupportedVersion
-from raftq.log.host.copies import rival
-from raftq.log.host.roster import adoption, encode_roster, removal
+from raftq.log.host import copy_guard
+from raftq.log.host.identity import adoption, encode_roster, removal
 
 _log = logger("raftq.server")
 
@@ -112,7 +119,7 @@ class JoinOperation:
                 response = await send(self._request(), JOIN_SECONDS)
                 if response.get("waiting"):
                     self._is_wiped = True
-                    host.bootstrap_state.refused(rival.waiting_text(host.identity.name))
+                    host.bootstrap_state.refused(copy_guard.rival_waiting_text(host.identity.name))
                 else:
                     self._accept(response)
                     return
@@ -238,3 +245,34 @@ class JoinOperation:
                 f"empty one, and run: {raftq_command('cluster replace', member.name)}"
             )
         return response
+
+
+@serves(ops.REPLACE_NODE)
+async def _replace_node(call: ServerCall, fields: ops.NodeRequest) -> ops.Replaced:
+    name, host = fields["name"], call.context.host
+    known = call.metadata.node(name)
+    if known is None or host.identity.member(name) is None:
+        raise InvalidArgument(f"no member of this cluster is called {name!r}")
+    is_up = name == host.identity.name or host.links.link(name).is_up
+    successor = None if is_up else host.links.candidate(name)
+    if successor is not None:
+        await call.change(ReplaceNode(name, incarnation=known.incarnation, successor=successor))
+    groups = _changing_on(call.metadata, name)
+    if successor is not None or groups:
+        return {"node": name, "groups": groups}
+    if is_up:
+        raise InvalidArgument(f"node {name!r} is up; only a lost node can be replaced")
+    raise InvalidArgument(
+        f"no replacement for node {name!r} is waiting: start a node of that name, at "
+        "the same peer address, with an empty --data, then retry"
+    )
+
+
+def _changing_on(machine: MetadataMachine, name: str) -> list[int]:
+    """The groups in which a replica of the node's previous incarnation is still being replaced."""
+    known = machine.node(name)
+    return [
+        group.group
+        for group in machine.groups()
+        if known is not None and any(r.node == name and r.incarnation != known.incarnation for r in group.leaving)
+    ]

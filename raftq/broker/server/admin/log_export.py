@@ -3,26 +3,32 @@
 A group's leader serves committed entries. Any node serves its own entries and files, which a reader protects from
 compaction with a log lease (`log_leases.py`). Requests are served in order, within the node's bandwidth
 budget for replicas that catch up, so a long audit costs no more than a lagging replica.
+
+An administrator can list and end the log leases of all nodes. They are not replicated, so the node that gets the
+request queries every member. A member that fails is named in the reply, because it may have log leases that the reply
+lacks, or that have not ended.
 """
 
 import re
+from collections.abc import Callable
 from contextlib import closing
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
+from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
+from raftq.broker.metadata.accounts import no_such_user
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.controller.feature_level import applied_level
+from raftq.broker.server.controller.level_activation import applied_level
 from raftq.broker.server.log_leases import LogLeaseKey
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.read_budget import ReadBudget
-from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, ReplicaDamaged, UnsupportedVersion
+from raftq.broker.server.routing.server_call import ReadBudget, ServerCall
+from raftq.errors import Corrupted, InvalidArgument, MomentOutOfRange, RaftqError, ReplicaDamaged, UnsupportedVersion
 from raftq.log.host import Group
-from raftq.log.host.history import history_since, replay_starts
+from raftq.log.host.audit_history import history_since, replay_starts
 from raftq.log.host.identity import group_directory
-from raftq.log.storage.kept.entries import as_entry
+from raftq.log.storage.kept.kept_format import as_entry
 from raftq.log.storage.segment import segment_name
 
 _NODE_FILES: Final = re.compile(r"node|replicas|group-[0-9]+")
@@ -33,6 +39,8 @@ _REPLICA_FILES: Final = re.compile(
 """No other file is listed or read: a data directory may also hold keys."""
 
 _NAMES_MAX: Final = 10_000
+
+_ID: Final = re.compile(r"(?P<user_id>[0-9]{1,10})-(?P<number>[0-9]{1,20})")
 
 
 class LogExport:
@@ -226,3 +234,107 @@ def _entry_of(group: Group, queue: QueueId, partition: PartitionNumber, offset: 
 def _exported(group: GroupId | None) -> tuple[str, re.Pattern[str]]:
     """The directory that a request names, and the names in it that may be read."""
     return ("", _NODE_FILES) if group is None else (group_directory(group), _REPLICA_FILES)
+
+
+class _ClusterLeases(NamedTuple):
+    leases: list[ops.LogLeaseInfo]
+    problems: dict[str, str]
+    """Why each of these members did not respond."""
+
+
+def _key_of(lease_id: str) -> LogLeaseKey:
+    """Parse the id of a log lease. Raises: InvalidArgument."""
+    match = _ID.fullmatch(lease_id)
+    if match is None:
+        raise InvalidArgument(f"{lease_id!r} is not the id of a log lease; see `raftq cluster log-leases`")
+    return LogLeaseKey(user_id=int(match["user_id"]), number=int(match["number"]))
+
+
+@serves(ops.LIST_LOG_LEASES)
+async def list_log_leases(call: ServerCall, _: ops.Empty) -> ops.LogLeaseList:
+    found = await _ask_members(call, ops.NODE_LOG_LEASES())
+    return {"leases": found.leases, "problems": found.problems}
+
+
+@serves(ops.END_LOG_LEASES)
+async def end_log_leases(call: ServerCall, fields: ops.EndLogLeases) -> ops.EndedLogLeases:
+    is_selected = _selection(call, fields)
+    # The ids are collected first, so that a node refuses even those that only the others hold now.
+    before = await _ask_members(call, ops.NODE_LOG_LEASES())
+    ids = [lease["id"] for lease in before.leases if is_selected(_key_of(lease["id"]))]
+    if not ids:
+        return {"ended": [], "problems": before.problems}
+    name = call.request.principal.name
+    reason = "an administrator ended it" if name is None else f"the administrator {name!r} ended it"
+    ended = await _ask_members(call, ops.NODE_END_LOG_LEASES(ids=ids, reason=reason))
+    # A member that missed only the first request may hold further log leases of the user.
+    return {"ended": ended.leases, "problems": before.problems | ended.problems}
+
+
+def _selection(call: ServerCall, fields: ops.EndLogLeases) -> Callable[[LogLeaseKey], bool]:
+    """Return a predicate for the log leases that the request names. Raises: InvalidArgument."""
+    lease_id = fields.get("id")
+    owner = fields.get("owner")
+    if lease_id is not None and owner is None:
+        wanted = _key_of(lease_id)
+        return lambda key: key == wanted
+    if owner is not None and lease_id is None:
+        account = call.metadata.directory.accounts.get(owner)
+        if account is None:
+            raise no_such_user(owner)
+        return lambda key: key.user_id == account.id
+    raise InvalidArgument("give either the id of a log lease or an owner, but not both")
+
+
+@serves(ops.NODE_LOG_LEASES)
+async def node_log_leases(call: ServerCall, _: ops.Empty) -> ops.NodeLogLeases:
+    return {"leases": [_describe(call, key) for key in call.context.log_leases.leases]}
+
+
+@serves(ops.NODE_END_LOG_LEASES)
+async def node_end_log_leases(call: ServerCall, fields: ops.NodeEndLogLeases) -> ops.NodeLogLeases:
+    log_leases = call.context.log_leases
+    keys = [_key_of(lease_id) for lease_id in fields["ids"]]
+    ended = [_describe(call, key) for key in keys if key in log_leases.leases]
+    log_leases.revoke_and_refuse(keys, fields["reason"])
+    return {"leases": ended}
+
+
+def _describe(call: ServerCall, key: LogLeaseKey) -> ops.LogLeaseInfo:
+    log_leases = call.context.log_leases
+    lease = log_leases.leases[key]
+    return {
+        "id": str(key),
+        "owner": lease.owner,
+        "holder": lease.holder,
+        "all_groups": lease.hold_others,
+        "nodes": [log_leases.share(key)],
+    }
+
+
+async def _ask_members(call: ServerCall, request: ops.Call[ops.NodeLogLeases]) -> _ClusterLeases:
+    """Send the request to every member, and join what they report of the same log lease."""
+    names = sorted(member.name for member in call.context.host.identity.members)
+    replies = await together(_ask_member(call, name, request) for name in names)
+    leases: dict[str, ops.LogLeaseInfo] = {}
+    problems: dict[str, str] = {}
+    for name, reply in zip(names, replies, strict=True):
+        if isinstance(reply, str):
+            problems[name] = reply
+            continue
+        for lease in reply["leases"]:
+            joined = leases.setdefault(lease["id"], {**lease, "nodes": []})
+            joined["nodes"] += lease["nodes"]
+            if joined["owner"] is None:  # A node that is starting does not know the name yet.
+                joined["owner"] = lease["owner"]
+    return _ClusterLeases(leases=list(leases.values()), problems=problems)
+
+
+async def _ask_member(call: ServerCall, name: str, request: ops.Call[ops.NodeLogLeases]) -> ops.NodeLogLeases | str:
+    """The member's reply, or why there is none."""
+    try:
+        if name == call.context.config.name:
+            return await call.cluster.call(request)
+        return await call.cluster.peer(name, request)
+    except RaftqError as error:
+        return str(error)

@@ -3,29 +3,111 @@
 `message_status` reports their states, and `await_messages` is a long poll until one of them is finished:
 acknowledged, dead or discarded. `holds_batch` tells a client whether the partition stores the batch of a send's
 receipt, perhaps as a copy made by a partition move, or by replication from another cluster (standby or mirror).
+
+`message_states` tells which messages are ready, delayed, in flight or dead in a subscription. A worker also uses it to
+look ahead of a hot key's backlog, and so renews its notice that it is skipping that backlog (`skip_notices.py`).
+`message_details` returns a page of a subscription's unfinished messages and dead letters, with their errors. It reads
+the applied state, and no message bodies.
+
+`find_original` looks up the offset of the first message that was sent with a dedup id. A partition remembers a hash of
+each id for the queue's dedup window. If the request has a key, the stored message must have it too.
+
+A subscription forgets its old filtered ranges, while every other outcome keeps its own record. So a finished message
+without a record was acknowledged if its stored headers match the subscription's filter of that time, and was filtered
+out otherwise. Its status stays unknown if they cannot be read, or if that filter is forgotten.
 """
 
+import asyncio
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
 from itertools import chain
 from typing import Final
 
-from raftq.base.batch import read_header, with_queue
-from raftq.base.failures import only_marks
+from raftq.base.batch import Batch, read_header, with_queue
+from raftq.base.endings import FILTERED
+from raftq.base.failure_texts import only_marks
+from raftq.base.filters.revisions import FilterHistory
 from raftq.base.ids import Offset
 from raftq.base.limits import KIB, MAX_BATCH_MESSAGES
 from raftq.base.wire import operations as ops
-from raftq.broker.queue.administration.statuses import UNKNOWN, StatusFields, finished_among
+from raftq.broker.queue.administration import message_status
+from raftq.broker.queue.administration.message_status import ACKED, UNKNOWN, StatusFields, finished_among, statuses
+from raftq.broker.queue.administration.queries import DISCARDED, IN_FLIGHT
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
-from raftq.broker.server.admin.forgotten_outcomes import full_statuses
-from raftq.broker.server.handlers.awaited import AwaitedMessages, SubscriptionKey
+from raftq.broker.server.admin.consumer_list import SubscriptionHolders, unnamed_consumer
+from raftq.broker.server.admin.fair_keys import KeyReader
+from raftq.broker.server.handlers.awaited_messages import AwaitedMessages, SubscriptionKey
 from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.stats.hosted import open_partition
-from raftq.errors import Corrupted, InvalidArgument, ReplicaDamaged
-from raftq.log.storage.reading import StoredBatch
+from raftq.broker.server.stats.hosted_partitions import open_partition
+from raftq.broker.server.stats.node_stats import NodeStats
+from raftq.errors import Corrupted, InvalidArgument, RaftqError, ReplicaDamaged
+from raftq.log.storage.file_reads import StoredBatch
+from raftq.log.storage.group_log import GroupLog
 
 _READ_BYTES: Final = 64 * KIB
+
+PAGE_RANGES: Final = 2_000
+_UNFINISHED: Final = ("ready", "delayed", "in_flight", "dead")
+
+
+async def full_statuses(
+    log: GroupLog, partition: Partition, subscription: Subscription, offsets: list[int]
+) -> list[StatusFields]:
+    """Return one status for each offset, in the same order."""
+    found = statuses(partition, subscription, offsets)
+    if not subscription.filtered_from:  # The ranges below this offset are forgotten.
+        return found
+    by_offset = dict(zip(offsets, found, strict=True))
+    history = subscription.filter_history()
+    forgotten = [
+        offset
+        for offset in sorted(by_offset)
+        if by_offset[offset] == UNKNOWN
+        and _is_forgotten(partition, subscription, offset)
+        and history.text_at(offset) is not None
+    ]
+    for offset in forgotten:
+        if by_offset[offset] == UNKNOWN:
+            with suppress(RaftqError, OSError):
+                by_offset |= _outcomes_in_batch(log, partition, history, offset, forgotten)
+            await asyncio.sleep(0)  # Hundreds of large batches would otherwise stall the node.
+    return [by_offset[offset] for offset in offsets]
+
+
+def _is_forgotten(partition: Partition, subscription: Subscription, offset: int) -> bool:
+    """Whether this finished offset has lost its record only because old filtered ranges are forgotten.
+
+    Where other outcomes have been reduced to totals too, a match would not prove an ack.
+    """
+    return (
+        subscription.start <= offset < subscription.filtered_from
+        and partition.bounds.skip_truncated(offset) == offset
+        and not any(subscription.folded.covered(offset, offset + 1))
+        and not any(partition.bounds.removed.covered(offset, offset + 1))
+        # In a partition that has moved here, records may be missing below `since`.
+        and not (partition.arrival and offset < partition.origins.since)
+    )
+
+
+def _outcomes_in_batch(
+    log: GroupLog, partition: Partition, history: FilterHistory, member: int, offsets: list[int]
+) -> dict[int, StatusFields]:
+    """Read the batch that has the offset `member`, and match those of the `offsets` that it has."""
+    outcomes = {}
+    start = Offset(member)
+    for stored in log.batches(partition.queue, partition.number, start, Offset(start + 1), 1):
+        batch = Batch(stored.data)
+        for offset in offsets:
+            position = offset - stored.base_offset
+            if 0 <= position < stored.count:
+                [headers] = batch.headers(position, position + 1)
+                is_filtered = history.has_filtered(offset, headers)
+                outcomes[offset] = StatusFields(DISCARDED, FILTERED) if is_filtered else ACKED
+    return outcomes
 
 
 @serves(ops.MESSAGE_STATUS)
@@ -35,7 +117,7 @@ async def _message_status(call: ServerCall, fields: ops.GetMessageStatus) -> ops
     if len(offsets) < len(fields["offsets"]):
         raise InvalidArgument(f"all messages must be in partition {partition.number}")
     if fields.get("id") not in {None, partition.queue}:  # The name now belongs to another queue.
-        return {"statuses": [_row(UNKNOWN, 0)] * len(offsets)}
+        return {"statuses": [_status_row(UNKNOWN, 0)] * len(offsets)}
     return {"statuses": await _rows(call, fields, partition, offsets)}
 
 
@@ -55,7 +137,7 @@ class AwaitOperation:
         term = call.group.raft.term
         partition = _partition_to_wait_in(call, fields, offsets) or await _confirmed_partition(call)
         if fields["id"] != partition.queue:
-            return {"offsets": offsets, "statuses": [_row(UNKNOWN, 0)] * len(offsets)}
+            return {"offsets": offsets, "statuses": [_status_row(UNKNOWN, 0)] * len(offsets)}
         is_any_finished = any(finished_among(partition, _subscription(partition, fields), offsets))
         if not is_any_finished and call.group.leading:
             key = SubscriptionKey(partition.queue, partition.number, fields["subscription"])
@@ -106,10 +188,10 @@ async def _rows(
     found = await full_statuses(call.group.log, partition, _subscription(partition, fields), offsets)
     if not may_read:
         found = [each._replace(error=only_marks(each.error)) for each in found]
-    return [_row(each, lead) for each in found]
+    return [_status_row(each, lead) for each in found]
 
 
-def _row(status: StatusFields, lead: int) -> ops.StatusRow:
+def _status_row(status: StatusFields, lead: int) -> ops.StatusRow:
     until = max(status.until - lead, 0) if status.until else 0
     return status.state, status.reason, status.error, status.delivery_count, until
 
@@ -183,3 +265,95 @@ def _is_mirrored(stored: StoredBatch, sent: ops.FindBatch) -> bool:
 async def _confirmed_partition(call: ServerCall) -> Partition:
     await call.read_with_early_acks()
     return open_partition(call.machine, *call.partition)
+
+
+@dataclass
+class MessageDetailsOperation:
+    """Describes messages, and names the consumer of a single one by the leader's open connections."""
+
+    stats: NodeStats
+
+    @serves(ops.MESSAGE_DETAILS)
+    async def _details(self, call: ServerCall, fields: ops.GetMessageDetails) -> ops.MessageDetails:
+        partition = open_partition(call.machine, *call.partition)
+        name, start, tried = fields["subscription"], fields["start"], fields.get("tried")
+        if (subscription := partition.subscriptions.get(name)) is None:
+            raise InvalidArgument(f"the queue has no subscription {name!r}")
+        if tried is not None and tried not in message_status.HELD:
+            raise InvalidArgument(f"tried is one of {', '.join(message_status.HELD)}")
+        is_single = fields.get("single")
+        if is_single:
+            rows, stop = [message_status.detail_at(partition, subscription, start)], partition.next_offset
+        else:
+            rows, stop = message_status.detail_page(partition, subscription, start, tried)
+        lead = call.group.raft.lead_us()  # How far the group's clock is ahead of wall time.
+        reply: ops.MessageDetails = {
+            "id": call.partition[0],
+            "ranges": [_detail_row(each, lead) for each in rows],
+            "attempts": list(rows[0].attempts) if is_single else [],
+            "stop": stop,
+            "more": stop < partition.next_offset,
+        }
+        if is_single and rows[0].state == IN_FLIGHT:
+            holders = SubscriptionHolders(self.stats, call.group, name)
+            for _, flight, _ in subscription.in_flight.overlapping(start, start + 1):
+                consumer = holders.name_of(partition, start, flight.session) or unnamed_consumer(flight.session)
+                reply["holder"] = consumer, max(flight.since - lead, 0)
+        return reply
+
+
+def _detail_row(detail: message_status.MessageDetail, lead: int) -> ops.DetailRange:
+    start, stop, state, delivery_count, failures, until, reason, error, _ = detail
+    return (start, stop, state, delivery_count, failures, until and max(until - lead, 0), reason, error)
+
+
+@serves(ops.MESSAGE_STATES)
+async def _message_states(call: ServerCall, fields: ops.GetMessageStates) -> ops.MessageStates:
+    machine, (queue, number), name = call.machine, call.partition, fields["subscription"]
+    partition = open_partition(machine, queue, number)
+    if (subscription := partition.subscriptions.get(name)) is None:
+        raise InvalidArgument(f"the queue has no subscription {name!r}")
+    end = partition.next_offset
+    is_lookahead = fields.get("skipping") is not None
+    if is_lookahead and not _may_read(call.request, fields["name"]):
+        # A worker reads the log at the offsets that it gets. With a grant on only its subscription,
+        # each such read would be a denial in the audit trail.
+        return {"ranges": [], "stop": end, "more": False, "may_skip": False}
+    start = min(max(fields["start"], subscription.lowest_needed()), end)
+    stop = subscription.reach(start, end, partition.timers.scheduled.waiting, PAGE_RANGES)
+    stop = subscription.dead.reach(start, stop, PAGE_RANGES)
+    # A standing is a range of offsets that share a state.
+    standings = machine.standings(queue, number, Offset(start), Offset(stop))[name]
+    unfinished = [each for each in standings if each.state in _UNFINISHED]
+    if len(unfinished) > PAGE_RANGES:
+        stop = unfinished[PAGE_RANGES].start
+    lead = call.group.raft.lead_us()  # How far the group's clock is ahead of wall time.
+    reply: ops.MessageStates = {
+        "ranges": [
+            (each.start, each.stop, each.state, each.delivery_count, max(each.until - lead, 0))
+            for each in unfinished[:PAGE_RANGES]
+        ],
+        "stop": stop,
+        "more": stop < end,
+    }
+    if fields.get("skipping"):
+        context = call.context
+        reply["may_skip"] = context.skip_notices.renew((queue, number, name), context.now())
+    return reply
+
+
+def _may_read(request: Request, queue: str) -> bool:
+    return not request.user_id or request.principal.may("receive", queue)
+
+
+@serves(ops.FIND_ORIGINAL)
+async def _find_original(call: ServerCall, fields: ops.FindOriginal) -> ops.Original:
+    partition = open_partition(call.machine, *call.partition)
+    now = call.group.raft.log_time()
+    offset = partition.dedup.find(fields["dedup_hash"], now=now, window=partition.config.dedup_window_us)
+    key = fields.get("key")
+    if offset is not None and key and KeyReader(call.group).read(partition, offset) != key:
+        offset = None
+    if offset is not None and partition.unhandled.overlaps(offset, offset + 1):
+        return {"offset": offset, "unhandled": True}
+    return {"offset": offset}

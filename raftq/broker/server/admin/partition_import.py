@@ -15,12 +15,11 @@ from raftq.base.limits import KIB, MIB, SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import FRAGMENT_BYTES
 from raftq.broker.presence import StatusTableRow
-from raftq.broker.presence.facts import load_of
-from raftq.broker.queue.commands import move
+from raftq.broker.presence.status_table import load_of
+from raftq.broker.queue.commands import move_commands
 from raftq.broker.queue.moving import pieces
 from raftq.broker.queue.state.transit import COPYING, GONE, VERIFIED, TransitRecord
-from raftq.broker.server.admin.move_steps import move_command
-from raftq.broker.server.admin.partition_export import PIECE_BATCHES
+from raftq.broker.server.admin.partition_export import PIECE_BATCHES, move_command
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.router import Router
@@ -60,13 +59,13 @@ class PartitionImport:
         command = move_command(call, fields, is_source=False)
         if (transit := _transit(call, command)) is not None:
             return await self.append(call, command, transit, fields, self._check_room)
-        await call.write(move.encode_move(command))
+        await call.write(move_commands.encode_move(command))
         return _progress(call, command)
 
     async def append(
         self,
         call: ServerCall,
-        command: move.Move,
+        command: move_commands.Move,
         transit: TransitRecord,
         fields: ops.ImportBatches,
         check_room: Callable[[Group, int], None],
@@ -88,7 +87,7 @@ class PartitionImport:
         # A standby remembers the offset and checksum of its last batch, in these two fields.
         if transit.standby is not None:
             command = command._replace(origin=found[-1][0].base_offset, stream=found[-1][1].checksum)
-        header = move.encode_move(command._replace(action=move.BATCHES, position=after))
+        header = move_commands.encode_move(command._replace(action=move_commands.BATCHES, position=after))
         commands = [tuple.__new__(Command, each) for each in rest]
         # A standby's `check_room` may have admitted the piece to the reserve.
         await call.write(header, rest=commands, reserve=transit.standby is not None)
@@ -135,9 +134,9 @@ class PartitionImport:
     @serves(ops.IMPORT_STATE)
     async def _state(self, call: ServerCall, fields: ops.ImportState) -> ops.ImportProgress:
         command = move_command(call, fields, is_source=False)._replace(
-            action=move.STATE, stream=fields["stream"], position=fields["position"]
+            action=move_commands.STATE, stream=fields["stream"], position=fields["position"]
         )
-        await call.write(move.encode_move(command), fields["data"])
+        await call.write(move_commands.encode_move(command), fields["data"])
         return _progress(call, command)
 
     @serves(ops.VERIFY_IMPORT)
@@ -145,9 +144,9 @@ class PartitionImport:
         command = move_command(call, fields, is_source=False)
         transit = _transit(call, command)
         is_quick = transit is None or transit.loaded or transit.size <= _VERIFIED_AT_ONCE_BYTES
-        action = move.VERIFY if is_quick else move.LOAD
+        action = move_commands.VERIFY if is_quick else move_commands.LOAD
         command = command._replace(action=action, stream=fields["stream"], shift=fields["shift"])
-        await call.propose(move.encode_move(command))
+        await call.propose(move_commands.encode_move(command))
         return _progress(call, command)
 
 
@@ -182,12 +181,12 @@ def _first_singles(whole: pieces.CopiedBatch, start: int, stop: int) -> list[tup
     return singles
 
 
-def _transit(call: ServerCall, command: move.Move) -> TransitRecord | None:
+def _transit(call: ServerCall, command: move_commands.Move) -> TransitRecord | None:
     found = call.machine.transit(command.queue, command.partition)
     return found if found and found.move == command.move and found.phase != GONE else None
 
 
-def _progress(call: ServerCall, command: move.Move) -> ops.ImportProgress:
+def _progress(call: ServerCall, command: move_commands.Move) -> ops.ImportProgress:
     """Return how far the import has come. Raises: InvalidArgument if it has ended."""
     if (transit := _transit(call, command)) is None:
         raise InvalidArgument(f"move {command.move} has ended")

@@ -14,17 +14,17 @@ import msgspec
 from raftq.base.ids import METADATA_GROUP, GroupId, PartitionNumber, QueueId
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
-from raftq.broker.presence.facts import CONSUMERS, key
-from raftq.broker.server.admin.paging import PAGE_SUBSCRIPTIONS, take_page
-from raftq.broker.server.admin.queues import visible_after
+from raftq.broker.presence.status_table import CONSUMERS, fact_key
+from raftq.broker.server.admin.queue_operations import visible_after
+from raftq.broker.server.admin.reply_pages import PAGE_SUBSCRIPTIONS, take_page
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.stats.consumers import facts_of
-from raftq.broker.server.stats.failures import is_failing
-from raftq.broker.server.stats.hosted import numbers_in
+from raftq.broker.server.stats.consumer_activity import facts_of
+from raftq.broker.server.stats.hosted_partitions import numbers_in
 from raftq.broker.server.stats.lag import furthest_behind
 from raftq.broker.server.stats.node_stats import NodeStats
-from raftq.broker.server.stats.queues import ConsumerCounts, QueueSample, sample_queue
+from raftq.broker.server.stats.queue_samples import ConsumerCounts, QueueSample, sample_queue
+from raftq.broker.server.stats.recent_failures import is_failing
 from raftq.errors import Busy
 
 PAGE_PARTITIONS: Final = 200
@@ -134,7 +134,9 @@ class QueueStatsOperation:
                 break
         facts = facts_of(stats.receivers(), [group.group])
         sampled = zip(fields["queues"], samples, strict=False)
-        keys = (key(CONSUMERS, group.group, queue, name) for queue, sample in sampled for name in sample.subscriptions)
+        keys = (
+            fact_key(CONSUMERS, group.group, queue, name) for queue, sample in sampled for name in sample.subscriptions
+        )
         consumers = {each: facts[each][:1] for each in keys if each in facts}
         reply = ops.Samples(queues=msgspec.to_builtins(samples), consumers=consumers)
         return reply | {"outdated": True} if is_outdated else reply

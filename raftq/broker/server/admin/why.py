@@ -1,4 +1,4 @@
-"""Serves `raftq queue why`: collects a queue's state from the cluster, for `reasons.py` to explain.
+"""Serves `raftq queue why`: collects a queue's state from the cluster, for `why_reasons.py` to explain.
 
 Each group's leader describes its partitions, as for `describe_queue`. A group that does not respond is
 reported as a reason instead of failing the request. Consumers, disks and slowness come from the node status
@@ -14,31 +14,31 @@ from raftq.base.queue_options import SubscriptionPolicy
 from raftq.base.wire import errors
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
-from raftq.broker.presence.facts import CONSUMERS, TROUBLE, Consumers, consumers_of, key, load_of
+from raftq.broker.presence.status_table import CONSUMERS, TROUBLE, Consumers, consumers_of, fact_key, load_of
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.server.admin.consumer_list import joined_consumers, session_names
-from raftq.broker.server.admin.oldest_reasons import oldest_of
-from raftq.broker.server.admin.reasons import (
+from raftq.broker.server.admin.group_description import joined_by_name
+from raftq.broker.server.admin.oldest_message import oldest_of
+from raftq.broker.server.admin.why_reasons import (
     ConnectedConsumers,
     LeaderlessGroup,
     LogRetention,
     ReplicaProblem,
     SubscriptionSituation,
+    fullest,
     reasons,
     restoring,
+    retention_reasons,
     standby,
 )
-from raftq.broker.server.admin.retention_reasons import retention_reasons
-from raftq.broker.server.admin.subscription_status import joined_by_name
-from raftq.broker.server.admin.topic_reasons import fullest
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.fan_out import by_group
+from raftq.broker.server.routing.node_calls import by_group
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.stats.failures import RecentFailures
 from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.broker.server.stats.lag import MeasuredLag, add_lags, furthest_behind
 from raftq.broker.server.stats.node_stats import FRESH_US, NodeStats
+from raftq.broker.server.stats.recent_failures import RecentFailures
 from raftq.errors import Busy, InvalidArgument, QueueNotFound
 
 Reply = ops.GroupPart | errors.WireError
@@ -221,7 +221,7 @@ class _SituationCollector:
     def _damages(self, groups: list[GroupId], leaders: dict[GroupId, str]) -> Iterator[ReplicaProblem]:
         for name, row in self._rows.items():
             for group in groups:
-                text = row.facts.get(key(TROUBLE, group))
+                text = row.facts.get(fact_key(TROUBLE, group))
                 if text is not None:
                     yield ReplicaProblem(name, group, text, leaders.get(group, name) != name)
 
@@ -247,7 +247,7 @@ class _SituationCollector:
             for group, found in in_group.items():
                 facts = row.facts
                 if leaders.get(group) == name and "connected" in replies[group]:  # The table may have no room for it.
-                    facts = {key(CONSUMERS, group, self.queue.queue, subscription): replies[group]["connected"]}
+                    facts = {fact_key(CONSUMERS, group, self.queue.queue, subscription): replies[group]["connected"]}
                 found.append(consumers_of(facts, group, self.queue.queue, subscription))
         return ConnectedConsumers(
             max(sum(each.connected for each in found) for found in in_group.values()),

@@ -8,32 +8,35 @@ nodes cannot route yet are resent.
 The local metadata may lag, especially after a restart, and list members that were replaced long
 ago. Replica ids only rise, so metadata whose highest id in group 0 is below the one stored in this
 node's identity are stale, and ignored. The stored members also carry their
-metadata version (`log/host/roster.py`).
+metadata version (`log/host/identity.py`).
 
 The lag can be permanent: a node that was down while another was replaced rejects the new
 incarnation, and if that one leads group 0, no update arrives. So a node that rejects an incarnation
 of its own cluster requests the member list from all linked nodes, and adopts any newer one.
+
+`MetadataSuccessor` replaces this node's own replica of group 0 if it has lost state or is damaged beyond repair.
 """
 
 from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
 
-from raftq.base.ids import METADATA_GROUP, NodeIncarnation, ReplicaId
+from raftq.base.ids import METADATA_GROUP, NOBODY, NodeIncarnation, ReplicaId
 from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
-from raftq.broker.metadata import Command, MetadataMachine, ReplicaLost, ReplicasLeft
+from raftq.broker.metadata import Command, MetadataMachine, ReplicaLost, ReplicasLeft, encode
 from raftq.broker.metadata.commands import RelocateCluster
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.controller.legacy import member_lists
-from raftq.broker.server.routing.calls import NodeCalls
+from raftq.broker.server.controller import legacy
+from raftq.broker.server.replicas.replica_store import ReplicaStore
 from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.log.host import Group, Identity, Member
-from raftq.log.host.changes import advance, route
-from raftq.log.host.roster import encode_roster, with_roster
+from raftq.log.host.identity import encode_roster, with_roster
+from raftq.log.host.membership_changes import advance, route
 
 _log = logger("raftq.server")
 
@@ -61,8 +64,8 @@ class MembershipController:
 
     def _follow_nodes(self, machine: MetadataMachine) -> None:
         host = self._context.host
-        if member_lists.is_unversioned(machine):
-            member_lists.adopt(host, *_members(machine))
+        if legacy.is_unversioned(machine):
+            legacy.adopt_members(host, *_members(machine))
         elif (identity := self.current(machine)) is not host.identity:
             host.change_members(identity)
         # `roster_version` is the metadata version of the stored members; 0 until they first change.
@@ -119,7 +122,7 @@ class MembershipController:
         machine = self._context.metadata.machine
         replicas, incarnations = _members(machine) if machine is not None else ({}, {})
         identity = self._context.host.identity
-        if machine is not None and not member_lists.is_unversioned(machine):
+        if machine is not None and not legacy.is_unversioned(machine):
             identity = self.current(machine)
         if identity.roster_version:
             return cast("ops.Members", encode_roster(identity))
@@ -132,7 +135,7 @@ class MembershipController:
             if "roster_version" in reply:
                 self.learn(reply)
             else:
-                member_lists.learn(self._context.host, reply)
+                legacy.learn_members(self._context.host, reply)
         except OSError as error:
             _log.error("cannot store the members", error=str(error))
 
@@ -175,3 +178,76 @@ def _members(machine: MetadataMachine) -> tuple[dict[ReplicaId, str], dict[str, 
     assert metadata is not None
     incarnations = {node.name: node.incarnation for node in machine.nodes()}
     return dict(sorted(metadata.nodes.items())), incarnations
+
+
+class MetadataSuccessor:
+    """Takes the steps of one node. The reconciler calls it.
+
+    The metadata cannot direct that as it does for a queue group, because the local copy may no longer advance:
+
+        report `ReplicaLost` through a peer -> group 0 allocates a successor, and its leader adds that as a learner
+        -> the member list names the successor -> the store gives it the directory -> the leader promotes it
+
+    The report commits only with a majority of the other voters. Without one, nothing changes on this disk.
+
+    Only the successor of a replica that this process has reported is run. One that is older may have voted before
+    the disk lost the record of it, so it is reported too.
+    """
+
+    def __init__(
+        self, context: NodeContext, calls: NodeCalls, store: ReplicaStore, members: MembershipController
+    ) -> None:
+        self._context = context
+        self._calls = calls
+        self._store = store
+        self._members = members
+        self._reported = NOBODY
+        """The replica whose loss group 0 has confirmed, until its successor runs."""
+        self._is_reporting = False
+        self._attempts = 0
+
+    def advance(self) -> bool:
+        """Take the next step; returns whether to call again soon. Raises: OSError."""
+        host = self._context.host
+        running, newest = host.groups.get(METADATA_GROUP), self._newest_replica()
+        if running and running.replica == newest and running.raft.may_vote and not running.log.contradictions:
+            return False
+        if not self._reported or newest == self._reported:
+            self._members.query_peers()
+            if not self._reported:
+                self._report(newest)
+            return bool(self._reported or self._is_reporting)
+        if running is None:
+            self._store.run_metadata_successor(newest)
+            self._reported = NOBODY
+        elif running.leading:  # Its damage was gone after a restart.
+            running.leadership.transfer.begin(reachable=host.links.up())
+        else:
+            self._store.give_up_metadata()
+        return True
+
+    def _newest_replica(self) -> ReplicaId:
+        """The highest id that the stored member list has for this data directory."""
+        identity = self._context.host.identity
+        own, member = identity.metadata_replica(), identity.member(identity.name)
+        if member is None or member.incarnation != identity.incarnation:
+            return own
+        listed = [replica for replica, node in identity.metadata_replicas().items() if node == identity.name]
+        return max([own, *listed])
+
+    def _report(self, replica: ReplicaId) -> None:
+        """Send the report to each linked node in turn, because this replica may know no leader."""
+        host = self._context.host
+        peers = host.links.up()
+        if self._is_reporting or not peers:
+            return
+
+        def responded(reply: object) -> None:
+            self._is_reporting = False
+            if not isinstance(reply, WireError):
+                self._reported = replica
+
+        self._is_reporting = True
+        self._attempts += 1
+        lost = ReplicaLost(group=METADATA_GROUP, replica=replica, incarnation=host.identity.incarnation)
+        self._calls.send(ops.PROPOSE_METADATA(command=encode(lost)), responded, node=peers[self._attempts % len(peers)])

@@ -2,13 +2,13 @@
 
 from raftq.base.ids import Micros
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.controller.cluster import ClusterController
-from raftq.broker.server.controller.move_watch import MoveMonitor
+from raftq.broker.server.controller.cluster_controller import ClusterController
+from raftq.broker.server.controller.partition_moves import MoveMonitor
+from raftq.broker.server.controller.partition_rebalance import PartitionSpreader
 from raftq.broker.server.controller.placement_repair import PlacementRepair
 from raftq.broker.server.controller.replica_search import ReplicaSearch
-from raftq.broker.server.controller.spreading import PartitionSpreader
-from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import OperationDispatcher
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.stats.group_health import GroupHealth
 from raftq.broker.server.stats.node_stats import NodeStats

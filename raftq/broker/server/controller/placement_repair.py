@@ -18,21 +18,21 @@ from typing import Final, NamedTuple
 
 from raftq.base.ids import METADATA_GROUP, GroupId, Micros, PartitionNumber, QueueId
 from raftq.base.observability.logs import logger
-from raftq.base.placement.partitions import Part
+from raftq.base.placement.partition_planner import Part
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import MetadataMachine, Queue
 from raftq.broker.metadata.commands import EndRepair, RepairPartition
-from raftq.broker.metadata.records import OUTSIDE, RepairMarker
-from raftq.broker.queue.commands import move
+from raftq.broker.metadata.table_rows import OUTSIDE, RepairMarker
+from raftq.broker.queue.commands import move_commands
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.transit import COPYING, FENCED, GONE, OPEN, VERIFIED
 from raftq.broker.server.context import NodeContext
+from raftq.broker.server.controller.lost_groups import restart_command, restart_floor
 from raftq.broker.server.controller.partition_moves import promoted_by
 from raftq.broker.server.controller.replica_search import ReplicaSearch
-from raftq.broker.server.controller.restart import restart_command, restart_floor
-from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, InvalidArgument, RaftqError
@@ -44,7 +44,12 @@ _CLEAN_ROUNDS: Final = 2
 """A step of a closed move may still have been in flight during the first."""
 _UNUSED: Final = "unused"
 """The group that the metadata names has never had a message of the partition."""
-_DROP: Final = {OPEN: move.FENCE, FENCED: move.DEPART, COPYING: move.ABORT, VERIFIED: move.ABORT}
+_DROP: Final = {
+    OPEN: move_commands.FENCE,
+    FENCED: move_commands.DEPART,
+    COPYING: move_commands.ABORT,
+    VERIFIED: move_commands.ABORT,
+}
 """The next step toward dropping a copy in each phase. A fenced copy is out of service."""
 
 
@@ -203,9 +208,9 @@ class PlacementRepair:
         if host not in copies:
             for group, (phase, number) in copies.items():
                 _log.warning("dropping a stale copy of a partition", partition=part, group=group)
-                await self._apply(group, move.Move(_DROP[phase], *part, number + (phase == OPEN)))
+                await self._apply(group, move_commands.Move(_DROP[phase], *part, number + (phase == OPEN)))
         elif best is None:
-            await self._apply(host, move.Move(move.ABORT, *part, copies[host].move))
+            await self._apply(host, move_commands.Move(move_commands.ABORT, *part, copies[host].move))
         elif best != host:
             _log.warning("partition found in another group", partition=part, group=best)
             # The generation rises with each empty restart, and sets where offsets begin.
@@ -213,12 +218,14 @@ class PlacementRepair:
             await self._calls.propose(RepairPartition(repair.number, *part, best, generation))
         else:
             phase, number = copies[host]
-            command = move.Move(move.UNFENCE if phase == FENCED else move.ACTIVATE, *part, number)
+            command = move_commands.Move(
+                move_commands.UNFENCE if phase == FENCED else move_commands.ACTIVATE, *part, number
+            )
             command = command._replace(origin=promoted_by(self._router.metadata(), part[0], number))
             row = self._router.metadata().partition_move(number)
             if row is not None and row.phase == "switched" and row.parts[0].target == OUTSIDE:
                 destination = row.note or "another cluster"
-                command = command._replace(action=move.DEPART, destination=destination)
+                command = command._replace(action=move_commands.DEPART, destination=destination)
             await self._apply(host, command)
 
     async def _restart(self, repair: RepairMarker, part: Part, host: GroupId, dropped: set[Part]) -> None:
@@ -237,8 +244,8 @@ class PlacementRepair:
         except InvalidArgument:
             dropped.add(part)  # By a deletion that the recovery of group 0 has lost.
 
-    async def _apply(self, group: GroupId, command: move.Move) -> None:
-        await self._calls.call(ops.GROUP_PROPOSE(group=group, header=move.encode_move(command)))
+    async def _apply(self, group: GroupId, command: move_commands.Move) -> None:
+        await self._calls.call(ops.GROUP_PROPOSE(group=group, header=move_commands.encode_move(command)))
 
 
 def _highest_generation(metadata: MetadataMachine) -> int:

@@ -1,12 +1,12 @@
 """Deletes, on the metadata leader, the queues that have been unused for their `expires_after`.
 
 The metadata has each queue's record of use. A declaration renews it, and so do the leaders of the queue's groups
-(`subscriptions/queue_use.py`). Times are monotonic, so that a jump of the clock expires nothing.
+(`subscriptions/use_records.py`). Times are monotonic, so that a jump of the clock expires nothing.
 
 Rules:
 
 1. Expiry may be late, but never early. Every group must report its last use. After an election or a move, the latest
-   one that the record allows is assumed (`subscriptions/use.py`).
+   one that the record allows is assumed (`subscriptions/use_records.py`).
 2. The deletion names the record that was read before the groups were asked, and fails if there is a newer one.
 3. A queue without a record gets its whole time. That is a new or changed one, or one that has just been released.
 4. A queue is held while nobody could use it, and while it is a dead-letter queue, whose sources would be stuck.
@@ -25,12 +25,11 @@ from raftq.base.wire.errors import WIRE_ERRORS
 from raftq.broker.metadata import Queue
 from raftq.broker.metadata.commands import ExpireQueue, RenewQueues
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.fan_out import by_group
+from raftq.broker.server.routing.node_calls import NodeCalls, by_group
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.subscriptions import use
+from raftq.broker.server.subscriptions import use_records
 from raftq.errors import QueueNotFound
 from raftq.log.host import Group
 
@@ -94,7 +93,7 @@ class QueueExpiry:
         now, log_time = self._context.now(), leader.raft.log_time()
         for queue in self._context.metadata.expiring.values():
             age = max(log_time - queue.used_at, 0)
-            time_left = max(use.time_left_at_election(queue.expires_us, age), use.GRACE_US_MIN)
+            time_left = max(use_records.time_left_at_election(queue.expires_us, age), use_records.GRACE_US_MIN)
             self._start(queue, recorded_at=now - age, time_left=time_left)
 
     def _follow_changes(self) -> None:
@@ -145,7 +144,7 @@ class QueueExpiry:
         finally:
             self._running -= 1
         if self._timers.get(queue.queue) is timer:
-            retry_us = max(use.renewal_interval(queue.expires_us), _RETRY_US_MIN)
+            retry_us = max(use_records.renewal_interval(queue.expires_us), _RETRY_US_MIN)
             self._set(queue.queue, timer, time_left or retry_us)
         self._run_due(self._context.now())
 
@@ -193,11 +192,11 @@ def _is_deleted(queue: Queue | None) -> bool:
 def _time_left(queue: Queue, record_age: int, report: ops.QueueUse) -> int:
     """How long the queue must stay, by one group's report."""
     expires_us, led_for = queue.expires_us, report["led_for_us"]
-    times_left = [use.GRACE_US_MIN - led_for]
+    times_left = [use_records.GRACE_US_MIN - led_for]
     if "unused_for_us" in report:
         times_left.append(expires_us - report["unused_for_us"])
     if led_for < record_age:
-        times_left.append(use.time_left_at_election(expires_us, record_age - led_for) - led_for)
+        times_left.append(use_records.time_left_at_election(expires_us, record_age - led_for) - led_for)
     if queue.placement:  # A group that is not asked may have served the last use.
-        times_left.append(use.record_lifetime(expires_us) - record_age)
+        times_left.append(use_records.record_lifetime(expires_us) - record_age)
     return max(times_left)

@@ -1,4 +1,4 @@
-"""Maintains the table of deleted queues (`broker/metadata/history.py`) on the metadata leader.
+"""Maintains the table of deleted queues (`broker/metadata/queue_history.py`) on the metadata leader.
 
 Logs refer to queues by id, so audits and replays need that table to name a deleted queue.
 
@@ -16,11 +16,11 @@ from raftq.base.observability.logs import logger
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import MetadataMachine
 from raftq.broker.metadata.commands import MAX_HISTORY_ROWS, ForgetQueues, RecordQueues
-from raftq.broker.metadata.records import QueueHistory
+from raftq.broker.metadata.table_rows import QueueHistory
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.controller.legacy import past_queues
-from raftq.broker.server.routing.calls import NodeCalls
+from raftq.broker.server.controller import legacy
 from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import RaftqError
@@ -72,7 +72,7 @@ class QueueHistoryController:
             _log.info("queue history will be updated later", reason=str(error))
 
     async def _backfill(self, leader: Group) -> None:
-        rows = await past_queues.replay(leader, self._context.host.identity)
+        rows = await legacy.replay_past_queues(leader, self._context.host.identity)
         for batch in _batches(rows.values()):
             await self._calls.propose(RecordQueues(batch))
         await self._calls.propose(RecordQueues((), completes_backfill=True))

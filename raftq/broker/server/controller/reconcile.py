@@ -10,15 +10,22 @@ queues only the last step below runs at once.
     the leader of group 0         creates the queue groups of a new cluster
     the leader of any group       activates the agreed feature level; changes and reports members
     the leader of a queue group   configures, drops and reports partitions
+
+To move a group's replicas to other nodes, the controller records the target nodes in the metadata. The group's leader
+then changes the Raft configuration until it matches, and reports each stage. Moves of partitions between groups are
+something else (`partition_moves.py`).
 """
 
 from asyncio import TimerHandle
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Final
 
-from raftq.base.ids import METADATA_GROUP, PartitionNumber, QueueId
+from raftq.base.addresses import Address
+from raftq.base.ids import METADATA_GROUP, GroupId, PartitionNumber, QueueId
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.observability.logs import logger
-from raftq.base.placement.plan import hosts_matter
+from raftq.base.placement.replica_planner import hosts_matter
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.broker.metadata import (
@@ -35,33 +42,39 @@ from raftq.broker.metadata import (
     RegisterNode,
     ReplicaCreated,
     ReplicaLost,
+    ReplicasLeft,
+    ReplicasPromoted,
     ReplicaWork,
     Seal,
     encode,
 )
+from raftq.broker.metadata.work import PartitionWork
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration.withholding import withholding_command
-from raftq.broker.queue.commands.jump import at_floor
+from raftq.broker.queue.administration.removal import withholding_command
+from raftq.broker.queue.commands.recovery_commands import at_floor
 from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.replies import DropWaits
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.controller.cluster import ClusterController
-from raftq.broker.server.controller.feature_level import activation, applied_level
-from raftq.broker.server.controller.members import MembershipController
-from raftq.broker.server.controller.metadata_successor import MetadataSuccessor
-from raftq.broker.server.controller.moves import advance_metadata_group, advance_move
-from raftq.broker.server.controller.new_groups import first_groups
-from raftq.broker.server.controller.offers import RecoveryOffers
-from raftq.broker.server.controller.peer_address import next_peer_address
+from raftq.broker.server.controller.cluster_controller import ClusterController
+from raftq.broker.server.controller.forced_recovery import RecoveryOffers
+from raftq.broker.server.controller.level_activation import activation, applied_level
+from raftq.broker.server.controller.lost_groups import GroupRestarts
+from raftq.broker.server.controller.members import MembershipController, MetadataSuccessor, Report
 from raftq.broker.server.controller.placement_repair import may_have_arrived
-from raftq.broker.server.controller.restart import GroupRestarts
-from raftq.broker.server.controller.work_backlog import WorkBacklog
+from raftq.broker.server.controller.replica_plan import ClusterView, first_groups
 from raftq.broker.server.replicas import floors
-from raftq.broker.server.replicas.store import ReplicaStore
-from raftq.broker.server.routing.calls import NodeCalls
-from raftq.broker.server.routing.router import Router
+from raftq.broker.server.replicas.replica_store import ReplicaStore
+from raftq.broker.server.routing.node_calls import NodeCalls
+from raftq.broker.server.routing.router import Router, voter_nodes
 from raftq.errors import QueueNotEmpty, QueueNotFound, RaftqError
 from raftq.log.host import Group, LogPosition
+from raftq.log.host.membership_changes import MembershipGoal, caught_up, committed_membership, highest_id, pursue
+
+_INTERIM_PORT: Final = 1
+"""No node listens here. Meanwhile the others reach this one at the address in their seeds."""
+
+_TAKEN_MIN: Final = 1
+"""This many are taken even without capacity, so that another group's commands cannot stop this one."""
 
 _log = logger("raftq.server")
 
@@ -73,6 +86,100 @@ _IDLE_SECONDS = 1.0
 
 _IN_FLIGHT_MAX = 256
 """No further partition is configured or dropped while this many commands await their result."""
+
+
+def advance_move(machine: MetadataMachine, group: Group, report: Report) -> bool:
+    """Take the next step for a queue group; returns whether it is moving."""
+    record = machine.group(group.group)
+    if record is None:
+        return False
+    departing = [each.replica for each in record.leaving if record.replica_on(each.node) is None]
+    # A leader with stale metadata may have demoted a replica for a move that was already cancelled.
+    if not (record.target or departing or group.raft.membership.learners):
+        return False
+    target = tuple(each.replica for each in record.replicas if each.node in record.target)
+    # The successor of a lost replica is promoted in exchange for that one, by `host.membership_changes`.
+    replacing = {each.node for each in record.leaving}
+    planned = [each for each in record.replicas if each.node in record.planned_nodes]
+    goal = MembershipGoal(
+        admit=[each.replica for each in record.replicas],
+        promote=[each.replica for each in planned if each.node not in replacing],
+        remove=departing,
+    )
+    # A successor votes only later. Demoting the old voters now would leave too few until then.
+    if replacing.isdisjoint(record.planned_nodes):
+        unplanned = [each.replica for each in record.replicas if each not in planned]
+        goal = goal._replace(relieve=unplanned + departing)
+    if (present := committed_membership(group)) is not None:
+        is_healthy = 2 * len(set(target) & set(caught_up(group))) > len(target)
+        if is_healthy and set(target) <= set(present.voters):
+            report(("promoted", target), ReplicasPromoted(group=group.group, voters=target))
+        members, highest = present.members(), highest_id(present)
+        if left := tuple(r for r in departing if r not in members and r <= highest):
+            report(("left", group.group, left), ReplicasLeft(group=group.group, replicas=left))
+    pursue(group, goal)
+    return True
+
+
+def advance_metadata_group(machine: MetadataMachine, group: Group, view: ClusterView) -> bool:
+    """Keep every member a learner or voter of the metadata group; returns whether that is changing."""
+    record = machine.group(group.group)
+    if record is None or group.replica not in record.nodes:
+        return False
+    hosts = record.nodes
+    voters = [name for name in voter_nodes(group) if name in hosts.values()]
+    wanted = view.wanted_voters(voters)
+    # A replacement ends only once its new replica is seen as a voter. Demoted earlier, that replica
+    # would be promoted again by `host.membership_changes`, without end.
+    successors = [each.replica for each in machine.work_for_members(group.group).joining]
+    goal = MembershipGoal(
+        admit=[each.replica for each in record.replicas],
+        promote=[r.replica for r in record.replicas if r.node in wanted and r.node not in voters],
+        demote=[r for r, name in hosts.items() if name not in wanted and r not in successors],
+        remove=[replica for replica in group.raft.membership.members() if replica not in hosts],
+    )
+    goal = goal._replace(relieve=goal.demote)
+    return pursue(group, goal) or list(wanted) != voters
+
+
+def next_peer_address(context: NodeContext) -> Address | None:
+    """Return None if the node's address is stored already, or another member has yet to move away from it."""
+    config, wanted = context.config, context.peer_address()
+    stored = {each.name: Address(each.host, each.port) for each in context.host.identity.members}
+    if wanted not in stored.values():
+        return wanted
+    listed = [Address(seed.host, seed.port) for seed in config.members if seed.name != config.name]
+    if config.has_seeds and stored[config.name] != wanted and stored[config.name] in listed:
+        # Nodes that have swapped addresses would otherwise wait for each other for ever.
+        return Address(wanted.host, _INTERIM_PORT)
+    return None
+
+
+class WorkBacklog:
+    """Goes through each group's work from first to last, and then starts again.
+
+    After a group is recovered or abandoned, all its partitions must be configured again. Each report changes
+    the metadata and starts another pass, so passes that each began at the first partition would take quadratic time.
+    """
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._passes: dict[GroupId, tuple[int, Iterator[PartitionWork]]] = {}
+        """By group, the unfinished iteration over its work, with the metadata's version at its start."""
+
+    def take(self, machine: MetadataMachine, group: GroupId, capacity: int) -> list[PartitionWork]:
+        """The next work, as the metadata asks for it now."""
+        current = self._passes.pop(group, None) or (machine.version, machine.work_for_group(group))
+        most = max(capacity, _TAKEN_MIN)
+        taken = list(islice(current[1], most))
+        if len(taken) == most:
+            self._passes[group] = current
+        if capacity > 0 and (len(taken) == most or current[0] != machine.version):
+            self._wake()
+        return taken
+
+    def forget(self, group: GroupId) -> None:
+        self._passes.pop(group, None)
 
 
 class Reconciler:

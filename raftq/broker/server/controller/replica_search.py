@@ -1,6 +1,6 @@
 """Asks every connected node which replicas of some groups it has, and how far their logs reach.
 
-After a loss of quorum the metadata cannot tell that. Forced recovery (`offers.py`), abandoning a group and the
+After a loss of quorum the metadata cannot tell that. Forced recovery (`forced_recovery.py`), abandoning a group and the
 repair of partitions decide by these reports.
 """
 
@@ -14,11 +14,11 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.replicas.inspection import stored_copies
-from raftq.broker.server.replicas.store import ReplicaStore
-from raftq.broker.server.routing.calls import NodeCalls
+from raftq.broker.server.replicas.replica_store import ReplicaStore
 from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.subscriptions.pending import confirmed
+from raftq.broker.server.subscriptions.subscription_copies import confirmed
 from raftq.log.host import Group
 
 

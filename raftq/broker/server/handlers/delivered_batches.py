@@ -2,12 +2,18 @@
 
 A batch is normally sent whole, as it is stored, and the client picks out the delivered offsets. Where that
 would waste bandwidth or memory, the messages are cut out into a re-encoded partial batch (an `excerpt`).
-A user with a grant on only the subscription always gets them cut out (`own_messages.py`).
-For a client that accepts it, consecutive batches of one message are then merged into one (`batch/merging.py`).
+For a client that accepts it, consecutive batches of one message are then merged into one (`batch/singles.py`).
+
+A filtered subscription's messages are scattered, and a batch for each would cost more CPU than the download. So one
+excerpt spans several of them, with the messages between them left empty. A client reads only the offsets that are
+delivered.
+
+A user with a grant on only the subscription may not read the queue's other messages, and always gets its own cut out
+(`cut_own`).
 """
 
 from bisect import bisect_left
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain, pairwise
@@ -15,18 +21,28 @@ from typing import Final, NamedTuple, cast
 
 from raftq.base import batch
 from raftq.base.batch import Buffer, LoggedBatch
+from raftq.base.batch.returned import addressee_of, may_have_markers
 from raftq.base.ids import Micros, Offset, PartitionNumber
-from raftq.base.limits import MAX_RECEIVE_BYTES
-from raftq.base.wire import reading, requests
+from raftq.base.limits import KIB, MAX_RECEIVE_BYTES
+from raftq.base.reserved_names import RETURNED_HEADER, WITHHELD_HEADER
+from raftq.base.wire import read_requests, requests
 from raftq.broker.queue.replies import Delivery, Range
 from raftq.broker.queue.structures.spans import START
 from raftq.broker.server.context import machine_of
-from raftq.broker.server.handlers.matching_messages import Positions, plan_excerpts
-from raftq.broker.server.handlers.own_messages import cut_own
-from raftq.errors import Busy, RaftqError, ReplicaDamaged
+from raftq.broker.server.routing.request import Request
+from raftq.errors import Busy, ProtocolError, RaftqError, ReplicaDamaged
 from raftq.log.host import Group
 from raftq.log.raft import Command
 from raftq.log.storage.group_log import StoredBatch
+
+Positions = tuple[int, int]
+"""The positions [start, stop) in a batch."""
+
+_GAP_BYTES_MAX: Final = 512
+"""An empty message still takes bytes in each column. Where those add up to more, a new partial batch begins."""
+
+_SAVING_MIN_PER_RANGE: Final = 2 * KIB
+"""Cutting out a range costs a node about 20 microseconds, which a smaller saving is not worth."""
 
 _NO_LIMIT: Final = 1 << 62
 _AFTER_FLAGS: Final = 4
@@ -52,6 +68,76 @@ _OPEN_BYTES_MAX: Final = 512 * 1024
 
 _Open = tuple[StoredBatch, batch.Batch]
 _ByPartition = dict[PartitionNumber, list[LoggedBatch]]
+
+
+def plan_excerpts(data: batch.Buffer, wanted: Sequence[Positions]) -> list[list[Positions]] | None:
+    """Group the ascending `wanted` ranges by partial batch; None if the batch is better sent whole.
+
+    It reads only columns, so a compressed batch is not unpacked unless that saves bytes.
+    """
+    saving_min = max(_SAVING_MIN_PER_RANGE * len(wanted), len(data) // 3)
+    if saving_min >= len(data):
+        return None
+    header = batch.read_header(data)
+    gap_max = _GAP_BYTES_MAX * header.count // batch.columns_bytes(header.flags, header.count)
+    excerpts: list[list[Positions]] = []
+    previous_stop = None
+    for start, stop in wanted:
+        if previous_stop is None or start - previous_stop > gap_max:
+            excerpts.append([])
+        excerpts[-1].append((start, stop))
+        previous_stop = stop
+    size = 0
+    for ranges in excerpts:
+        count = ranges[-1][1] - ranges[0][0]
+        size += batch.HEADER_BYTES + batch.columns_bytes(header.flags, count)
+    for name in ("body_length", "key_length", "header_length"):
+        if (lengths := batch.column(data, header, name)) is not None:
+            size += sum([sum(lengths[start:stop]) for start, stop in wanted])
+    return excerpts if len(data) - size >= saving_min else None
+
+
+def may_read_all(request: Request, queue: str | None) -> bool:
+    """Whether the caller may see every message of the queue. `queue` is None if this node lacks its name."""
+    return not request.user_id or request.principal.may("receive", queue)
+
+
+def cut_own(whole: batch.Batch, start: int, stop: int, *, queue: str, is_other: Callable[[str], bool]) -> bytes:
+    """Encode the positions [start, stop) as a batch. `is_other` tells another subscription by its name.
+
+    Rules:
+
+    1. Every batch is encoded anew, even if all its messages are delivered. The stored one names its producer, and
+       whoever knows that id and may send could take the producer over.
+    2. A batch that cannot be unpacked fails the request. It never goes whole instead.
+    3. A dead letter that was returned to another subscription keeps only its marker. The client still has to
+       acknowledge it (`raftq.client.consuming.foreign_messages`).
+    """
+    data = whole.cut(start, stop)
+    if not whole.header.flags & batch.HEADERS:
+        return data
+    part = batch.Batch(data, batch.read_header(data))
+    if not may_have_markers(part):
+        return data
+    bodies, keys, headers, times = part.bodies(), part.keys(), part.encoded_headers(), list(part.times)
+    for position, time_us in enumerate(times):
+        with suppress(ProtocolError):  # Malformed headers have no marker.
+            decoded = batch.decode_headers(headers[position])
+            addressee = addressee_of(decoded, queue=queue, time_us=time_us)
+            if addressee is not None and is_other(addressee):
+                bodies[position] = b""
+                keys[position] = None
+                marker = {RETURNED_HEADER: decoded[RETURNED_HEADER], WITHHELD_HEADER: True}
+                headers[position] = batch.encode_headers(marker)
+    return batch.encode(
+        bodies,
+        queue=part.header.queue,
+        partition=part.header.partition,
+        keys=keys,
+        headers=batch.EncodedHeaders(headers),
+        times=times,
+        priorities=list(part.priorities),
+    )
 
 
 class OpenBatches:
@@ -98,7 +184,7 @@ def just_published(entry: OwnEntry, deliveries: tuple[Delivery, ...]) -> request
     stamp = batch.encode_stamp(delivery.queue, delivery.partition, Offset(start), stop - start)
     for header, body in entry.commands:
         if header[0] == batch.PUBLISH and header[_AFTER_FLAGS:] == stamp[_AFTER_FLAGS:]:
-            found = reading.StoredBatch(delivery.partition, Offset(start), entry.log_time, body)
+            found = read_requests.StoredBatch(delivery.partition, Offset(start), entry.log_time, body)
             return requests.Delivered(_as_sent(deliveries), (found,))
     return None
 
@@ -130,12 +216,12 @@ def stored(
 
 
 def _delivered(deliveries: tuple[Delivery, ...], batches: _ByPartition, *, merges: bool) -> requests.Delivered:
-    sent: list[reading.StoredBatch] = []
+    sent: list[read_requests.StoredBatch] = []
     for partition, found in batches.items():
         if merges:
-            sent += reading.merged_batches(partition, found)
+            sent += read_requests.merged_batches(partition, found)
         else:
-            sent += reading.named_batches(reading.batch_fields(partition, found))
+            sent += read_requests.named_batches(read_requests.batch_fields(partition, found))
     return requests.Delivered(_as_sent(deliveries), tuple(sent))
 
 
@@ -162,7 +248,7 @@ def only_delivered(
             unpacked_size += unpacked
             if batches and (size > _WHOLE_BYTES_MAX or (unpacked and unpacked_size > _UNPACKED_BYTES_MAX)):
                 return _delivered(deliveries, batches, merges=merges)
-            row = reading.StoredBatch(delivery.partition, Offset(found.base_offset + start), found.log_time, data)
+            row = read_requests.StoredBatch(delivery.partition, Offset(found.base_offset + start), found.log_time, data)
             batches.setdefault(delivery.partition, []).append(row)
     return _delivered(deliveries, batches, merges=merges)
 
@@ -259,9 +345,9 @@ def _batches_of(
 
 def _excerpt_row(
     partition: PartitionNumber, found: StoredBatch, whole: batch.Batch, ranges: list[Positions]
-) -> reading.StoredBatch:
+) -> read_requests.StoredBatch:
     first = Offset(found.base_offset + ranges[0][0])
-    return reading.StoredBatch(partition, first, found.log_time, whole.excerpt(ranges))
+    return read_requests.StoredBatch(partition, first, found.log_time, whole.excerpt(ranges))
 
 
 def _opened(found: StoredBatch) -> batch.Batch:
@@ -295,7 +381,7 @@ def _whole_or_cut_batches(
                 found = read[edge]
                 first, data = _excerpt(found, start, ranges[last][1], whole)
                 if data is not found.data:
-                    rows[edge] = reading.StoredBatch(delivery.partition, first, found.log_time, data)
+                    rows[edge] = read_requests.StoredBatch(delivery.partition, first, found.log_time, data)
                     if known is None and len(read) == 1:
                         recent.keep(group, delivery, found, _opened(found))
             size += _unpacked_bytes(rows)
@@ -341,7 +427,7 @@ def _excerpts(group: Group, deliveries: tuple[Delivery, ...]) -> _ByPartition:
                 size += batch.unpacked_bytes(data)
                 if batches and size > _WHOLE_BYTES_MAX:
                     return batches
-                row = reading.StoredBatch(delivery.partition, first, found.log_time, data)
+                row = read_requests.StoredBatch(delivery.partition, first, found.log_time, data)
                 batches.setdefault(delivery.partition, []).append(row)
     return batches
 

@@ -7,27 +7,87 @@ requeues the messages instead.
 
 No client can reattach while its group has no leader. So a new leader first gives clients as much
 time as a lost connection does, and the RELEASE is retried meanwhile.
+
+In partitions that have moved to other groups, the messages belong to guest sessions (`move_relay.py`). They are
+requeued after the session's own. A queue that has moved here from another cluster brings its deliveries under guest
+sessions too. The client names the sessions that those stand in for, since this cluster never had its connection.
 """
 
 from asyncio import TimerHandle
 from collections.abc import Callable, Iterable
+from functools import partial
 
-from raftq.base.ids import GroupId, SessionId
+from raftq.base.ids import ClusterId, GroupId, PartitionNumber, SessionId
 from raftq.base.limits import REQUEUE_DELAY_US
+from raftq.base.task_groups import finish_all
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.broker.queue import commands
+from raftq.broker.queue.consuming.session_commands import CLOSED
+from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.moving.guests import origin_of
+from raftq.broker.queue.state.sessions import Session
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.handlers.relay.disconnects import requeue_guests
-from raftq.broker.server.handlers.relay.sending import RequestRelay
-from raftq.broker.server.routing.calls import NodeCalls
+from raftq.broker.server.handlers.move_relay import Key, RequestRelay
 from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import Busy
+from raftq.errors import Busy, InvalidArgument, QueueNotFound, RaftqError
 from raftq.log.host import Group
 
 _ATTEMPTS = 20
 _PAUSE_SECONDS = 0.25
+
+
+async def requeue_guests(relay: RequestRelay, group: Group, fields: ops.Release) -> None:
+    """Requeue the guests' messages of a session whose RELEASE was just applied, if it can have any guests."""
+    if left := dict.fromkeys(_partitions(relay, group, fields)):
+        await relay.retry(partial(_attempt, relay, group, fields, left))
+
+
+def _partitions(relay: RequestRelay, group: Group, fields: ops.Release) -> list[Key]:
+    """The partitions in which a session of this group may have guests."""
+    machine = machine_of(group)
+    found = [(each.queue, each.number) for each in machine.transits.values()]
+    for guest in machine.guests_of(relay.origin(group), fields["session"]):
+        assert guest.guest is not None
+        found.append((guest.guest.queue, guest.guest.partition))
+    metadata = relay.context.metadata
+    for queue, homes in metadata.homes.items():
+        for partition, home in enumerate(homes):
+            if home == group.group != metadata.group_of(queue, PartitionNumber(partition)):
+                found.append((queue, PartitionNumber(partition)))
+    return found
+
+
+async def _attempt(relay: RequestRelay, group: Group, fields: ops.Release, left: dict[Key, None]) -> None:
+    # Guests learn that the client has reconnected (a new attachment) only when they are used.
+    attachment = machine_of(group).attachment(fields["session"])
+    if attachment is not None and fields["attachment"] < attachment < CLOSED:
+        return
+    targets: dict[GroupId | None, list[Key]] = {}
+    fenced: Busy | None = None
+    for key in left:
+        try:
+            targets.setdefault(relay.locate(group, *key), []).append(key)
+        except Busy as error:
+            fenced = error
+        except QueueNotFound:
+            continue  # Another cluster has it, where the visibility timeout requeues its messages.
+
+    async def requeue_in(target: GroupId, keys: list[Key]) -> None:
+        await relay.call(
+            ops.RELEASE_GUESTS(
+                group=target, origin=relay.origin(group), session=fields["session"],
+                attachment=fields["attachment"], goodbye=fields["goodbye"], partitions=keys,
+            )
+        )  # fmt: skip
+        for key in keys:
+            del left[key]
+
+    await finish_all(requeue_in(target, keys) for target, keys in targets.items() if target is not None)
+    if fenced is not None:
+        raise fenced
 
 
 class DisconnectHandler:
@@ -108,3 +168,52 @@ class DisconnectHandler:
         # Guests stand in for the session in the groups that its partitions have moved to.
         await requeue_guests(self._relay, call.group, fields)
         return {}
+
+
+@serves(ops.RELEASE_IMPORTED)
+async def requeue_imported(call: ServerCall, fields: ops.ReleaseImported) -> ops.ImportedReleased:
+    if call.queue(fields["name"]).queue != fields["id"]:
+        raise QueueNotFound(f"queue {fields['name']!r} was deleted and created again")
+    try:
+        cluster = ClusterId(int.from_bytes(bytes.fromhex(fields["cluster"])))
+    except ValueError:
+        raise InvalidArgument("cluster is a cluster's id: 32 hexadecimal digits") from None
+    if any(each[0] >> 32 for each in fields["sessions"]):
+        raise InvalidArgument("sessions is a list of [group, session]")
+    await call.read()
+    goodbye = fields["goodbye"]
+    requeues = [
+        call.submit(commands.encode_release(guest.id, guest.attachment, goodbye=goodbye))
+        for guest in _guests(call.machine, cluster, fields, call.request.user_id)
+        if _may_settle(call, fields["name"], guest)
+    ]
+    for requeue in requeues:
+        if isinstance(error := await requeue, RaftqError):
+            raise error
+    return {"partitions": len(list(call.machine.partitions_of(fields["id"])))}
+
+
+def _may_settle(call: ServerCall, queue: str, guest: Session) -> bool:
+    """Whether the caller may receive from every subscription in which the guest has deliveries.
+
+    A guest may have no owner, so without this a subscription's user could requeue another's messages.
+    """
+    user = call.request.principal
+    if not call.request.user_id or user.may("receive", queue):
+        return True
+    held = call.machine.owners.subscriptions_held(guest)
+    return bool(held) and all(user.may("receive", queue, each) for each in held)
+
+
+def _guests(machine: QueueMachine, cluster: ClusterId, fields: ops.ReleaseImported, user: int) -> list[Session]:
+    """Return the guests of the named sessions that are this user's or have no owner.
+
+    An import clears a guest's owner, so whoever may receive can settle its deliveries anyway.
+    """
+    found = {
+        each.id: each
+        for source, session in fields["sessions"]
+        for each in machine.guests_of(origin_of(cluster, GroupId(source)), SessionId(session))
+        if each.guest and each.guest.queue == fields["id"] and each.owner in (0, user)
+    }
+    return list(found.values())

@@ -5,32 +5,217 @@ the next publish is applied, and follows the partition if it moves meanwhile.
 
 A response without batches tells its reader where the log ends, so the leadership is confirmed first.
 A wait that runs out is exempt: its reader polls again, and an idle group need not send heartbeats.
+
+A response lists the offsets that `keep_last` and `delete_key` have removed.
+
+A replica may store a removed message for longer than a newer one of its key, so a reader that returned
+whatever is stored could bring a deleted key back. Nor could it tell a removed message that is no longer
+stored from a lost one. The list is part of the response, so that both describe the same state.
+
+A reader can ask not to be sent the removed messages. A mostly removed batch is then sent as *singles*, which
+are batches of one message each. Any other response has whatever is stored. A Spark task that is repeated
+needs that to recognize its own rows, and readers without the feature `removed` would report a gap.
+
+`delete_key` cannot reach every settled message that some replica still stores. A partition then records an
+offset below which settled messages are withheld from readers (`broker/queue/administration/removal.py`).
 """
 
 from asyncio import TimerHandle
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from typing import Final, NamedTuple
 
+from raftq.base.batch import HEADER_BYTES, Batch, read_header, singles_size
 from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId
-from raftq.base.limits import MAX_RECEIVE_BYTES, MAX_WAIT_US
-from raftq.base.wire import reading
+from raftq.base.limits import KIB, MAX_RECEIVE_BYTES, MAX_WAIT_US
+from raftq.base.wire import read_requests
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.queue.administration.withholding import skip_withheld
+from raftq.base.wire.read_requests import RANGE_BYTES
+from raftq.broker.queue.administration.removal import skip_withheld, withheld_below
 from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.handlers.forwarded import forward_read
-from raftq.broker.server.handlers.removed import before_removed, retained_batches, with_removed
-from raftq.broker.server.handlers.withheld import readable_batches
+from raftq.broker.server.handlers.forwarded_polls import forward_read
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.response_sizes import read_need
 from raftq.broker.server.routing.router import Router
-from raftq.broker.server.subscriptions.queue_use import QueueUse
-from raftq.errors import QueueNotFound, RaftqError, ReplicaDamaged
+from raftq.broker.server.subscriptions.use_records import QueueUse
+from raftq.errors import ProtocolError, QueueNotFound, RaftqError, ReplicaDamaged
 from raftq.log.host import Group
-from raftq.log.storage.reading import StoredBatch
+from raftq.log.storage.file_reads import StoredBatch
+from raftq.log.storage.group_log import GroupLog
+
+_SHARE_OF_RANGES: Final = 8
+"""The ranges may add an eighth to the bytes that a READ has reserved for batches."""
+_STEP_BYTES: Final = 256 * KIB
+"""The disk is read in steps of this size, and removed offsets between two steps cost nothing."""
+_WORK_FACTOR: Final = 8
+"""A response may cost as much as reading this many times its size. More would stall the node's other clients."""
+_SINGLE_WORK_BYTES: Final = 4 * KIB
+"""Encoding a single counts as reading this much."""
+_SINGLE_SAVING_MIN: Final = 2 * KIB
+"""Sending this many bytes at 1 Gbit/s takes about as long as encoding a single."""
+_WASTE_FACTOR_MAX: Final = 4
+"""A whole batch is at most this many times as large as its singles, however little each of them saves."""
+
+ReadStored = Callable[[Offset, Offset, int], Sequence[StoredBatch]]
+"""Returns the batches that overlap [start, stop): up to a number of bytes, but at least one."""
 
 PartitionKey = tuple[QueueId, PartitionNumber]
-Readers = dict[Request, tuple[reading.ReadRequest, TimerHandle]]
+Readers = dict[Request, tuple[read_requests.ReadRequest, TimerHandle]]
+
+
+class SparseBatches(NamedTuple):
+    """The contents of a response to a READ of a partition with removed offsets."""
+
+    batches: Sequence[StoredBatch]
+    removed: list[tuple[int, int]]
+
+
+def retained_batches(read: ReadStored, removed: RangeSet, offsets: range, max_bytes: int) -> list[StoredBatch]:
+    """Return the first messages in `offsets` that are not removed: up to `max_bytes`, but at least one batch."""
+    found: list[StoredBatch] = []
+    room = max_bytes
+    work_left = _WORK_FACTOR * max_bytes
+    for stored in _stored_batches(read, removed, offsets, min(max_bytes, _STEP_BYTES)):
+        parts, work = _retained_parts(stored, removed, offsets.start)
+        work_left -= work
+        for part in parts:
+            room -= len(part.data)
+            if found and room < 0:
+                return found
+            found.append(part)
+        if found and (room <= 0 or work_left <= 0):
+            break
+    return found
+
+
+def _stored_batches(read: ReadStored, removed: RangeSet, offsets: range, step_bytes: int) -> Iterator[StoredBatch]:
+    start = offsets.start
+    while batches := read(Offset(removed.first_missing(start)), Offset(offsets.stop), step_bytes):
+        yield from batches
+        start = _end_of(batches[-1])
+
+
+def _retained_parts(stored: StoredBatch, removed: RangeSet, start: int) -> tuple[Iterable[StoredBatch], int]:
+    """Return what to send of a batch from the offset `start` on, and the work for that in bytes.
+
+    That is a single for each retained message, or the whole batch.
+    """
+    base = stored.base_offset
+    size = len(stored.data)
+    start = max(base, start)
+    stop = _end_of(stored)
+    if not removed.overlaps(base, stop):
+        return [stored.copied()], size
+    if removed.first_missing(start) >= stop:
+        return [], size
+    retained = stop - start - removed.count_between(start, stop)
+    # The headers alone often decide it, and then no column is read.
+    if not _are_singles_better(retained, singles_bytes=retained * HEADER_BYTES, batch_bytes=size):
+        return [stored.copied()], size
+    positions: list[int] = []
+    for low, high in removed.missing(start, stop):
+        positions += range(low - base, high - base)
+    header = read_header(stored.data)
+    singles_bytes = singles_size(stored.data, header, positions)
+    if not _are_singles_better(retained, singles_bytes=singles_bytes, batch_bytes=size):
+        return [stored.copied()], size
+    try:
+        batch = Batch(stored.data, header)
+    except RaftqError:
+        # The client may have a codec that this node lacks, and reports an invalid payload itself.
+        return [stored.copied()], size
+    singles = (stored.single(base + position, batch.single(position)) for position in positions)
+    return singles, len(batch.data) + len(positions) * _SINGLE_WORK_BYTES
+
+
+def _are_singles_better(count: int, *, singles_bytes: int, batch_bytes: int) -> bool:
+    """Whether `count` singles save enough of a batch's bytes to be worth their CPU time."""
+    if batch_bytes > _WASTE_FACTOR_MAX * singles_bytes:
+        return True
+    saving = batch_bytes - singles_bytes
+    return saving >= max(batch_bytes // 2, count * _SINGLE_SAVING_MIN)
+
+
+def with_removed(batches: Sequence[StoredBatch], removed: RangeSet, offsets: range, max_bytes: int) -> SparseBatches:
+    """List the removed ranges that begin before the end of `batches`, which are the first in `offsets`.
+
+    Batches are left for the next request if the list would get too long, but one always stays.
+    """
+    ranges_max = max_bytes // (_SHARE_OF_RANGES * RANGE_BYTES)
+    ranges: list[tuple[int, int]] = []
+    for start, stop in removed.covered(offsets.start, offsets.stop):
+        if batches and start >= _end_of(batches[-1]):
+            break
+        if batches and len(ranges) >= ranges_max and start >= _end_of(batches[0]):
+            batches = [batch for batch in batches if _end_of(batch) <= start]
+            break
+        ranges.append((start, stop))
+    return SparseBatches(batches=batches, removed=ranges)
+
+
+def _end_of(batch: StoredBatch) -> int:
+    return batch.base_offset + batch.count
+
+
+def before_removed(removed: RangeSet, offset: int) -> int:
+    """Return the start of the removed range that holds the offset just before `offset`, or else `offset`."""
+    if offset and removed.overlaps(offset - 1, offset):
+        start, _ = removed.range_of(offset - 1)
+        return start
+    return offset
+
+
+def readable_batches(
+    log: GroupLog, partition: PartitionState, start: int, stop: int, max_bytes: int
+) -> list[StoredBatch]:
+    """Read like `GroupLog.batches`, without the withheld messages. Raises: RaftqError, OSError.
+
+    It stops at a jump, and passes over one. A promotion leaves batches there, which are no part of the queue.
+    """
+    if not partition.jumps:
+        return _readable_within(log, partition, start, stop, max_bytes)
+    parts = (_readable_within(log, partition, *part, max_bytes) for part in partition.jumps.missing(start, stop))
+    return next(filter(None, parts), [])
+
+
+def _readable_within(
+    log: GroupLog, partition: PartitionState, start: int, stop: int, max_bytes: int
+) -> list[StoredBatch]:
+    start = skip_withheld(partition, start)
+    stored = log.batches(partition.queue, partition.number, Offset(start), Offset(stop), max_bytes)
+    if start >= withheld_below(partition):
+        return stored
+    readable: list[StoredBatch] = []
+    room = max_bytes
+    for batch in stored:
+        for part in _readable_parts(partition, batch, start):
+            room -= len(part.data)
+            if room < 0 and readable:
+                return readable
+            readable.append(part)
+    return readable
+
+
+def _readable_parts(partition: PartitionState, stored: StoredBatch, start: int) -> Iterator[StoredBatch]:
+    """Yield the batch, or one for each readable message if any from `start` on is withheld."""
+    start = max(start, stored.base_offset)
+    stop = stored.base_offset + stored.count
+    withheld = partition.gone(start, min(stop, withheld_below(partition)))
+    if not withheld:
+        yield stored
+        return
+    try:
+        batch = Batch(stored.data)
+    except ProtocolError:
+        yield stored  # No reader can get a message out of it.
+        return
+    for low, high in withheld.missing(start, stop):
+        for offset in range(low, high):
+            single = batch.single(offset - stored.base_offset)
+            yield stored.single(offset, single)
 
 
 class ReadHandler:
@@ -59,7 +244,7 @@ class ReadHandler:
         context.events.closed.listen(self._stop)
 
     def handle(self, request: Request) -> None:
-        read = reading.decode_read(request.body)
+        read = read_requests.decode_read(request.body)
         request.is_long_poll |= read.wait_us > 0  # A request may start over without its wait.
         group_id = self._context.metadata.group_of(read.queue, read.partition)
         if group_id is None:
@@ -96,7 +281,7 @@ class ReadHandler:
         waiting, row = self._waiting.get(group), self._context.metadata.expiring.get(queue)
         return bool(waiting and row and any((queue, number) in waiting for number in range(len(row.groups))))
 
-    def _serve_confirmed(self, group: Group, request: Request, read: reading.ReadRequest) -> None:
+    def _serve_confirmed(self, group: Group, request: Request, read: read_requests.ReadRequest) -> None:
         def confirmed(error: object, _position: object) -> None:
             if isinstance(error, RaftqError):
                 request.fail(error)
@@ -107,7 +292,7 @@ class ReadHandler:
 
         group.read_with_early_acks(confirmed)
 
-    def _wait(self, group: Group, request: Request, read: reading.ReadRequest) -> None:
+    def _wait(self, group: Group, request: Request, read: read_requests.ReadRequest) -> None:
         key = (read.queue, read.partition)
         request.free_memory()
 
@@ -141,9 +326,9 @@ class ReadHandler:
                 else:
                     self._serve_or_fail(group, request, read)
 
-    def _route_again(self, request: Request, read: reading.ReadRequest, seconds_left: float) -> None:
+    def _route_again(self, request: Request, read: read_requests.ReadRequest, seconds_left: float) -> None:
         rest = read._replace(wait_us=max(int(seconds_left * 1_000_000), 0))
-        request.body, request.on_cancel = memoryview(b"".join(reading.encode_read(rest))), None
+        request.body, request.on_cancel = memoryview(b"".join(read_requests.encode_read(rest))), None
         self._router.handle(request)
 
     def _deposed(self, group: Group) -> None:
@@ -160,13 +345,13 @@ class ReadHandler:
                     timer.cancel()
         self._waiting.clear()
 
-    def _serve_or_fail(self, group: Group, request: Request, read: reading.ReadRequest) -> None:
+    def _serve_or_fail(self, group: Group, request: Request, read: read_requests.ReadRequest) -> None:
         try:
             self._serve(group, request, read)
         except RaftqError as error:
             request.fail(error)
 
-    def _serve(self, group: Group, request: Request, read: reading.ReadRequest) -> None:
+    def _serve(self, group: Group, request: Request, read: read_requests.ReadRequest) -> None:
         machine = machine_of(group)
         partition = machine.partition_state(read.queue, read.partition)
         if partition is None:
@@ -197,10 +382,10 @@ class ReadHandler:
                 raise ReplicaDamaged(f"offset {start} cannot be read here: {error}") from error
             if removed:
                 found, ranges = with_removed(found, removed, range(start, end), limit)
-        as_sent = reading.merged_batches if read.merges else reading.batch_fields
+        as_sent = read_requests.merged_batches if read.merges else read_requests.batch_fields
         batches = as_sent(read.partition, found)
         request.has_nothing_skipped = self._has_nothing_skipped(group, read.queue, read.partition)
-        request.answer(FrameKind.BATCHES, *reading.encode_batches((first, end, batches, ranges, jumps)))
+        request.answer(FrameKind.BATCHES, *read_requests.encode_batches((first, end, batches, ranges, jumps)))
 
 
 def first_readable(group: Group, partition: Partition) -> Offset:

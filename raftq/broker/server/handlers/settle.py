@@ -1,29 +1,138 @@
 """Handles SETTLE: acks or nacks delivered offset ranges, extends their visibility, or marks them as started.
 
-A request becomes one command in its group's log. An ack that nobody waits for may be deferred to share an
-entry (`lazy_acks.py`), and items in partitions that have moved are relayed (`relay/settles.py`).
+A request becomes one command in its group's log.
+
+The leader may defer an ack, so that it shares a log entry that is built anyway. The client allows it by setting the
+ack's `time`, which says that no caller waits for the response. The leader still commits the ack at once if anything
+else may be waiting for it.
+
+A request is first applied in the session's own group. Its items in partitions that have moved are then sent to each
+partition's present group, under a guest session (`move_relay.py`).
 """
 
 from functools import partial
+from typing import Final
 
-from raftq.base.ids import Offset, PartitionNumber
-from raftq.base.limits import MAX_ACK_RANGES
+from raftq.base.ids import Micros, Offset, PartitionNumber, SessionId
+from raftq.base.limits import LAZY_ACK_US, MAX_ACK_RANGES, SECOND
+from raftq.base.task_groups import finish_all
 from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
+from raftq.base.wire.requests import Settle, SettleItem
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import CommandSender
 from raftq.broker.queue.replies import PartlySettled, Settled
+from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.server.context import machine_of
-from raftq.broker.server.handlers.awaited import AwaitedMessages
-from raftq.broker.server.handlers.lazy_acks import defer_us
-from raftq.broker.server.handlers.relay.sending import RequestRelay
-from raftq.broker.server.handlers.relay.settles import away_partitions, settle_away
-from raftq.broker.server.routing.answering import EarlyResponse, answer_with
-from raftq.broker.server.routing.request import Request
+from raftq.broker.server.handlers.awaited_messages import AwaitedMessages
+from raftq.broker.server.handlers.move_relay import RequestRelay, deleted
+from raftq.broker.server.routing.request import EarlyResponse, Request, answer_with
 from raftq.broker.server.routing.router import Router
 from raftq.broker.server.stats.node_stats import NodeStats
+from raftq.errors import QueueNotFound
 from raftq.log.host import Group, LogPosition
-from raftq.log.host.proposals.predicted import PreparingCallback
+from raftq.log.host.proposals import PreparingCallback
+
+_RANGES_MAX: Final = 16
+"""An ack of more ranges is worth an entry of its own."""
+
+_EXPIRY_MARGIN_US: Final = 1 * SECOND
+"""If the leader fails, the client needs this long to repeat the ack before the delivery expires."""
+
+
+def defer_us(group: Group, settle: requests.Settle) -> Micros:
+    """How long the request may wait for another entry; 0 if it needs one now."""
+    if settle.action != requests.ACK or not settle.time_us or len(settle.items) > _RANGES_MAX:
+        return Micros(0)
+    partitions = {each.number: each for each in machine_of(group).partitions_of(settle.queue)}
+    delay = min(settle.time_us, LAZY_ACK_US)
+    safe_until = group.raft.log_time() + delay + _EXPIRY_MARGIN_US
+    is_applied = group.applied_index == group.raft.last_index
+    for item in settle.items:
+        partition = partitions.get(item.partition)
+        subscription = partition and partition.subscriptions.get(settle.subscription)
+        flight = subscription.in_flight.peek(item.delivery) if subscription else None
+        if not partition or not subscription or not flight or flight.deadline <= safe_until:
+            return Micros(0)
+        # With `freed`, acks unblock messages. An entry in flight may add such a message, or fill the queue.
+        if partition.freed_in(subscription) and (subscription.ready_queue.messages or not is_applied):
+            return Micros(0)
+        is_bounded = partition.config.max_messages or partition.config.max_bytes
+        if is_bounded and (_is_half_full(partition) or not is_applied):
+            return Micros(0)
+    return Micros(delay)
+
+
+def _is_half_full(partition: PartitionState) -> bool:
+    config, number = partition.config, partition.number
+    return (
+        0 < config.messages_share(number) <= 2 * partition.backlog.messages
+        or 0 < config.bytes_share(number) <= 2 * partition.backlog.message_bytes
+    )
+
+
+def away_partitions(
+    relay: RequestRelay, group: Group, settle: Settle, reply: Settled | PartlySettled
+) -> list[PartitionNumber]:
+    """The partitions whose items the group could not settle itself."""
+    away = [partition for _, partition in reply.away] if isinstance(reply, PartlySettled) else []
+    # Stale ranges are no longer in their delivery. `homes` has the queues whose partitions have moved.
+    if reply.stale and settle.queue in relay.context.metadata.homes:
+        # A queue that was colocated with a moved one has never been in its home, where a transaction that
+        # holds an earlier message may have received from it.
+        for partition in dict.fromkeys(each[1] for each in reply.stale):
+            is_absent = machine_of(group).next_offset(settle.queue, partition) is None
+            if is_absent and relay.is_from(group, settle.queue, partition):
+                away.append(partition)
+    return away
+
+
+async def settle_away(
+    relay: RequestRelay, group: Group, request: Request, settle: Settle, away: list[PartitionNumber]
+) -> list[SettleItem]:
+    """Settle the items in the partitions `away`, and return their stale ranges."""
+    by_partition: dict[PartitionNumber, list[SettleItem]] = {partition: [] for partition in away}
+    for item in settle.items:
+        if item.partition in by_partition:
+            by_partition[item.partition].append(item)
+    if settle.action == requests.ACK:
+        settle = settle._replace(time_us=0)  # A CANCEL could not end the wait for another entry.
+    parts = [settle._replace(items=tuple(items)) for items in by_partition.values()]
+    gone: dict[PartitionNumber, QueueNotFound] = {}
+
+    async def send(part: Settle) -> tuple[SettleItem, ...]:
+        try:
+            return await relay.retry(partial(_attempt, relay, group, request, part))
+        except QueueNotFound as error:
+            gone[part.items[0].partition] = error
+            return ()
+
+    stale = await finish_all(map(send, parts))
+    if gone:  # A federated client sends only these items to the queue's new cluster.
+        failed = tuple(at for at, item in enumerate(settle.items) if item.partition in gone)
+        first = gone[min(gone)]
+        raise QueueNotFound(str(first), failed=failed, reason=first.reason)
+    return [item for some in stale for item in some]
+
+
+async def _attempt(relay: RequestRelay, group: Group, request: Request, settle: Settle) -> tuple[SettleItem, ...]:
+    key = (settle.queue, settle.items[0].partition)
+
+    async def send(guest: SessionId) -> tuple[SettleItem, ...]:
+        assert target is not None
+        parts = requests.encode_settle(settle._replace(group=target, session=guest))
+        body = await relay.send(request, FrameKind.SETTLE, *parts)
+        return requests.decode_settled(body).stale
+
+    try:
+        if (target := relay.locate(group, *key)) is None:
+            raise deleted(settle.queue)
+        caller = relay.caller(group, settle.session, settle.attachment)
+        return await relay.as_guest(caller, target, key, send)
+    except QueueNotFound:
+        if relay.is_deleted(settle.queue):
+            return settle.items
+        raise
 
 
 class SettleHandler:

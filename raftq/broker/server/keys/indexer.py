@@ -24,7 +24,7 @@ from raftq.base.batch import read_header
 from raftq.base.ids import Micros, Offset
 from raftq.base.limits import KIB
 from raftq.base.observability.logs import logger
-from raftq.broker.queue.administration.skipped import skipped
+from raftq.broker.queue.administration.skipped_offsets import skipped
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import NodeContext, machine_of
@@ -32,9 +32,8 @@ from raftq.errors import Corrupted
 from raftq.log.host import Group
 from raftq.log.host.identity import group_directory
 from raftq.log.storage.group_log import Condition, StoredBatch
-from raftq.log.storage.kept.format import PlacementKey
-from raftq.log.storage.keys.index import KeyIndex, checksum_at
-from raftq.log.storage.keys.runs import DamagedRun, KeyRun, RunFiles
+from raftq.log.storage.kept.kept_format import PlacementKey
+from raftq.log.storage.key_index import DamagedRun, KeyIndex, KeyRun, RunFiles, checksum_at
 
 _log = logger("raftq.server")
 

@@ -19,8 +19,8 @@ from raftq.base.env import Environment
 from raftq.base.jumps import LAST_FLOOR, floor_at
 from raftq.broker.metadata import MetadataMachine, encode
 from raftq.broker.metadata.commands import RaiseFloor
-from raftq.broker.metadata.records import WHOLE_CLUSTER
-from raftq.broker.queue.commands.jump import encode_jump
+from raftq.broker.metadata.table_rows import WHOLE_CLUSTER
+from raftq.broker.queue.commands.recovery_commands import encode_jump
 from raftq.broker.queue.machine import QueueMachine
 from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.log.host import Group

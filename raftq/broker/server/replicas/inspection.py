@@ -3,34 +3,88 @@
 Every entry is read and verified against the hash chain; nothing is changed. Damage never rules a replica out:
 the report lists what a recovery from it would lose. `obstacle` gives the reason if it cannot stand for its group.
 A learner can, because its log is a prefix of the group's and may be all that is left.
+
+To recover a whole cluster from several nodes, the best surviving replica of each group is chosen from their reports.
+That choice is pure. Each node makes it from the same reports, and so learns which groups it must recover itself.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from raftq.base.env import Disk, File
 from raftq.base.ids import METADATA_GROUP, NOBODY, GroupId, Index, QueueId, ReplicaId, Term
 from raftq.base.limits import KIB, LOWEST_LIVE_LEVEL, MIB
 from raftq.broker.metadata import MetadataMachine
-from raftq.broker.queue.commands.losses import LostRange
-from raftq.broker.server.replicas import manifest
-from raftq.broker.server.replicas.bodies import SalvagedBodies, replayed, salvage_log
-from raftq.broker.server.replicas.copying import copy_bytes
-from raftq.broker.server.replicas.losses import LostMessages, by_partition
-from raftq.broker.server.replicas.manifest import ManifestEntry
-from raftq.errors import RaftqError
+from raftq.broker.queue.commands.recovery_commands import LostRange
+from raftq.broker.server.replicas import replica_manifest
+from raftq.broker.server.replicas.replica_manifest import ManifestEntry
+from raftq.broker.server.replicas.salvaged_log import SalvagedBodies, copy_bytes, replayed, salvage_log
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.log.host.identity import Identity, group_directory
 from raftq.log.raft import Membership
-from raftq.log.storage.reader import read_replica
+from raftq.log.storage.offline_reader import read_replica
 from raftq.log.storage.salvage import SalvagedLog
 from raftq.log.storage.walk import Condition
+
+_LISTED_RANGES: Final = 10
+"""For each partition. The JSON output has all."""
 
 _APPENDED_BYTES: Final = 64 * KIB
 """The room for the recovery's own entries and small files, in each group."""
 _COPY_SLACK_BYTES: Final = 2 * MIB
 _BYTES_PER_LOST_RANGE: Final = 32
+
+
+class LostMessages(NamedTuple):
+    """The messages and entries that a replica is known to have lost."""
+
+    ranges: tuple[LostRange, ...] = ()
+    """The messages that the recovered state needs, and whose bodies are gone. They are discarded."""
+    dropped: tuple[LostRange, ...] = ()
+    """The messages that were sent in `dropped_entries`, as far as is known."""
+    dropped_entries: range = range(0)
+    """The entries from the first gap after the snapshot on."""
+
+    @property
+    def discarded_messages(self) -> int:
+        return sum(each.stop - each.start for each in self.ranges)
+
+    @property
+    def messages(self) -> int:
+        """The number of discarded and dropped messages."""
+        return self.discarded_messages + sum(each.stop - each.start for each in self.dropped)
+
+    def describe(self, name_of: Callable[[QueueId], str]) -> Iterator[str]:
+        """Describe the loss, in one line for each partition."""
+        for partition, offsets in by_partition(self.ranges, name_of):
+            yield f"lost messages of {partition}: {offsets}"
+        if self.dropped_entries:
+            yield (
+                f"entries {self.dropped_entries[0]} to {self.dropped_entries[-1]} are dropped, because "
+                "the first of them is lost. Whatever they did is undone, although it may have been "
+                "acknowledged"
+            )
+        for partition, offsets in by_partition(self.dropped, name_of):
+            yield f"dropped messages of {partition}: {offsets}"
+
+
+def by_partition(ranges: tuple[LostRange, ...], name_of: Callable[[QueueId], str]) -> Iterator[tuple[str, str]]:
+    """Name each partition of these sorted ranges, and list its offsets."""
+    for (queue, partition), of_partition in groupby(ranges, lambda each: each[:2]):
+        rows = list(of_partition)
+        listed = [
+            str(each.start) if each.stop == each.start + 1 else f"{each.start} to {each.stop - 1}"
+            for each in rows[:_LISTED_RANGES]
+        ]
+        if len(rows) > _LISTED_RANGES:
+            listed.append(f"and more up to {rows[-1].stop - 1}")
+        name = name_of(queue)
+        subject = f"queue {name!r} (id {queue})" if name else f"queue {queue}"
+        count = sum(each.stop - each.start for each in rows)
+        yield f"{subject}, partition {partition}", f"offsets {', '.join(listed)} ({count} in all)"
 
 
 class ReplicaReport(NamedTuple):
@@ -143,7 +197,7 @@ def loses_users(disk: Disk, log: SalvagedLog, identity: Identity) -> bool:
 def stored_copies(disk: Disk, group: GroupId, *, aside_only: bool) -> Iterator[tuple[str, Index]]:
     """Name and last index of each directory of the group, those moved aside included."""
     own = group_directory(group)
-    names = [name for name in manifest.list_moved_aside(disk) if name.startswith(f"{own}.")]
+    names = [name for name in replica_manifest.list_moved_aside(disk) if name.startswith(f"{own}.")]
     for name in names if aside_only or not disk.names(own) else [own, *names]:
         yield name, read_replica(disk.names(name), partial(_open_in, disk, name)).last_index
 
@@ -155,7 +209,7 @@ def _open_in(disk: Disk, directory: str, name: str) -> File:
 def inspect_all(disk: Disk, identity: Identity, entries: dict[GroupId, ManifestEntry]) -> list[ReplicaReport]:
     """Inspect every replica, in group order. Reads each log to its end. Raises: OSError."""
     inspection = Inspection(disk, identity, entries)
-    return [inspection.own_replica(group) for group in manifest.groups_here(disk)]
+    return [inspection.own_replica(group) for group in replica_manifest.groups_here(disk)]
 
 
 class Inspection:
@@ -170,7 +224,7 @@ class Inspection:
 
     def own_replica(self, group: GroupId) -> ReplicaReport:
         """Inspect the group's own directory. Raises: OSError."""
-        row = self._entries.get(group, manifest.NOTHING)
+        row = self._entries.get(group, replica_manifest.NOTHING)
         if group == METADATA_GROUP:
             return self._report(group, row.replica or self._identity.metadata_replica(), self._metadata_log())
         report = self._report(group, row.replica, self._log(group))
@@ -184,11 +238,11 @@ class Inspection:
 
     def moved_aside(self, group: GroupId, directory: str) -> ReplicaReport:
         """Inspect a directory that was moved aside. Raises: OSError."""
-        log = salvage_log(self._disk, directory, incarnation=manifest.incarnation_in(directory))
+        log = salvage_log(self._disk, directory, incarnation=replica_manifest.incarnation_in(directory))
         return self._report(group, NOBODY, log)
 
     def _log(self, group: GroupId) -> SalvagedLog:
-        own = self._entries.get(group, manifest.NOTHING).incarnation
+        own = self._entries.get(group, replica_manifest.NOTHING).incarnation
         incarnation = own or self._identity.incarnation
         return salvage_log(self._disk, group_directory(group), incarnation=incarnation)
 
@@ -196,7 +250,7 @@ class Inspection:
         stored = log.stored
         history = log.memberships()
         _, membership = history[-1]
-        is_amnesiac = stored.condition is Condition.AMNESIAC or manifest.AMNESIAC in log.names
+        is_amnesiac = stored.condition is Condition.AMNESIAC or replica_manifest.AMNESIAC in log.names
         is_amnesiac |= log.has_lost_newest_segment
         gaps = [f"entries {first} to {last} are lost here" for first, last in log.gaps()]
         if log.has_lost_newest_segment:
@@ -263,7 +317,7 @@ class Inspection:
 
     def _forgotten(self, bodies: SalvagedBodies | None) -> tuple[LostRange, ...]:
         """The messages of queues that this directory's replica of group 0 does not know, or has lost."""
-        if bodies is None or METADATA_GROUP not in manifest.groups_here(self._disk):
+        if bodies is None or METADATA_GROUP not in replica_manifest.groups_here(self._disk):
             return ()
         try:
             self._metadata_log()
@@ -286,3 +340,132 @@ class Inspection:
         with suppress(RaftqError, OSError):
             replayed(self._metadata_log(), machine)
         return machine
+
+
+class UnmarkedTail(NamedTuple):
+    """The end of a log that is not known to be committed."""
+
+    entries: int = 0
+    messages: int = 0
+
+
+class SurvivorReport(NamedTuple):
+    """What one data directory can contribute to a recovery."""
+
+    node: str
+    origin: str
+    """The id that its cluster was created with."""
+    positions: dict[GroupId, tuple[int, int]]
+    """Last term and last index of each replica that can be recovered."""
+    lost: Mapping[GroupId, int] = {}
+    """The number of messages that each replica needs and lacks."""
+    published: Mapping[GroupId, int] = {}
+    """The number of offsets that each replica has assigned."""
+    unmarked: Mapping[GroupId, UnmarkedTail] = {}
+    next_queue: int = 0
+    """The lowest queue id that its group 0 does not know."""
+    queues: Mapping[GroupId, Sequence[int]] = {}
+    """The queues of which each replica has messages."""
+
+
+class RecoveryAssignment(NamedTuple):
+    """One survivor's part in the recovery of a whole cluster."""
+
+    groups: list[GroupId]
+    """To recover here. With the metadata group the cluster continues from this node; otherwise it rejoins."""
+    sources: dict[GroupId, str]
+    """The node that each group is taken from."""
+
+
+def survivor(node: str, origin: int, reports: Sequence[ReplicaReport]) -> SurvivorReport:
+    usable = [each for each in reports if not each.obstacle]
+    return SurvivorReport(
+        node,
+        f"{origin:032x}",
+        positions={each.group: (each.last_term, each.last_index) for each in usable},
+        lost={each.group: each.losses.discarded_messages for each in usable},
+        published={each.group: each.published for each in usable if each.published},
+        unmarked={each.group: UnmarkedTail(each.unmarked, each.unmarked_messages) for each in usable},
+        next_queue=max((each.next_queue for each in usable), default=0),
+        queues={each.group: each.queues for each in usable},
+    )
+
+
+def share_of(own: SurvivorReport, survivors: Sequence[SurvivorReport]) -> RecoveryAssignment:
+    """Return what `own` must recover. The same reports give every survivor the same sources.
+
+    Raises: InvalidArgument.
+    """
+    names = [each.node for each in survivors]
+    if twice := [name for name in names if names.count(name) > 1]:
+        raise InvalidArgument(f"node {twice[0]!r} is reported twice; keep its newest report only")
+    if empty := [each.node for each in survivors if not each.origin.strip("0")]:
+        raise InvalidArgument(
+            f"node {empty[0]!r} is empty or waits to be replaced; leave its report out. If it was "
+            "prepared to rejoin, use --undo-rejoin on it and collect its report again"
+        )
+    if foreign := [each.node for each in survivors if each.origin != own.origin]:
+        raise InvalidArgument(
+            f"node {foreign[0]!r} belongs to another cluster than node {own.node!r}; leave its report out"
+        )
+    if own.node not in names:
+        raise InvalidArgument(
+            f"node {own.node!r} is not among the survivors ({', '.join(names) or 'none'}); add the "
+            "output of `raftq cluster recover --data DIR --json`, and use one file on every node"
+        )
+    reported = survivors[names.index(own.node)]
+    if (own.positions, own.lost) != (reported.positions, reported.lost):
+        raise InvalidArgument(
+            f"the data directory of node {own.node!r} has changed since its report. If it was "
+            "recovered, start it; otherwise stop all survivors and collect their reports again"
+        )
+    first = _best(survivors, METADATA_GROUP, preferred="")
+    if not first:
+        raise InvalidArgument(
+            "no survivor has a usable replica of group 0; keep their data directories, from which "
+            "`raftq export` can still read messages"
+        )
+    groups = sorted({group for each in survivors for group in each.positions})
+    sources = {group: _best(survivors, group, preferred=first) for group in groups}
+    return RecoveryAssignment([group for group in groups if sources[group] == own.node], sources)
+
+
+def forgotten_queues(survivors: Sequence[SurvivorReport], sources: Mapping[GroupId, str]) -> list[str]:
+    """Describe the queues whose messages the chosen replicas have, and which the chosen group 0 does not know.
+
+    No single directory shows that loss, because group 0 may come from another node than the messages.
+    """
+    by_node = {each.node: each for each in survivors}
+    metadata = by_node[sources[METADATA_GROUP]]
+    return [
+        f"group {group} on {node} has messages of queue {queue}, which group 0 on {metadata.node} does not know"
+        for group, node in sources.items()
+        for queue in by_node[node].queues.get(group, ())
+        if 0 < metadata.next_queue <= queue
+    ]
+
+
+def _best(survivors: Sequence[SurvivorReport], group: GroupId, *, preferred: str) -> str:
+    """The node whose replica loses the least; empty if none has the group.
+
+    Without damage, that is the newest log by Raft's rule. A replica loses the messages whose bodies it lacks,
+    and what the newest log has beyond their common part. A log that ends in an older term may be a deposed leader's,
+    whose uncommitted end must not make up for the acknowledged messages that it lacks.
+    """
+    holders = sorted((each for each in survivors if group in each.positions), key=lambda each: each.node)
+    if not holders:
+        return ""
+    newest = max(holders, key=lambda each: each.positions[group])
+
+    def rank(survivor: SurvivorReport) -> tuple[int, tuple[int, int], bool]:
+        position = survivor.positions[group]
+        last_term, last_index = position
+        newest_term, newest_index = newest.positions[group]
+        doubtful = survivor.unmarked.get(group, UnmarkedTail()) if last_term < newest_term else UnmarkedTail()
+        behind = max(newest_index - (last_index - doubtful.entries), 0)
+        if group in survivor.published:
+            common_messages = survivor.published[group] - doubtful.messages
+            behind = max(behind, newest.published.get(group, 0) - common_messages)
+        return -(survivor.lost.get(group, 0) + behind), position, survivor.node == preferred
+
+    return max(holders, key=rank).node

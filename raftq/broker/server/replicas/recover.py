@@ -10,7 +10,7 @@ one group or all groups of a data directory, whose replicas must be stopped. It 
               anything else, while `recover` exists
 
 A recovery keeps the newest verified snapshot, the unbroken log after it, and every intact body
-(`log/storage/salvage.py`, `bodies.py`). `finish` takes these idempotent steps in order:
+(`log/storage/salvage.py`, `salvaged_log.py`). `finish` takes these idempotent steps in order:
 
 1. Unless the log is sound as it is, write what is kept to a new directory with the new incarnation. Once step 2
    is done there, move the old directory aside and rename the copy to it.
@@ -18,14 +18,14 @@ A recovery keeps the newest verified snapshot, the unbroken log after it, and ev
    command records the decision, its time and the former members for `raftq log inspect` and audits.
    Then append the commands that truncate the log past a gap, and that discard lost messages. In a group with
    kept files these entries are marked as committed, because a replica that needs a missing message cannot lead.
-3. List the new id in the manifest (`manifest.py`). From feature level 10 its row has a floor, to which the group
-   jumps before it serves (`floors.py`).
+3. List the new id in the manifest (`replica_manifest.py`). From feature level 10 its row has a floor, to which the
+   group jumps before it serves (`floors.py`).
 4. For a whole cluster, store the new cluster id and the new replica of group 0, the metadata group, in the
    file `node`. A survivor that rejoins becomes a replacement instead (`rejoin.py`).
 5. Remove `recover`.
 
 The node then starts. Group 0, if recovered, elects its only voter. The reconciler offers each other
-recovered replica to group 0 (`controller/offers.py`), and runs it only once it is accepted. The
+recovered replica to group 0 (`controller/forced_recovery.py`), and runs it only once it is accepted. The
 group's other replicas then count as lost and are replaced as usual.
 
 Why this is as safe as it can be:
@@ -52,7 +52,7 @@ directories must not be started as they are.
 """
 
 import errno
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -60,32 +60,182 @@ from typing import Final, NamedTuple
 import cbor2
 
 from raftq.base.env import Disk, Environment
-from raftq.base.ids import METADATA_GROUP, RECOVERY_TERMS, ClusterId, GroupId, Micros, NodeIncarnation, ReplicaId, Term
-from raftq.base.limits import FORMAT_VERSION, LOWEST_LIVE_LEVEL, MIB
-from raftq.base.text.going_back import reused_offsets
+from raftq.base.ids import (
+    METADATA_GROUP,
+    NOBODY,
+    RECOVERY_TERMS,
+    ClusterId,
+    GroupId,
+    Index,
+    Micros,
+    NodeIncarnation,
+    ReplicaId,
+    Term,
+    WriteSeq,
+)
+from raftq.base.limits import FORMAT_VERSION, LOWEST_LIVE_LEVEL, MAX_COMMANDS, MIB
+from raftq.base.text.restore_warnings import reused_offsets
 from raftq.broker.metadata import MetadataMachine
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.server.replicas import copying, floors, manifest, rejoin
-from raftq.broker.server.replicas.appending import append_entry, in_entries
-from raftq.broker.server.replicas.bodies import replayed, salvage_log
-from raftq.broker.server.replicas.inspection import Inspection, ReplicaReport, SalvagedReplica, inspect_all, loses_users
-from raftq.broker.server.replicas.losses import LostMessages
-from raftq.broker.server.replicas.manifest import ManifestEntry, amnesia_path
+from raftq.broker.server.replicas import floors, replica_manifest, salvaged_log
+from raftq.broker.server.replicas.inspection import (
+    Inspection,
+    LostMessages,
+    ReplicaReport,
+    SalvagedReplica,
+    inspect_all,
+    loses_users,
+)
+from raftq.broker.server.replicas.replica_manifest import ManifestEntry, amnesia_path
+from raftq.broker.server.replicas.salvaged_log import replayed, salvage_log
 from raftq.errors import Corrupted, InvalidArgument
 from raftq.log.host import identity as identities
+from raftq.log.host.copy_guard import REFUSED
 from raftq.log.host.identity import Identity, group_directory
 from raftq.log.log_replay import Replay
 from raftq.log.raft import Membership, SnapshotMeta
 from raftq.log.raft import membership as memberships
-from raftq.log.raft.entry import COMMANDS, MEMBERSHIP, Command, Entry
+from raftq.log.raft.entry import COMMANDS, MEMBERSHIP, Command, Entry, build
+from raftq.log.raft.log import RaftLog
+from raftq.log.raft.ready import Write
 from raftq.log.storage import small_file
 from raftq.log.storage.group_log import GroupLog
-from raftq.log.storage.recovered import encode_recovered
-from raftq.log.storage.salvage import SalvagedLog
+from raftq.log.storage.salvage import SalvagedLog, encode_recovered
+
+FORMER_IDENTITY_PATH: Final = "node.former"
+_FORMER_MANIFEST: Final = "replicas.former"
 
 PATH: Final = "recover"
 TERM_STEP: Final = RECOVERY_TERMS
 ID_STEP: Final = 1 << 20
+
+
+def become_replacement(disk: Disk, identity: Identity, kept: Collection[GroupId], incarnation: NodeIncarnation) -> None:
+    """Give the directory a new identity, and move aside all replicas but those in `kept`.
+
+    Durable on return, and safe to repeat after a crash. Raises: OSError.
+
+    `raftq cluster recover` does this where the cluster continues from another node, but this one has the best
+    replica of some groups.
+
+    The directory gets a new, empty identity, so the cluster adopts it through `raftq cluster replace` like any
+    other replacement. The metadata group's replica and all that were not recovered are moved aside. The previous
+    identity is kept in the file `node.former` for as long as the recovered replicas wait to be accepted:
+    it says which cluster they may be offered to. With the previous manifest, `replicas.former`, it also lets
+    the operator undo the step until the cluster has adopted the node.
+    """
+    stored = small_file.load(disk, identities.PATH, corrects=True)
+    assert stored is not None, "the identity was read from it"
+    small_file.save(disk, FORMER_IDENTITY_PATH, stored)
+    # A retry after a crash may find the manifest reduced already.
+    replica_manifest.save(
+        disk, replica_manifest.load(disk, _FORMER_MANIFEST) | replica_manifest.load(disk), _FORMER_MANIFEST
+    )
+    # The checksums of these logs are seeded with the incarnation that the node gives up.
+    rows = {
+        group: row._replace(incarnation=row.incarnation or identity.incarnation)
+        for group, row in replica_manifest.load(disk).items()
+    }
+    for group in replica_manifest.groups_here(disk):
+        if group not in kept:
+            own = rows.get(group, replica_manifest.NOTHING).incarnation
+            replica_manifest.move_aside(disk, group, own or identity.incarnation)
+    replica_manifest.save(disk, {group: rows[group] for group in kept})
+    if REFUSED in disk.names(""):
+        disk.remove(REFUSED)  # The refusal applied to the previous identity.
+    empty = Identity(identity.name, incarnation, identity.boot, ClusterId(0), "empty", identity.members)
+    identities.save(disk, empty)
+
+
+def can_undo_rejoin(disk: Disk, identity: Identity) -> bool:
+    """Whether the directory was made a replacement, and no cluster has adopted it yet."""
+    return identity.state == "empty" and FORMER_IDENTITY_PATH in disk.names("")
+
+
+def undo_rejoin(disk: Disk) -> None:
+    """Restore the previous identity and the replicas that were moved aside. Needs `can_undo_rejoin`.
+
+    Durable on return, and safe to repeat after a crash. Raises: Corrupted, OSError.
+    """
+    stored = small_file.load(disk, FORMER_IDENTITY_PATH, corrects=True)
+    assert stored is not None, "checked by can_undo"
+    incarnation, rows = identities.decode(stored).incarnation, replica_manifest.load(disk, _FORMER_MANIFEST)
+    names = disk.names("")
+    for group in sorted({METADATA_GROUP, *rows}):
+        aside = replica_manifest.aside(group, rows.get(group, replica_manifest.NOTHING).incarnation or incarnation)
+        if aside in names and group_directory(group) not in names:
+            disk.rename(aside, group_directory(group))
+    disk.sync_directory("")
+    replica_manifest.save(disk, rows)
+    disk.rename(FORMER_IDENTITY_PATH, identities.PATH)
+    disk.sync_directory("")
+    end_rejoin(disk)
+
+
+def end_rejoin(disk: Disk) -> None:
+    """Forget the previous identity and manifest. Raises: OSError."""
+    names = disk.names("")
+    for path in (_FORMER_MANIFEST, FORMER_IDENTITY_PATH):
+        if path in names:
+            disk.remove(path)
+
+
+def rejoin_origin(disk: Disk) -> ClusterId | None:
+    """The id that a rejoining directory's cluster was created with; None for other directories.
+
+    Raises: Corrupted, OSError.
+    """
+    stored = small_file.load(disk, FORMER_IDENTITY_PATH, corrects=True)
+    return None if stored is None else identities.decode(stored).first_cluster
+
+
+def append_entry(
+    log: GroupLog, commands: Sequence[Command], *, kind: int, term: Term, log_time: Micros, commits: bool = False
+) -> Entry:
+    """Append one entry with these commands. It is durable once the log is closed, which must follow.
+
+    `commits` marks it as committed, which only a sole voter may do. Raises: OSError.
+    """
+    known = RaftLog(log)
+    entry = build(
+        previous_chain=known.last_chain,
+        index=Index(known.last_index + 1),
+        term=term,
+        kind=kind,
+        log_time=max(log_time, known.last_log_time),
+        commands=commands,
+    )
+    log.write(
+        Write(
+            seq=WriteSeq(log.state.last_write + 1),
+            reset=None,
+            truncate_from=Index(0),
+            entries=(entry,),
+            term=entry.term,
+            vote=NOBODY,
+            last_index=entry.index,
+            last_term=entry.term,
+            last_chain=entry.chain,
+            commit_index=entry.index if commits else log.state.commit_index,
+            commit_chain=entry.chain if commits else known.chain(log.state.commit_index) or bytes(16),
+        ),
+        at_close=True,
+    )
+    return entry
+
+
+def in_entries(headers: Sequence[bytes]) -> Iterator[list[Command]]:
+    """The commands, in portions that fit into one entry each."""
+    chunk: list[Command] = []
+    size = 0
+    for header in headers:
+        chunk.append(Command(header))
+        size += len(header)
+        if size >= MIB or len(chunk) == MAX_COMMANDS:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk
 
 
 class ReplicaRecovery(NamedTuple):
@@ -145,20 +295,20 @@ def examine(environment: Environment) -> tuple[Identity | None, list[ReplicaRepo
     identity = identities.stored(environment.disk, boot=environment.boot)
     if identity is None or identity.state != "active":
         return identity, []
-    return identity, inspect_all(environment.disk, identity, manifest.load(environment.disk))
+    return identity, inspect_all(environment.disk, identity, replica_manifest.load(environment.disk))
 
 
 def examine_aside(environment: Environment, group: GroupId, name: str) -> ReplicaReport:
     """Inspect a directory that was moved aside. Raises: InvalidArgument, OSError."""
     prefix = f"{group_directory(group)}."
-    names = [each for each in manifest.list_moved_aside(environment.disk) if each.startswith(prefix)]
+    names = [each for each in replica_manifest.list_moved_aside(environment.disk) if each.startswith(prefix)]
     if name not in names:
         raise InvalidArgument(
             f"{name!r} is not a directory of group {group} that was moved aside here; there is "
             f"{', '.join(names) or 'none'}"
         )
     identity = _identity(environment)
-    entries = manifest.load(environment.disk)
+    entries = replica_manifest.load(environment.disk)
     return Inspection(environment.disk, identity, entries).moved_aside(group, name)
 
 
@@ -258,7 +408,7 @@ def decide(
     entropy = environment.entropy
     chosen = [each for each in reports if each.group in groups]
     check_space(environment.disk, needed_bytes(chosen, groups))
-    entries = manifest.load(environment.disk)
+    entries = replica_manifest.load(environment.disk)
     known = [above, max(identity.metadata_replicas())]
     known += [row.replica for row in entries.values()]
     known += [max(each.membership.members()) for each in chosen]
@@ -270,7 +420,7 @@ def decide(
             ReplicaId(first + position),
             entropy.bits(64),
             # A replica that is recovered twice knows only itself as a member.
-            tuple(sorted({*each.membership.members(), *entries.get(each.group, manifest.NOTHING).former})),
+            tuple(sorted({*each.membership.members(), *entries.get(each.group, replica_manifest.NOTHING).former})),
             source,
         )
         for position, each in enumerate(chosen)
@@ -293,11 +443,11 @@ def accept_losses(environment: Environment) -> list[ReplicaReport]:
     disk, decision = environment.disk, decided(environment)
     if decision is None:
         return []
-    inspection = Inspection(disk, _identity(environment), manifest.load(disk))
+    inspection = Inspection(disk, _identity(environment), replica_manifest.load(disk))
     reports = [
         inspection.moved_aside(row.group, row.source) if row.source else inspection.own_replica(row.group)
         for row in decision.rows
-        if row.source or row.group in manifest.groups_here(disk)
+        if row.source or row.group in replica_manifest.groups_here(disk)
     ]
     reused_bytes = sum(_copied_bytes(disk, each.group) for each in reports)
     check_space(disk, sum(each.needed_bytes for each in reports) - reused_bytes)
@@ -376,7 +526,7 @@ def finish(environment: Environment) -> RecoveryDecision | None:
         return None
     disk = environment.disk
     identity = _identity(environment)
-    entries = manifest.load(disk)
+    entries = replica_manifest.load(disk)
     for row in decision.rows:
         before = entries.get(row.group)
         if before is None:  # Group 0 is not listed until its first recovery.
@@ -391,14 +541,14 @@ def finish(environment: Environment) -> RecoveryDecision | None:
             former=row.former,
             floor=decision.floor,
         )
-        manifest.save(disk, entries)
+        replica_manifest.save(disk, entries)
     identity = _identity(environment)  # Its feature level may have risen.
     if decision.cluster not in {0, identity.cluster}:
         own = entries[METADATA_GROUP].replica
         identities.save(disk, identity.recovered(cluster=decision.cluster, replica=own))
     if decision.successor not in {0, identity.incarnation}:
         kept = [row.group for row in decision.rows]
-        rejoin.become_replacement(disk, identity, kept, decision.successor)
+        become_replacement(disk, identity, kept, decision.successor)
     disk.remove(PATH)
     disk.sync_directory("")
     return decision
@@ -423,19 +573,19 @@ class _ReplicaRebuild:
         """Leave the group a directory in which the replica is the only voter, and return its incarnation."""
         disk, row = self._disk, self._row
         old = self._before.incarnation or self._identity.incarnation
-        aside = manifest.aside(row.group, old)
+        aside = replica_manifest.aside(row.group, old)
         # The old directory is moved aside only once the copy is complete.
         if row.source or aside not in disk.names(""):
             salvaged = self._salvage(old)
             if row.group == METADATA_GROUP and loses_users(disk, salvaged.log, self._identity):
-                small_file.save(disk, manifest.USERS_LOST, b"")  # Or the node would admit anyone.
+                small_file.save(disk, replica_manifest.USERS_LOST, b"")  # Or the node would admit anyone.
             if not salvaged.needs_copy:
                 self._continue_in_place(salvaged, old)
                 return old
             self._write_copy(salvaged)
             if self._directory in disk.names(""):
                 is_taken = aside in disk.names("")
-                manifest.move_aside(disk, row.group, self._environment.entropy.bits(64) if is_taken else old)
+                replica_manifest.move_aside(disk, row.group, self._environment.entropy.bits(64) if is_taken else old)
         if self._copy in disk.names(""):
             disk.rename(self._copy, self._directory)
             disk.sync_directory("")
@@ -444,7 +594,7 @@ class _ReplicaRebuild:
     def _salvage(self, incarnation: int) -> SalvagedReplica:
         row = self._row
         if row.source:
-            incarnation = manifest.incarnation_in(row.source)
+            incarnation = replica_manifest.incarnation_in(row.source)
         log = salvage_log(self._disk, row.source or self._directory, incarnation=incarnation)
         salvaged = SalvagedReplica(row.group, log)
         # A read error looks like damage, and must not cost data for good.
@@ -465,18 +615,18 @@ class _ReplicaRebuild:
     def _continue_in_place(self, salvaged: SalvagedReplica, incarnation: int) -> None:
         disk = self._disk
         if salvaged.bodies is not None and salvaged.bodies.moved_bytes:
-            copying.store_kept_files(disk, salvaged.log, salvaged.bodies, self._directory)
+            salvaged_log.store_kept_files(disk, salvaged.log, salvaged.bodies, self._directory)
         self._append(salvaged, self._directory, incarnation)
-        if manifest.AMNESIAC in disk.names(self._directory):
+        if replica_manifest.AMNESIAC in disk.names(self._directory):
             disk.remove(amnesia_path(self._row.group))
             disk.sync_directory(self._directory)
 
     def _write_copy(self, salvaged: SalvagedReplica) -> None:
         disk, log, bodies = self._disk, salvaged.log, salvaged.bodies
         incarnation = self._row.incarnation
-        copying.copy_log(self._environment, log, self._copy, incarnation=incarnation)
+        salvaged_log.copy_log(self._environment, log, self._copy, incarnation=incarnation)
         if bodies is not None and bodies.uses_kept_files:
-            copying.store_kept_files(disk, log, bodies, self._copy)
+            salvaged_log.store_kept_files(disk, log, bodies, self._copy)
         appended = self._append(salvaged, self._copy, incarnation)
         if not log.is_replayable:
             self._write_second_snapshot(salvaged, appended)
@@ -494,7 +644,7 @@ class _ReplicaRebuild:
             replay.apply(entry)
         last = appended[-1]
         meta = SnapshotMeta(last.index, last.term, last.chain, last.log_time, self._alone(log))
-        copying.write_snapshot(
+        salvaged_log.write_snapshot(
             self._disk, self._copy, meta, replay.machine.snapshot(), incarnation=self._row.incarnation
         )
 

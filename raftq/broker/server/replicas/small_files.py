@@ -10,14 +10,14 @@ from typing import Final
 from raftq.base.env import Disk
 from raftq.base.ids import METADATA_GROUP, ReplicaId
 from raftq.base.observability.logs import logger
-from raftq.broker.server.replicas.manifest import AMNESIAC, groups_here
+from raftq.broker.server.replicas.replica_manifest import AMNESIAC, groups_here
 from raftq.errors import Corrupted
 from raftq.log.host.identity import Identity, group_directory
 from raftq.log.raft.membership import Membership
 from raftq.log.raft.membership import encode as encode_membership
 from raftq.log.storage import small_file
 from raftq.log.storage.horizon import HORIZON
-from raftq.log.storage.kept.format import MANIFEST
+from raftq.log.storage.kept.kept_format import MANIFEST
 from raftq.log.storage.recovery import MEMBERS
 
 _log = logger("raftq.server")

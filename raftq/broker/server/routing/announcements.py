@@ -5,9 +5,9 @@ Such a node hears of no election through Raft. It keeps the announcements in its
 
 from raftq.base.wire import operations as ops
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.leaders import voter_nodes
+from raftq.broker.server.routing.node_calls import NodeCalls
+from raftq.broker.server.routing.router import voter_nodes
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.log.raft import Role
 

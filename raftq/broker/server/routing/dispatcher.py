@@ -10,33 +10,64 @@ The dispatcher validates the request, checks the feature level that the operatio
 node named by `executor`, reserves memory for a reply of `page_bytes`, and confirms the leadership if the
 operation is `linearizable`. It then runs the handler, and responds exactly once, also when the handler has
 a bug or the node stops. `raftq.broker.server.access` has checked a client's permission before.
+
+An operation's *executor* is the leader of the metadata group, of a queue group or of a partition, or any node.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from types import ModuleType
-from typing import Any, Final, Generic, TypeVar, overload
+from typing import Any, Final, Generic, NoReturn, TypeVar, overload
 
 from raftq.base import last_release
+from raftq.base.ids import METADATA_GROUP, PartitionNumber, QueueId
 from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import NODE_USER
+from raftq.base.text.quantities import counted
 from raftq.base.wire import cbor, errors
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.server.buffers.responses import MemoryNeed
+from raftq.broker.metadata import Queue
+from raftq.broker.queue.commands import Purge, PurgeDead, Redrive, Subscribe, Unsubscribe
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.offset_commands import Cancel, SetCursor
+from raftq.broker.queue.commands.retention_commands import SetHold
+from raftq.broker.queue.commands.subscription_commands import OrderSeek, Seek, SetFilter, SetPolicy, Sweep
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.routing.calls import NodeCalls
-from raftq.broker.server.routing.confirmation import MetadataConfirmation
-from raftq.broker.server.routing.eager import EagerTasks
-from raftq.broker.server.routing.executors import route
-from raftq.broker.server.routing.freshness import MetadataFreshness
-from raftq.broker.server.routing.metadata_changes import ChangeFilter, MetadataWaiters
+from raftq.broker.server.response_memory import MemoryNeed
+from raftq.broker.server.routing.eager_tasks import EagerTasks
+from raftq.broker.server.routing.metadata_confirmation import MetadataConfirmation, MetadataFreshness
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.response_sizes import read_need
 from raftq.broker.server.routing.router import Router
-from raftq.broker.server.routing.server_call import CallDependencies, HandedOver, ServerCall
-from raftq.errors import Busy, QueueNotFound
+from raftq.broker.server.routing.server_call import (
+    CallDependencies,
+    ChangeFilter,
+    HandedOver,
+    MetadataWaiters,
+    ServerCall,
+)
+from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, UnsupportedVersion
+
+_OF_PARTITION: Final = (
+    Cancel
+    | OrderSeek
+    | Seek
+    | Purge
+    | PurgeDead
+    | Redrive
+    | SetCursor
+    | SetFilter
+    | SetPolicy
+    | SetHold
+    | Subscribe
+    | Sweep
+    | Unsubscribe
+)
+_LEADERS: Final = frozenset({"metadata leader", "group leader", "partition leader"})
+_OF_ANY_LOG: Final = {each.name for each in (ops.LOG_EXTENT, ops.LOG_ENTRIES, ops.LOG_SNAPSHOT)}
 
 _log = logger("raftq.server")
 
@@ -52,6 +83,72 @@ _Component = TypeVar("_Component")
 
 Handler = Callable[[ServerCall, _Fields], Awaitable[_Reply]]
 _Method = Callable[[_Owner, ServerCall, _Fields], Awaitable[_Reply]]
+
+
+def route_to_executor(call: ServerCall, operation: ops.AnyOperation, fields: Mapping[str, Any]) -> None:
+    """Check the feature level, and return only on the executor. Elsewhere, forward and end the handler."""
+    rule, executor = operation.needs, operation.executor
+    # The executor may be too old to know the operation, so this cannot be left to it.
+    if rule is not None and not rule.at(call.context.host.identity.level):
+        raise UnsupportedVersion(f"{rule.requirement}; `raftq cluster status` shows what the level waits for")
+    if executor == "metadata leader" or (operation.name in _OF_ANY_LOG and not fields["group"]):
+        call.lead(METADATA_GROUP)
+    elif executor == "group leader":
+        call.lead(call.router.queue_group(fields["group"]))
+    elif executor == "partition leader":
+        _lead_partition(call, fields)
+    if rule is not None and executor in _LEADERS:
+        machine = call.metadata if call.group.group == METADATA_GROUP else call.machine
+        if not rule.at(machine.level):
+            raise Busy("the feature level is being activated", retry_after=0.1)
+
+
+def check_partitions(queue: Queue, numbers: Iterable[int]) -> None:
+    """Refuse with InvalidArgument if the queue lacks one of these partitions."""
+    if any(number >= len(queue.groups) for number in numbers):
+        raise InvalidArgument(f"queue {queue.name!r} has {counted(len(queue.groups), 'partition')}")
+
+
+def _lead_partition(call: ServerCall, fields: Mapping[str, Any]) -> None:
+    """Route the request to the leader of its partition's current group.
+
+    The `group` in the request may be outdated, so it counts only if this node does not know the partition.
+    """
+    key = _partition_of(call, fields)
+    call.partition = key or call.partition
+    if key is not None and (known := call.context.metadata.group_of(*key)) is not None:
+        call.lead_partition(known, *key)
+    elif key is None or "group" in fields:
+        call.lead(call.router.queue_group(fields["group"]))
+    else:
+        _refuse_unknown(call, *key)
+
+
+def _refuse_unknown(call: ServerCall, queue: QueueId, partition: PartitionNumber) -> NoReturn:
+    """Fail a request for an unknown partition; the error is retriable only if the partition may yet appear.
+
+    A producer would otherwise try for ever to open an epoch, and never find the next queue of that name.
+    """
+    if not call.metadata.was_deleted(queue):
+        raise Busy(f"partition {partition} of queue {queue} is not known", retry_after=0.1)
+    view = call.context.metadata
+    if queue in view.closed:  # A deleted queue is closed only if it has moved to another cluster.
+        call.fail(view.closed_error(queue))
+    call.fail(QueueNotFound(f"queue {queue} was deleted"))
+
+
+def _partition_of(call: ServerCall, fields: Mapping[str, Any]) -> tuple[QueueId, PartitionNumber] | None:
+    """Return the partition that a request names: with a queue's `name` or id, or in a command's `header`."""
+    if "name" in fields:
+        queue = call.queue(fields["name"])
+        check_partitions(queue, [fields["partition"]])
+        return queue.queue, PartitionNumber(fields["partition"])
+    if "header" not in fields:
+        return fields["queue"], PartitionNumber(fields["partition"])
+    if type(fields["header"]) is not bytes:
+        raise ProtocolError("the header of a command must be bytes")
+    command = decode(fields["header"])
+    return (command.queue, command.partition) if isinstance(command, _OF_PARTITION) else None
 
 
 class serves(Generic[_Fields, _Reply]):  # noqa: N801
@@ -136,7 +233,7 @@ class OperationDispatcher:
             elif estimate := getattr(handler, "remote_need", None):
                 request.queue = fields["queue"]
                 request.remote_need = partial(estimate, call.context, fields)
-            route(call, operation, fields)
+            route_to_executor(call, operation, fields)
             if operation.page_bytes and not call.router.reserve(request, _page_need(call, operation)):
                 return
             if operation.linearizable:

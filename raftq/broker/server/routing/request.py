@@ -2,26 +2,30 @@
 
 The listener or the router creates it with a callback for the response, and a handler ends it with `answer`
 or `fail`. It also carries the caller's user, its cancellation and the memory that it counts against.
+
+The handlers of the data path turn the result of a proposal into the response with `answer_with`. A `Subrequest` lets a
+coroutine on a node make a request through the router, and await its response. The relay of moved partitions makes
+such requests on behalf of a client, and the node also for itself.
 """
 
-from collections.abc import Callable, Mapping
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.base.ids import GroupId
 from raftq.base.limits import KIB, MAX_ANSWER_BYTES
 from raftq.base.security.permissions import UNRESTRICTED
 from raftq.base.wire import cbor, errors
-from raftq.base.wire.client_names import ClientIdentity
-from raftq.base.wire.connection import CANCELLABLE
-from raftq.base.wire.frames import FrameKind
+from raftq.base.wire.errors import decode_error
+from raftq.base.wire.frames import CANCELLABLE, FrameKind
+from raftq.base.wire.handshake import ClientIdentity
 from raftq.base.wire.requests import Receive
-from raftq.broker.server.buffers.requests import RequestMemory, is_exempt
-from raftq.broker.server.buffers.reserve import ReserveAllocation
-from raftq.broker.server.buffers.responses import MemoryNeed, Reservation, ResponseRecipient
+from raftq.broker.server.buffer_budget import RequestMemory, is_exempt
 from raftq.broker.server.metadata_view import MetadataView
+from raftq.broker.server.response_memory import MemoryNeed, Reservation, ReserveAllocation, ResponseRecipient
 from raftq.errors import ConnectionFailed, InvalidArgument, RaftqError
-from raftq.log.host import Redirect
+from raftq.log.host import Done, LogPosition, Redirect
 from raftq.log.machine import Buffer
 
 Answer = Callable[[int, tuple[Buffer, ...]], None]
@@ -238,7 +242,7 @@ class Request:
         self.on_cancel = attempt.cancel
         return attempt
 
-    # --- Memory (`raftq.broker.server.buffers`) --------------------------------------------------------
+    # --- Memory (`raftq.broker.server.buffer_budget`) --------------------------------------------------------
 
     def count_body(self, memory: RequestMemory) -> None:
         """Count the body until the response. Raises: Busy if it does not fit."""
@@ -288,3 +292,71 @@ def as_wire_error(error: BaseException) -> errors.WireError:
     if isinstance(error, (RaftqError, errors.NotLeader, errors.Moved)):
         return error
     return RaftqError(f"internal error: {type(error).__name__}", outcome="unknown")
+
+
+class EarlyResponse(NamedTuple):
+    """A predicted response, which the host sends and flushes before it has applied the command.
+
+    It implements the host's `PreparedResponse`, for a request that has a `flush`.
+    """
+
+    request: Request
+    kind: int
+    parts: Sequence[Buffer]
+
+    def send(self) -> None:
+        if not (self.request.is_cancelled or self.request.is_answered):
+            self.request.answer(self.kind, *self.parts)
+
+    def flush(self) -> None:
+        assert self.request.flush is not None
+        self.request.flush()
+
+
+def answer_with(request: Request, answer: Callable[[object, LogPosition], None]) -> Done:
+    """A callback for `Group.propose` that passes the state machine's reply to `answer`.
+
+    An error reply fails the request, and so does a RaftqError that `answer` raises.
+    """
+
+    def done(reply: object, position: LogPosition | None) -> None:
+        if isinstance(reply, RaftqError):
+            if not request.is_answered:  # Otherwise it had an early response.
+                request.fail(reply)
+            return
+        assert position is not None, "an applied entry has a log position"
+        try:
+            answer(reply, position)
+        except RaftqError as error:
+            request.fail(error)
+
+    return done
+
+
+class Subrequest:
+    """A request made as the user of `parent`. The caller passes `request` to the router or to a handler."""
+
+    def __init__(self, parent: Request | None, kind: int, *parts: Buffer) -> None:
+        self.response: asyncio.Future[tuple[int, bytes]] = asyncio.get_running_loop().create_future()
+        self.request: Request = Request(kind, memoryview(b"".join(parts)), self._answered)
+        self.request.is_internal = True
+        if parent is not None:
+            self.request.user_id, self.request.principal = parent.user_id, parent.principal
+            self.request.metadata = parent.metadata
+            self.request.recipient = parent.recipient
+            self.request.parent = parent
+            # Otherwise this request could wait for memory that its own parent holds.
+            parent.free_memory()
+            if kind in {FrameKind.RECEIVE, FrameKind.CONTROL}:  # These may wait for memory.
+                parent.on_cancel = self.request.cancel
+
+    def _answered(self, kind: int, parts: tuple[Buffer, ...]) -> None:
+        if not self.response.done():
+            self.response.set_result((kind, b"".join(parts)))
+
+    async def body(self) -> memoryview:
+        """Wait for the response and return its body. Raises: the WireError that came back."""
+        kind, body = await self.response
+        if kind == FrameKind.ERROR:
+            raise decode_error(body)
+        return memoryview(body)

@@ -11,8 +11,8 @@ from raftq.base.limits import MAX_RECEIVE_BYTES
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.structures.message_bytes import SMALL_BATCH_BYTES
-from raftq.broker.server.buffers.responses import MemoryNeed
 from raftq.broker.server.context import NodeContext
+from raftq.broker.server.response_memory import MemoryNeed
 
 
 def delivery_need(

@@ -1,36 +1,303 @@
 """Routes a request to its group's leader, on this node or another.
 
 A node that is not the leader forwards the request unchanged over the peer link to the leader it knows,
-and relays the response. After two hops the request fails with NotLeader and a leader hint, and the
-client retries. Without a reachable leader the request waits briefly (`awaiting_leader.py`); longer
-retries are up to the client. A node that is shutting down redirects clients instead of forwarding.
+and relays the response. It knows the leaders of groups without a voter here from their announcements. After two hops
+the request fails with NotLeader and a leader hint, and the client retries. A node that is shutting down redirects
+clients instead of forwarding.
+
+A request is parked briefly on the node that received it while its group elects a leader (`AwaitingLeader`), and on the
+leader while its partition moves to another group (`AwaitingMove`). Longer retries are up to the client.
 """
 
+from asyncio import TimerHandle
 from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
 from functools import partial
+from typing import Final, NamedTuple
 
 from raftq.base import last_release
 from raftq.base.ids import METADATA_GROUP, GroupId, PartitionNumber, QueueId
+from raftq.base.limits import MIB
 from raftq.base.observability.logs import logger
 from raftq.base.security.permissions import NODE_USER
-from raftq.base.wire import forwarding, reading, requests
+from raftq.base.wire import forward_frames, read_requests, requests
+from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import MetadataMachine
-from raftq.broker.server.buffers.responses import MemoryNeed, ResponseRecipient
-from raftq.broker.server.context import NodeContext
-from raftq.broker.server.routing.awaiting_leader import AwaitingLeader
-from raftq.broker.server.routing.awaiting_move import AwaitingMove
-from raftq.broker.server.routing.leaders import LeaderDirectory
+from raftq.broker.queue.state.transit import FENCED
+from raftq.broker.server.context import NodeContext, machine_of
+from raftq.broker.server.response_memory import MemoryNeed, ResponseRecipient
 from raftq.broker.server.routing.request import Request
 from raftq.errors import Busy, InvalidArgument, ProtocolError, QueueNotFound, RaftqError
 from raftq.log.host import Group
 from raftq.log.host.transport.link import Link
 from raftq.log.machine import Buffer
 
+LEADER_WAIT_SECONDS: Final = 0.25
+"""An election takes a fifth of this after a closed link, and is usually over by then after a timeout."""
+
+LEADER_WAITING_BYTES_MAX: Final = 8 * MIB
+
+MOVE_WAIT_SECONDS: Final = 1.0
+MOVE_WAITING_BYTES_MAX: Final = 32 * MIB
+
+_Key = tuple[QueueId, PartitionNumber]
+
 _log = logger("raftq.server")
 
 Handler = Callable[[Request], None]
+
+
+class AwaitingLeader:
+    """One node's parked requests, by group.
+
+    A rejected client would retry after its own backoff, usually too early or too late. A parked request
+    resumes in the loop iteration in which the leader becomes known. New requests queue behind parked ones,
+    which keeps their order.
+
+    Rules:
+
+    1. A request waits for at most `LEADER_WAIT_SECONDS`, then fails with NotLeader.
+    2. A node that cannot reach a majority of the group parks nothing: the next leader will be elsewhere,
+       so the client should try another node.
+    3. Parked requests are bounded in bytes; beyond that, requests fail at once.
+    """
+
+    def __init__(
+        self, context: NodeContext, is_reachable: Callable[[GroupId], bool], resume: Callable[[Request], None]
+    ) -> None:
+        self._context = context
+        self._is_reachable = is_reachable
+        self._resume = resume
+        self._waiting: dict[GroupId, dict[Request, TimerHandle]] = {}
+        self._bytes = 0
+        context.events.led.listen(self.leader_found)
+        context.events.follows.listen(self.leader_found)
+        context.events.closed.listen(self.stop)
+
+    def has(self, group: GroupId) -> bool:
+        return group in self._waiting
+
+    def wait(self, request: Request, group: GroupId) -> bool:
+        """Park the request until `leader_found`. Returns False if it must fail now instead."""
+        size = len(request.body)
+        if self._bytes + size > LEADER_WAITING_BYTES_MAX or not self._sees_majority(group):
+            return False
+        timer = self._context.loop.call_later(LEADER_WAIT_SECONDS, self._fail, request, group)
+        self._waiting.setdefault(group, {})[request] = timer
+        self._bytes += size
+        request.on_cancel = lambda: self._fail(request, group)
+        return True
+
+    def _sees_majority(self, group: GroupId) -> bool:
+        replica = self._context.host.groups.get(group)
+        if self._context.stopped or replica is None or replica.quarantined or replica.stopped:
+            return False
+        links = self._context.host.links
+        seen = {each: links.link(name).is_responsive for each, name in replica.nodes.items()}
+        return replica.raft.membership.has_quorum({**seen, replica.replica: True})
+
+    def leader_found(self, replica: Group) -> None:
+        """Resume the group's parked requests in order, if its leader is reachable."""
+        group = replica.group
+        if group not in self._waiting or not self._is_reachable(group):
+            return
+        for request in self._take(group):
+            self._resume(request)
+
+    def _take(self, group: GroupId) -> list[Request]:
+        waiting = self._waiting.pop(group, {})
+        for request, timer in waiting.items():
+            timer.cancel()
+            request.on_cancel = None
+            self._bytes -= len(request.body)
+        return list(waiting)
+
+    def _fail(self, request: Request, group: GroupId) -> None:
+        waiting = self._waiting[group]
+        waiting.pop(request).cancel()
+        if not waiting:
+            del self._waiting[group]
+        self._bytes -= len(request.body)
+        request.fail(NotLeader(None))
+
+    def stop(self) -> None:
+        """Drop the parked requests without a response; their connections are closing."""
+        for group in list(self._waiting):
+            self._take(group)
+
+
+@dataclass(slots=True)
+class _ParkedRequests:
+    """One partition's requests."""
+
+    group: Group
+    error: RaftqError
+    timer: TimerHandle
+    requests: dict[Request, None] = field(default_factory=dict)
+    is_overdue: bool = False
+
+
+class AwaitingMove:
+    """One node's parked requests, by partition.
+
+    A rejected client would retry after its own backoff, which could double the pause. A parked request is
+    routed again in the loop iteration in which the partition opens here or is known to be elsewhere.
+
+    Rules:
+
+    1. A partition's requests keep their order: new ones queue behind parked ones.
+    2. They wait for at most `MOVE_WAIT_SECONDS`. Then they fail with Busy, as do all others until the move ends.
+    3. Parked requests are bounded in bytes; beyond that, requests fail at once.
+    4. The source group keeps them until it has dropped the partition. The target group has then heard of the
+       switch too, and does not send them back.
+    """
+
+    def __init__(self, context: NodeContext, resume: Callable[[Request], None]) -> None:
+        self._context = context
+        self._resume = resume
+        self._parked: dict[_Key, _ParkedRequests] = {}
+        self._bytes = 0
+        context.events.applied.listen(self._review)
+        context.events.deposed.listen(self._review)
+        context.events.closed.listen(self.stop)
+
+    def has(self, queue: QueueId, partition: PartitionNumber) -> bool:
+        return (queue, partition) in self._parked
+
+    def intercept(self, request: Request, group: Group | None, key: _Key) -> bool:
+        """Park or fail the request if its partition is moving; returns whether it did.
+
+        `group` is the partition's group, if this node leads it.
+        """
+        parked = self._parked.get(key)
+        if parked is None or (parked.is_overdue and parked.group is not group):
+            error = None if group is None else machine_of(group).unavailable(*key)
+            if group is None or error is None:
+                return False
+            if not error.retriable:
+                request.fail(error)
+                return True
+            timer = self._context.loop.call_later(MOVE_WAIT_SECONDS, self._give_up, key)
+            parked = self._parked[key] = _ParkedRequests(group, error, timer)
+        size = len(request.body)
+        if parked.is_overdue or request.is_cancelled or self._bytes + size > MOVE_WAITING_BYTES_MAX:
+            request.fail(parked.error)
+            return True
+        requests, refusal = parked.requests, parked.error
+        requests[request] = None
+        self._bytes += size
+
+        def cancel() -> None:
+            del requests[request]
+            self._bytes -= size
+            request.fail(refusal)
+
+        request.on_cancel = cancel
+        return True
+
+    def _review(self, _changed: Group) -> None:
+        """Resume the requests that need not wait any longer."""
+        for key in list(self._parked) if self._parked else ():
+            parked = self._parked.get(key)
+            if parked is not None and not self._is_moving(parked.group, key):
+                for request in self._take(self._parked.pop(key)):
+                    self._resume(request)
+
+    def _is_moving(self, group: Group, key: _Key) -> bool:
+        transit = machine_of(group).transit(*key) if group.leading else None
+        if transit is None or transit.destination:
+            return False
+        known = self._context.metadata.group_of(*key)
+        return known == group.group or (known is not None and transit.phase == FENCED)
+
+    def _give_up(self, key: _Key) -> None:
+        parked = self._parked[key]
+        parked.is_overdue = True
+        has_switched = self._context.metadata.group_of(*key) != parked.group.group
+        for request in self._take(parked):
+            if has_switched:
+                self._resume(request)
+            else:
+                request.fail(parked.error)
+
+    def _take(self, parked: _ParkedRequests) -> list[Request]:
+        parked.timer.cancel()
+        requests = list(parked.requests)
+        parked.requests.clear()
+        for request in requests:
+            request.on_cancel = None
+            self._bytes -= len(request.body)
+        return requests
+
+    def stop(self) -> None:
+        """Drop the parked requests without a response; their connections are closing."""
+        while self._parked:
+            self._take(self._parked.popitem()[1])
+
+
+class GroupLeadership(NamedTuple):
+    """A group's leader and the nodes of its voters."""
+
+    node: str
+    term: int
+    voters: tuple[str, ...]
+
+
+def voter_nodes(group: Group) -> tuple[str, ...]:
+    """The nodes whose replicas vote, sorted."""
+    return tuple(sorted({group.nodes[r] for r in group.raft.membership.voters if r in group.nodes}))
+
+
+class LeaderDirectory:
+    """Looks up a group's leader for the router. It is advisory: a wrong entry costs a hop or delays a move.
+
+    `on_replaced` is called with each node that is found to have lost a leadership.
+    """
+
+    def __init__(self, context: NodeContext, on_replaced: Callable[[str], None] = lambda _: None) -> None:
+        self._context = context
+        self._on_replaced = on_replaced
+        self._latest: dict[GroupId, tuple[str, int]] = {}
+        self._announced: dict[GroupId, GroupLeadership] = {}
+        self._claims: dict[str, list[ops.LedGroup]] = {}
+        """Each node's last announcement. All are kept, because none is repeated."""
+
+    def announced(self, group: GroupId) -> GroupLeadership | None:
+        return self._announced.get(group)
+
+    def of(self, group: GroupId) -> GroupLeadership | None:
+        """The reachable leader of any group, local or not."""
+        host = self._context.host
+        replica = host.groups.get(group)
+        node = replica.leader_node if replica is not None and not replica.quarantined else None
+        if replica and node and (replica.leading or host.links.link(node).is_up):
+            # A replica that is catching up knows an old configuration.
+            return self._announced.get(group) or GroupLeadership(node, replica.raft.term, voter_nodes(replica))
+        return self._announced.get(group)
+
+    def replace(self, announcer: str, groups: list[ops.LedGroup]) -> None:
+        """Record a node's announcement, which replaces all that the node announced before."""
+        self._claims[announcer] = groups
+        self._announced = {}
+        for node, rows in self._claims.items():
+            for group, term, voters in rows:
+                if group not in self._announced or self._announced[group].term < term:
+                    self._announced[group] = GroupLeadership(node, term, tuple(voters))
+        for group, term, _ in groups:
+            self._observe(group, announcer, term)
+
+    def leader_found(self, replica: Group) -> None:
+        if (node := replica.leader_node) is not None:
+            self._observe(replica.group, node, replica.raft.term)
+
+    def _observe(self, group: GroupId, node: str, term: int) -> None:
+        former, former_term = self._latest.get(group, (node, 0))
+        if term > former_term:
+            self._latest[group] = node, term
+            if former != node:
+                self._on_replaced(former)
 
 
 class Router:
@@ -109,7 +376,7 @@ class Router:
         elif (leader := self.leading(METADATA_GROUP)) is not None:
             # A leader that was deposed without noticing lacks the queues that its successor has created.
             self._refuse_after_read(request, error, leader)
-        elif request.hops < forwarding.HOPS_MAX:
+        elif request.hops < forward_frames.HOPS_MAX:
             self.forward(request, METADATA_GROUP)
         else:
             request.fail(Busy(f"{error}, as far as this node knows"))
@@ -234,7 +501,7 @@ class Router:
                 request.fail(self._unreachable_error(request, group))
             return
         is_client = request.hops == 0 and not request.is_internal
-        if request.hops >= forwarding.HOPS_MAX or (is_client and self._context.stopping):
+        if request.hops >= forward_frames.HOPS_MAX or (is_client and self._context.stopping):
             request.fail(NotLeader(link.node))
             return
 
@@ -269,7 +536,7 @@ class Router:
 
     def from_peer(self, link: Link, stream: int, body: memoryview) -> None:
         """Serve or cancel the request in a FORWARD frame that arrived over a peer link."""
-        inner = forwarding.decode_forward(body)
+        inner = forward_frames.decode_forward(body)
         key = (link.node, stream)
         if inner.kind == FrameKind.CANCEL:
             waiting = self._forwarded.get(key)
@@ -325,7 +592,7 @@ def _without_merges(request: Request) -> Buffer:
     if request.kind == FrameKind.RECEIVE:
         return b"".join(requests.encode_receive(requests.decode_receive(request.body)._replace(merges=False)))
     if request.kind == FrameKind.READ:
-        return b"".join(reading.encode_read(reading.decode_read(request.body)._replace(merges=False)))
+        return b"".join(read_requests.encode_read(read_requests.decode_read(request.body)._replace(merges=False)))
     return request.body
 
 

@@ -2,34 +2,152 @@
 
 With its `ServerCall` a handler can move to a group's leader, make a linearizable read, propose commands to a
 queue group or to the metadata, and wait for their effect. `dispatcher.py` creates one for each request.
+
+Only a metadata command that changes something enters the log. A rejected or duplicate command gets its
+reply from the applied state, after a linearizable read. A command that affects other groups (create, delete) gets its
+response once they have applied it: the metadata leader waits until the queue's state in the metadata shows that.
+
+Handlers that must not overlap take `KeyedLocks`. Those that read a log in bulk, such as exports, are rate-limited by a
+`ReadBudget`.
 """
 
-from collections.abc import Callable, Sequence
+import asyncio
+from asyncio import TimerHandle
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Hashable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from raftq.base.ids import METADATA_GROUP, GroupId, PartitionNumber, QueueId
+from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import NotLeader
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.metadata import Command, MetadataMachine, Queue, encode
+from raftq.broker.metadata.tables import DraftTables
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.server.buffers.responses import MemoryNeed
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.routing.calls import NodeCalls
-from raftq.broker.server.routing.eager import EagerSignal
-from raftq.broker.server.routing.freshness import LISTING_SECONDS, LOOKUP_SECONDS, MetadataFreshness
-from raftq.broker.server.routing.metadata_changes import LEADERLESS, ChangeFilter, MetadataWaiters
+from raftq.broker.server.response_memory import MemoryNeed
+from raftq.broker.server.routing.eager_tasks import EagerSignal
+from raftq.broker.server.routing.metadata_confirmation import LISTING_SECONDS, LOOKUP_SECONDS, MetadataFreshness
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.request import Request
 from raftq.broker.server.routing.router import Router
 from raftq.errors import Busy, QueueNotFound, RaftqError
 from raftq.log import raft
-from raftq.log.host import Group
+from raftq.log.host import Done, Group, LogPosition
+from raftq.log.host.background import CatchUpShare
 from raftq.log.machine import Buffer
+
+_WAIT_SECONDS: Final = 2.0
+"""How long a request waits for its change to take effect before it fails with Busy, at least."""
+
+LEADERLESS: Final = (
+    "the change is in progress, but one of its groups has no leader yet; see `raftq cluster status`, then retry"
+)
 
 _Reply = TypeVar("_Reply")
 _Rest = Sequence[raft.Command]
 """Further commands for the same entry."""
+
+_Key = TypeVar("_Key", bound=Hashable)
+
+
+class ChangeFilter:
+    """Keeps commands that change nothing out of the log."""
+
+    def __init__(self) -> None:
+        self._draft: DraftTables | None = None
+        """The state after the proposals in flight, if any. Replies never come from it."""
+        self._deferred: list[Callable[[], None]] = []
+        """Run when the newest proposal has finished."""
+
+    def submit(self, leader: Group, header: bytes, done: Done) -> None:
+        """Propose the command if it changes the metadata. Either way `done` gets its reply."""
+        draft = self._draft or _draft_of(leader)
+        if draft.attempt(header).is_change:
+            self._append(leader, header, done, draft)
+        elif self._draft is not None:
+            self._deferred.append(partial(self._confirm, leader, header, done))
+        else:
+            self._confirm(leader, header, done)
+
+    def _append(self, leader: Group, header: bytes, done: Done, draft: DraftTables) -> None:
+        deferred: list[Callable[[], None]] = []
+        self._draft, self._deferred = draft, deferred
+
+        def finished(reply: object, position: LogPosition | None) -> None:
+            if self._deferred is deferred:
+                self._draft = None
+            for confirm in deferred:
+                confirm()
+            done(reply, position)
+
+        leader.propose(header, b"", finished, reserve=True)
+
+    def _confirm(self, leader: Group, header: bytes, done: Done) -> None:
+        """Evaluate a command that seemed to change nothing again, after a linearizable read.
+
+        This node may be a stale leader.
+        """
+
+        def confirmed(error: object, position: LogPosition | None) -> None:
+            if isinstance(error, RaftqError):
+                done(error, None)
+                return
+            draft = _draft_of(leader)
+            outcome = draft.attempt(header)
+            if outcome.is_change:
+                self._append(leader, header, done, draft)
+            else:
+                done(outcome.reply, position)
+
+        leader.read(confirmed)
+
+
+def _draft_of(leader: Group) -> DraftTables:
+    assert isinstance(leader.machine, MetadataMachine)
+    return leader.machine.draft()
+
+
+class MetadataWaiters:
+    """The requests on the metadata leader that wait for a condition of the metadata."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._waiting: dict[EagerSignal[RaftqError | None], Callable[[], object]] = {}
+        context.events.metadata_changed.listen(self._check)
+        context.events.deposed.listen(self._deposed)
+
+    async def until(self, request: Request, condition: Callable[[], object], late: str) -> None:
+        """Wait until `condition` is true.
+
+        Raises: Busy with the message `late` after a timeout; Redirect if this node loses the leadership.
+        """
+        if condition():
+            return
+        ended = EagerSignal[RaftqError | None](loop=self._context.loop)
+        give_up = partial(ended.set, Busy(late, outcome="unknown", retry_after=0.5))
+        timer = self._context.host.delays.call_after(_WAIT_SECONDS, give_up)
+        self._waiting[ended], request.on_cancel = condition, give_up
+        try:
+            if error := await ended:
+                raise error
+        finally:
+            del self._waiting[ended]
+            request.on_cancel = None
+            timer.cancel()
+
+    def _check(self) -> None:
+        for ended, condition in list(self._waiting.items()):
+            if condition():
+                ended.set(None)
+
+    def _deposed(self, group: Group) -> None:
+        if group.group == METADATA_GROUP:
+            for ended in list(self._waiting):
+                ended.set(group.redirect(applied=True))
 
 
 class HandedOver(BaseException):
@@ -227,3 +345,83 @@ def _checked(reply: Any, kind: type[_Reply]) -> _Reply:
         raise reply.with_traceback(None)  # Several proposals may share one error.
     assert isinstance(reply, kind)
     return reply
+
+
+class KeyedLocks(Generic[_Key]):
+    """One asyncio lock for each key. A lock exists only while a coroutine holds or awaits it."""
+
+    def __init__(self) -> None:
+        self._locks: dict[_Key, asyncio.Lock] = {}
+        self._users = Counter[_Key]()
+
+    def is_held(self, key: _Key) -> bool:
+        return key in self._locks
+
+    @asynccontextmanager
+    async def hold(self, key: _Key) -> AsyncIterator[None]:
+        self._users[key] += 1
+        try:
+            async with self._locks.setdefault(key, asyncio.Lock()):
+                yield
+        finally:
+            self._users[key] -= 1
+            if not self._users[key]:
+                del self._users[key], self._locks[key]
+
+
+class ReadBudget:
+    """One share of the catch-up budget, and the requests that wait for it in the order of arrival.
+
+    They share the node's catch-up budget: the bytes per second that it allows for bringing lagging replicas up
+    to date (`host.background`).
+    """
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._share = CatchUpShare(context.host.catch_up)
+        self._waiting: dict[Request, EagerSignal[bool]] = {}
+        self._admitted: Request | None = None
+        """The request that is starting over because its turn has come."""
+        self._timer: TimerHandle | None = None
+
+    def spent(self, size: int) -> None:
+        self._share.spent(size)
+
+    async def admit(self, call: ServerCall) -> None:
+        """Return without waiting if the request may read now.
+
+        Otherwise it waits for its turn and then starts over, so the handler repeats every check that
+        precedes this call. Raises: Busy if the caller cancels, before anything is read.
+        """
+        request = call.request
+        if request is self._admitted or (not self._waiting and self._share.may_spend()):
+            return
+        turn = self._waiting[request] = EagerSignal[bool](loop=self._context.loop)
+        request.on_cancel = partial(turn.set, False)
+        self._update_timer()
+        try:
+            if not await turn:
+                raise Busy("the request was abandoned")
+        finally:
+            del self._waiting[request]
+            request.on_cancel = None
+            self._update_timer()
+        call.restart()
+
+    def _update_timer(self) -> None:
+        if self._admitted is not None:
+            return  # `_admit_waiting` does it at its end.
+        if self._waiting and self._timer is None:
+            seconds = max(self._share.deadline - self._context.now(), 0) / SECOND
+            self._timer = self._context.loop.call_later(seconds, self._admit_waiting)
+        elif not self._waiting and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _admit_waiting(self) -> None:
+        """Each handler runs inside `set`, so it has spent its bytes before the next is considered."""
+        while self._waiting and self._share.may_spend():
+            self._admitted, turn = next(iter(self._waiting.items()))
+            turn.set(True)
+        self._admitted = self._timer = None
+        self._update_timer()

@@ -4,18 +4,27 @@ Everything that shows a lag gets it from here. A message is unfinished while it 
 a retry. One that is scheduled for later counts once it is due. Its age runs from its publish, so a subscription
 that seeks back a day is a day behind. A log's "default" has no lag until somebody asks for it, which only the sum
 over its partitions shows.
+
+A queue with retain="log" retains settled messages, like a Kafka topic. Its readers store their positions as cursors.
+What such a partition stores, and who has yet to read it, is reported here too. The queue's status and metrics use
+these figures, and so does a trim, which must not delete what is still unread.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from heapq import nlargest
 from typing import NamedTuple
 
+from raftq.base import levels
+from raftq.base.endings import FILTERED, RETENTION
 from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.reserved_names import is_internal_cursor, is_long_running
-from raftq.broker.queue.administration import backlog
+from raftq.base.wire import operations as ops
+from raftq.broker.queue.administration import queries
 from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.queue.state.subscription import Subscription
+from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.log.host import Group
 
 
@@ -43,11 +52,11 @@ def age_us(group: Group, partition: Partition, offset: int) -> int:
     return 0 if since is None else max(group.raft.log_time() - since, 0)
 
 
-def unfinished(partition: Partition, subscription: Subscription, queue_name: str) -> backlog.Unfinished | None:
+def unfinished(partition: Partition, subscription: Subscription, queue_name: str) -> queries.Unfinished | None:
     """The messages that count as the subscription's lag. A flow is meant to stay in flight, so that is no lag."""
     if is_long_running(queue_name):
-        return backlog.untaken(subscription)
-    return backlog.due(partition, subscription)
+        return queries.untaken(subscription)
+    return queries.due(partition, subscription)
 
 
 def subscription_lag(group: Group, partition: Partition, subscription: Subscription, queue_name: str) -> MeasuredLag:
@@ -63,13 +72,13 @@ def reader_cursors(partition: Partition, queue_name: str) -> dict[str, int]:
     return {name: offset for name, offset in cursors if not is_internal_cursor(queue=queue_name, cursor=name)}
 
 
-def unread(partition: Partition, cursor: int) -> backlog.Unfinished:
+def unread(partition: Partition, cursor: int) -> queries.Unfinished:
     """The messages that a reader gets from an offset on. What retention or a deletion has removed is no lag."""
     bounds = partition.bounds
     first = bounds.earliest if bounds.is_log else bounds.readable_from
     first = min(max(cursor, first), partition.next_offset)
     messages = partition.next_offset - first - bounds.count_removed_from(first)
-    return backlog.Unfinished(oldest=bounds.skip_bodiless(first), messages=messages)
+    return queries.Unfinished(oldest=bounds.skip_bodiless(first), messages=messages)
 
 
 def cursor_lags(group: Group, partition: Partition, queue_name: str) -> dict[str, MeasuredLag]:
@@ -90,3 +99,71 @@ def add_lags(total: dict[str, MeasuredLag], more: Mapping[str, tuple[int, int]])
 def furthest_behind(cursors: Mapping[str, MeasuredLag]) -> dict[str, MeasuredLag]:
     """The oldest lags first, and no more than fit a response."""
     return {name: cursors[name] for name in nlargest(MAX_CURSORS, sorted(cursors), key=cursors.__getitem__)}
+
+
+def log_status(partition: PartitionState, queue: str, level: int) -> ops.LogStatus:
+    lowest_cursor = min(reader_cursors(partition, queue).values(), default=None)
+    status: ops.LogStatus = {
+        "retained_bytes": partition.bounds.bytes_from(partition.bounds.earliest),
+        "cursor_lag": None if lowest_cursor is None else unread(partition, lowest_cursor).messages,
+        "default_is_unused": partition.unasked_default is not None,
+    }
+    subscriptions = [each for each in partition.subscriptions.values() if each is not partition.unasked_default]
+    if held := {each.name: count for each in subscriptions if (count := _beyond_retention(partition, each))}:
+        status["beyond_retention"] = held
+    if losing := [each.name for each in subscriptions if _is_losing(partition, each, level)]:
+        status["losing"] = losing
+    return status
+
+
+def _beyond_retention(partition: PartitionState, subscription: Subscription) -> int:
+    """The number of its unfinished messages that are older than `retain_seconds`."""
+    first = subscription.first_unfinished(0)
+    floor = partition.bounds.floor
+    if first >= floor or not partition.config.retain_seconds_us:
+        return 0
+    return floor - first - subscription.finished.count_between(first, floor)
+
+
+def _is_losing(partition: PartitionState, subscription: Subscription, level: int) -> bool:
+    """Whether the log's limits have taken messages from the subscription, and it has consumed none since."""
+    config = partition.config
+    bounds = partition.bounds
+    is_limited = config.retain_bytes or (config.retain_seconds_us and not levels.SPARED_BACKLOGS.at(level))
+    if not is_limited or not subscription.discarded.get(RETENTION):
+        return False
+    filtered = subscription.discarded_ranges.get(FILTERED, RangeSet())
+    if filtered.first_missing(bounds.trimmed) < subscription.first_unfinished(bounds.trimmed):
+        return False
+    if lost := subscription.discarded_ranges.get(RETENTION):
+        return filtered.first_missing(lost.end) >= bounds.trimmed
+    # Truncation has left only the total, and may have taken acknowledged messages since.
+    return bounds.released >= bounds.trimmed and bool(subscription.unfinished or not subscription.settled)
+
+
+def unexamined(partition: PartitionState) -> int:
+    """Return the number of offsets to which `keep_last` has yet to be applied."""
+    if not partition.config.keep_last:
+        return 0
+    return partition.messages_from(max(partition.examined_to, partition.bounds.earliest))
+
+
+def needing(partition: PartitionState, queue: str, before: int, expected: Iterable[str]) -> list[str]:
+    """Describe the cursors, subscriptions and mirrors that need a message below `before`.
+
+    The `expected` cursors count as unread if they are not committed here.
+    """
+    cursors = reader_cursors(partition, queue)
+    positions = [("cursor", name, offset) for name, offset in cursors.items()]
+    positions += [("cursor", name, 0) for name in expected if name not in partition.cursors]
+    positions += [
+        ("subscription", name, each.first_unfinished(partition.bounds.deliverable_from))
+        for name, each in partition.subscriptions.items()
+        if each is not partition.unasked_default
+    ]
+    positions += [("mirror", name, offset) for name, (offset, _) in partition.holds.items()]
+    return [
+        f"{kind} {name!r} is at offset {offset}"
+        for kind, name, offset in positions
+        if partition.jumps.skip(offset) < before and (kind == "subscription" or partition.bounds.readable_from < before)
+    ]

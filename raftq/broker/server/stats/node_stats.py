@@ -5,22 +5,24 @@ That table is gossip: each node's load, rates, consumers and problems, replicate
 
 One timer drives the table and the node's `tick` event, from the cluster's bootstrap until the node stops. Once
 a second it also samples the node. Values are rounded, so that small changes cause no update.
+
+The node tracks which queues have anything to report, so that statistics need not visit the others.
 """
 
+import asyncio
 from asyncio import TimerHandle
-from collections.abc import Callable, Container, Sized
+from collections.abc import Callable, Container, Iterable, Sized
 from itertools import islice
 from typing import Any, Final, Protocol, cast
 
 from raftq.base.ids import GroupId, Micros, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
-from raftq.base.observability.logs import logger
-from raftq.base.observability.repeats import LogRateLimiter
+from raftq.base.observability.logs import LogRateLimiter, logger
 from raftq.base.wire import operations as ops
-from raftq.base.wire.client_names import ClientIdentity
 from raftq.base.wire.frames import FrameKind
+from raftq.base.wire.handshake import ClientIdentity
 from raftq.broker.presence import TICK_US, StatusReplica, StatusTableRow, prepare
-from raftq.broker.presence.facts import (
+from raftq.broker.presence.status_table import (
     CUT,
     LOAD,
     RATES,
@@ -31,22 +33,23 @@ from raftq.broker.presence.facts import (
     Facts,
     NodeLoadFact,
     cuts_in,
-    key,
+    fact_key,
     load_of,
     rates_in,
     rounded,
     slow_in,
 )
 from raftq.broker.queue.machine import QueueMachine
+from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.stats import consumers
-from raftq.broker.server.stats.elastic import ElasticPartitions
-from raftq.broker.server.stats.failures import ForwardedDeadLetters
-from raftq.broker.server.stats.lease_clients import LeaseActivity
+from raftq.broker.server.stats import consumer_activity
+from raftq.broker.server.stats.consumer_activity import LeaseActivity
+from raftq.broker.server.stats.group_health import space_wait
+from raftq.broker.server.stats.message_rates import ElasticPartitions, RateCounters
 from raftq.broker.server.stats.near_misses import RecentNearMisses
-from raftq.broker.server.stats.queues_in_use import QueuesInUse
-from raftq.broker.server.stats.rates import RateCounters
-from raftq.broker.server.stats.space import space_wait
+from raftq.broker.server.stats.recent_failures import ForwardedDeadLetters
+
+_PARTITIONS_PER_STEP: Final = 1_000
 
 _log = logger("raftq.server")
 
@@ -63,13 +66,56 @@ _BUSIEST: Final = 10
 _EMPTY_ROW: Final = StatusTableRow(None, {})
 
 
+class QueuesInUse:
+    """The queues in use in each group that this node is asked about. It rechecks only those that changed."""
+
+    def __init__(self) -> None:
+        self._known: dict[GroupId, tuple[set[QueueId], set[QueueId]]] = {}
+        """The queues in use, and those that are still to be checked."""
+
+    async def of(self, group: GroupId, machine: QueueMachine) -> set[QueueId]:
+        """The queues with messages or discards here, and those that are paused or moving."""
+        changed = machine.take_changed("in use")
+        if changed is None:
+            self._known[group] = set(), set(machine.queues())
+        in_use, unchecked = self._known[group]
+        unchecked.update(changed or ())
+        visited = 0
+        while unchecked:
+            queue = unchecked.pop()
+            partitions = machine.partitions_of(queue)
+            if machine.deleted_with(queue) or _has_figures(partitions):
+                in_use.add(queue)
+            else:
+                in_use.discard(queue)
+            visited += len(partitions) + 1
+            if visited >= _PARTITIONS_PER_STEP:
+                visited = 0
+                await asyncio.sleep(0)
+        return in_use.union(machine.queues_in_transit())
+
+
+def _has_figures(partitions: Iterable[PartitionState]) -> bool:
+    for partition in partitions:
+        if partition.backlog.message_bytes or partition.arrival or partition.config.paused or partition.has_policy:
+            return True
+        if partition.filters is not None and partition.filters.unmatched:
+            return True
+        if partition.config.is_log and partition.messages_from(partition.bounds.earliest):
+            return True
+        for each in partition.subscriptions.values():
+            if each.unfinished or each.dead.messages or each.discarded:
+                return True
+    return False
+
+
 class ClientStats(Protocol):
     """What the node reports about its client connections."""
 
     @property
     def connections(self) -> Sized: ...
 
-    def receivers(self) -> list[consumers.ConsumerActivity]: ...
+    def receivers(self) -> list[consumer_activity.ConsumerActivity]: ...
 
     def session_owners(self, group: int) -> dict[int, ClientIdentity]: ...
 
@@ -128,7 +174,7 @@ class NodeStats:
         self.counts.published(queue, partition, messages)
         self.elastic.published(queue, messages, payload_bytes)
 
-    def receivers(self) -> list[consumers.ConsumerActivity]:
+    def receivers(self) -> list[consumer_activity.ConsumerActivity]:
         """This node's client connections that have requested messages."""
         return self._clients.receivers() if self._clients else []
 
@@ -217,16 +263,16 @@ class NodeStats:
             **({SPACE: wait[:TEXT_MAX]} if wait else {}),
             **self._own_slowness(),
             # A cut link: this node reaches the peer only through `via`.
-            **{key(CUT, peer): via for peer, via in context.host.links.tunnelled().items()},
-            **{key(TROUBLE, group): text[:TEXT_MAX] for group, text in troubles.items() if text},
-            **dict(islice(consumers.facts_of(receivers, led).items(), consumer_facts_max)),
+            **{fact_key(CUT, peer): via for peer, via in context.host.links.tunnelled().items()},
+            **{fact_key(TROUBLE, group): text[:TEXT_MAX] for group, text in troubles.items() if text},
+            **dict(islice(consumer_activity.facts_of(receivers, led).items(), consumer_facts_max)),
             **self.elastic.facts(),
-            **{key(RATES, *partition): [rounded(value) for value in each] for partition, each in busiest},
+            **{fact_key(RATES, *partition): [rounded(value) for value in each] for partition, each in busiest},
         }
 
     def _own_slowness(self) -> dict[str, str]:
         return {
-            key(SLOW, each.kind, *filter(None, [each.peer])): str(each)[:TEXT_MAX]
+            fact_key(SLOW, each.kind, *filter(None, [each.peer])): str(each)[:TEXT_MAX]
             for each in self._context.host.slowness()
         }
 

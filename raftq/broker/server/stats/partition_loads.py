@@ -9,15 +9,15 @@ from typing import Final, NamedTuple
 
 from raftq.base.ids import Micros, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
-from raftq.base.placement.partitions import Part
+from raftq.base.placement.partition_planner import Part
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
+from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.stats.rates import WINDOW_SECONDS, RateCounters
+from raftq.broker.server.stats.message_rates import WINDOW_SECONDS, RateCounters
 
 _WINDOW_US: Final = WINDOW_SECONDS * SECOND
 _WINDOWS: Final = 12

@@ -20,14 +20,19 @@ from raftq.broker.metadata import Queue
 from raftq.broker.queue.config import DEFAULT_SUBSCRIPTION
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.group import DELETED_QUEUES
-from raftq.broker.queue.state.throttle import PAUSED
+from raftq.broker.queue.state.subscription import PAUSED
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.stats.discards import discarded
-from raftq.broker.server.stats.hosted import numbers_in
+from raftq.broker.server.stats.hosted_partitions import numbers_in
 from raftq.broker.server.stats.lag import add_lags
+from raftq.broker.server.stats.message_rates import DELIVERED, PUBLISHED, SETTLED, Totals
 from raftq.broker.server.stats.node_stats import NodeStats
-from raftq.broker.server.stats.queues import ConsumerCounts, QueueSample, SubscriptionSample, sample_queue
-from raftq.broker.server.stats.rates import DELIVERED, PUBLISHED, SETTLED, Totals
+from raftq.broker.server.stats.queue_samples import (
+    ConsumerCounts,
+    QueueSample,
+    SubscriptionSample,
+    discarded,
+    sample_queue,
+)
 from raftq.log.host import Group
 
 OTHER: Final = "__other__"

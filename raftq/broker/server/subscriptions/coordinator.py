@@ -1,9 +1,8 @@
 """Runs a change of a subscription: it queries the queue's groups, takes the planned step, and repeats.
 
-Each partition has its own copy of a subscription, and a change must reach all or none. While it runs,
-the copies are pending: each has a marker, which holds the coordinator's fencing token. A marker is
-stored as a cursor, the named offset in which a reader keeps its position. `plan.py` chooses the steps
-("mark", "create", "confirm", "delete" or "expire"), and `copies.py` takes them in each group.
+A change must reach all copies of the subscription, or none. While it runs, the copies are pending: each has a marker,
+which holds the coordinator's fencing token. `change_plan.py` chooses the steps ("mark", "create", "confirm", "delete"
+or "expire"), and `subscription_copies.py` takes them in each group.
 
 A change has a goal: to "create", "delete" or "expire" the subscription, to "complete" one that some
 partitions have, or to "recover" from an interrupted change.
@@ -17,38 +16,70 @@ Rules:
 3. The goal "complete" never creates a subscription that no partition has. Otherwise a receive would
    bring back one that was deleted, with messages that it has acknowledged.
 4. The receive of a client of 0.9.0 creates a subscription, but not one whose name has had a filter. Its consumer
-   would get every message. The metadata records the name first, since partitions can be lost (`filter_label.py`).
+   would get every message. The metadata records the name first, since partitions can be lost (`filter_checks.py`).
    The same holds for a user who may only receive from that subscription.
+5. Programs subscribe at each start, and that must succeed for an existing subscription while a group is down. One
+   confirmed copy suffices then, because it shows that the groups which do not respond have theirs too.
+6. `unsubscribe` deletes a subscription that has messages only if it is forced (`check_no_backlog`).
+
+A marker is a hidden cursor. Where groups cannot store another cursor, a subscription is created or deleted with one
+command for each partition, which is not atomic. Nothing changes while a group is down, but a group that fails
+during such a change leaves it half done until the call is repeated.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
 from raftq.base.filters.revisions import newest
-from raftq.base.ids import PartitionNumber, QueueId
+from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS, NotLeader, WireError
-from raftq.base.wire.refusals import missing_subscription
+from raftq.base.wire.refusals import backlog_refusal, missing_subscription
 from raftq.broker.metadata import Queue
 from raftq.broker.metadata.commands import UpdateQueue
-from raftq.broker.queue.administration.operations import no_room_to_subscribe, still_joining
+from raftq.broker.queue.administration.operations import last_subscription, no_room_to_subscribe, still_joining
+from raftq.broker.queue.commands import SESSIONLESS, encode_subscribe, encode_unsubscribe
+from raftq.broker.queue.commands.core import encode_renew_subscription
+from raftq.broker.queue.commands.subscription_commands import with_policy
 from raftq.broker.server.context import NodeContext
-from raftq.broker.server.routing.calls import NodeCalls, whole_error
 from raftq.broker.server.routing.dispatcher import serves
-from raftq.broker.server.routing.fan_out import by_group
-from raftq.broker.server.routing.locks import KeyedLocks
-from raftq.broker.server.routing.server_call import ServerCall
-from raftq.broker.server.subscriptions import filter_label, plan
-from raftq.broker.server.subscriptions.filtered import check_not_federated, check_same_filter
-from raftq.broker.server.subscriptions.plan import ChangeStep, SubscriptionCopy
-from raftq.broker.server.subscriptions.unmarked import change_directly
+from raftq.broker.server.routing.node_calls import NodeCalls, by_group, each_partition, whole_error
+from raftq.broker.server.routing.server_call import KeyedLocks, ServerCall
+from raftq.broker.server.subscriptions import change_plan, filter_checks
+from raftq.broker.server.subscriptions.change_plan import ChangeStep, SubscriptionCopy
+from raftq.broker.server.subscriptions.filter_checks import check_not_federated, check_same_filter
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, NoQuorum, QueueNotFound, RaftqError
 from raftq.log.host import Group
 
 _STEPS_MAX: Final = 8
 """A change takes at most five steps, unless another coordinator interferes."""
+
+
+async def change_directly(
+    cluster: NodeCalls, queue: Queue, change: ops.ChangeSubscription, partitions: Container[int]
+) -> None:
+    """Make the change in these partitions. Raises: WireError."""
+    spec, goal = SubscriptionSpec.of_row(change["spec"]), change["goal"]
+
+    def header(partition: PartitionNumber) -> bytes:
+        if goal in {"create", "complete"}:
+            subscribe = encode_subscribe(
+                SESSIONLESS, queue=queue.queue, partition=partition, subscription=spec.name,
+                start=change["starts"][partition], expires_us=spec.expires_us, filter=spec.filter,
+            )  # fmt: skip
+            return with_policy(subscribe, spec.policy)
+        return encode_unsubscribe(
+            SESSIONLESS, queue=queue.queue, partition=partition, subscription=spec.name,
+            has_expired=goal == "expire",
+        )  # fmt: skip
+
+    if goal != "recover":
+        # This read needs a quorum in every group.
+        await cluster.gather([ops.GROUP_CURSORS(**p | {"partitions": []}) for p in by_group(queue)])
+        requests = enumerate(each_partition(queue, header))
+        await cluster.gather([request for number, request in requests if number in partitions], writes=True)
 
 
 async def change_subscription(
@@ -112,7 +143,7 @@ def _queue(context: NodeContext, queue_id: QueueId) -> Queue:
 class SubscriptionCoordinator:
     """Serves the changes of the queues whose first partition this node leads.
 
-    `renew` records that a subscription is in use, which puts off its expiry (`upkeep.py`).
+    `renew` records that a subscription is in use, which puts off its expiry (`subscription_upkeep.py`).
     """
 
     def __init__(self, renew: Callable[[Group, QueueId, str], Awaitable[None]]) -> None:
@@ -134,7 +165,7 @@ class SubscriptionCoordinator:
                 await change.run(fields["goal"])
             except RaftqError as error:
                 # After a temporary error, undoing would probably fail too. The caller's retry, or the
-                # leaders of the pending copies, finish the change later (`upkeep.py`).
+                # leaders of the pending copies, finish the change later (`subscription_upkeep.py`).
                 is_temporary = isinstance(error, (Busy, NoQuorum))
                 is_pending = change.has_begun
                 if is_pending and not is_temporary:
@@ -186,7 +217,7 @@ class _SubscriptionChange:
             copies = _copies_in(reports)
             is_idle = all(report["is_idle"] for report in reports)
             self._check(goal, {copy.state for copy in copies})
-            step = plan.next_step(copies, goal, self._token, is_idle=is_idle)
+            step = change_plan.next_step(copies, goal, self._token, is_idle=is_idle)
             if goal == "create":
                 self._check_filter(step, reports)
                 self._note_kept_settings(step, reports)
@@ -198,7 +229,7 @@ class _SubscriptionChange:
             # A partition that has the maximum number of cursors cannot store a marker. Rather than
             # fail, the change is made there directly, in a round of its own. `split.step` has the others.
             without_room = _copies_in(report for report in reports if not report["can_mark"])
-            split = plan.split(step, without_room)
+            split = change_plan.split(step, without_room)
             if split.direct_partitions:
                 await change_directly(self._cluster, self._queue, change, split.direct_partitions)
                 continue
@@ -231,7 +262,7 @@ class _SubscriptionChange:
             check_not_federated(self._call.metadata, cluster, self._queue)
             self._check_room()
         was_filtered = any(report.get("was_filtered") for report in reports)
-        was_filtered |= filter_label.has_name(self._latest_queue().config, self.spec.name)
+        was_filtered |= filter_checks.label_has_name(self._latest_queue().config, self.spec.name)
         if was_filtered and self._fields.get("is_implicit"):  # Rule 4.
             raise InvalidArgument(
                 f"the subscription {self.spec.name!r} of queue {self._queue.name!r} has ended or never "
@@ -266,14 +297,14 @@ class _SubscriptionChange:
         # Without the lock, all but one of several updates would fail on the queue's version.
         async with self._label_locks.hold(self._queue.queue):
             queue = self._latest_queue()
-            if filter_label.has_name(queue.config, self.spec.name):
+            if filter_checks.label_has_name(queue.config, self.spec.name):
                 return
 
             def is_applied() -> bool:
                 found = self._call.metadata.queue_by_id(queue.queue)
                 return found is None or (found.version > queue.version and found.state == "active")
 
-            config = filter_label.with_name(queue.config, self.spec.name)
+            config = filter_checks.label_with_name(queue.config, self.spec.name)
             await self._cluster.propose(UpdateQueue(queue.name, config, queue.version))
             await self._call.until(is_applied)
 
@@ -331,3 +362,72 @@ def _existing_spec(reports: Iterable[ops.SubscriptionSurvey]) -> SubscriptionSpe
 
 def _copies_in(reports: Iterable[ops.SubscriptionSurvey]) -> list[SubscriptionCopy]:
     return [SubscriptionCopy(*row) for report in reports for row in report["copies"]]
+
+
+async def check_no_backlog(call: ServerCall, queue: Queue, name: str) -> None:
+    """Refuse with QueueNotEmpty if the subscription has unfinished messages or dead letters. Raises: WireError.
+
+    One linearizable read before the deletion suffices. An empty subscription gets messages only from sends, and a send
+    that the read does not see was concurrent with the call, so it counts as following the deletion.
+    """
+    check_reachable(call.cluster, queue, name)
+    parts = by_group(queue)
+    count = len(queue.groups)
+    surveys = await call.cluster.gather([ops.SURVEY_SUBSCRIPTION(**p, count=count, subscription=name) for p in parts])
+    copies = [SubscriptionCopy(*row) for survey in surveys for row in survey["copies"]]
+    if _is_half_deleted(copies):
+        return
+    if any(copy.state == "joining" for copy in copies):  # Its counts lack a part of its messages.
+        text = f"subscription {name!r} of queue {queue.name!r} is reading the backlog; retry"
+        raise Busy(text, retry_after=RETRY_SOON_SECONDS)
+    replies = await call.cluster.gather([ops.GROUP_DESCRIBE(**part, only=name) for part in parts])
+    refusal = backlog_refusal(queue.name, name, [row for reply in replies for row in reply["partitions"]])
+    if refusal is None:
+        return
+    is_last = all(reply["subscriptions"] == [name] for reply in replies)
+    if is_last and queue.config.get("retain") != "log":  # Force would not help.
+        raise last_subscription(queue.queue, name)
+    raise refusal
+
+
+def _is_half_deleted(copies: list[SubscriptionCopy]) -> bool:
+    """Whether an interrupted deletion has gone too far to be undone, so that a refusal would keep nothing."""
+    states = {copy.state for copy in copies}
+    is_pending = all(copy.token for copy in copies if copy.state != "absent")
+    return is_pending and not states.isdisjoint({"absent", "deleting"})
+
+
+async def renew_if_complete(call: ServerCall, queue: Queue, wanted: SubscriptionSpec) -> bool:
+    """Return whether the subscription is known to be complete. If so, this counts as its use. Raises: WireError."""
+    name = wanted.name
+    confirmed = await _confirmed_specs(call, queue, name)
+    if confirmed:
+        check_same_filter(queue.name, wanted, newest(confirmed.values()))
+    expiring = [group for group, spec in confirmed.items() if spec.expires_us]
+    if not expiring:
+        return bool(confirmed)
+    header = encode_renew_subscription(queue.queue, name)
+    await call.cluster.gather([ops.GROUP_PROPOSE(group=group, header=header) for group in expiring], writes=True)
+    # It may have begun to expire before the use was recorded.
+    return bool(await _confirmed_specs(call, queue, name))
+
+
+async def _confirmed_specs(call: ServerCall, queue: Queue, name: str) -> dict[GroupId, SubscriptionSpec]:
+    """Return the settings in each group that responds, or nothing unless all their copies are confirmed."""
+    parts = [part for part in by_group(queue) if call.cluster.can_reach([part["group"]])]
+    count = len(queue.groups) + len(queue.adding)  # New partitions inherit confirmed copies.
+    reports = await call.cluster.each(
+        [ops.SURVEY_SUBSCRIPTION(**part, count=count, subscription=name) for part in parts]
+    )
+    specs = {}
+    for part, report in zip(parts, reports, strict=True):
+        if isinstance(report, WireError):
+            continue
+        if not report["can_mark"]:
+            return {}  # This group cannot mark its copies as pending, so they prove nothing.
+        copies = [SubscriptionCopy(*row) for row in report["copies"]]
+        # Only a pending copy has a token.
+        if any(copy.state != "present" or copy.token for copy in copies):
+            return {}
+        specs[part["group"]] = SubscriptionSpec.of_row(report["specs"][0])
+    return specs

@@ -6,35 +6,41 @@ new leader continues: after an election, a move, a restore or a standby's promot
 
 A dry run and a check of the size limits need the matches beforehand. Such a scan can outlast its request, so it runs
 by itself and is kept for a while. A retry waits for it, and the commands that follow use it.
+
+A cancel needs matches too, to tell which subscriptions have filtered its messages (`with_matches`).
 """
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import compress, islice
+from itertools import chain, compress, islice, starmap
 from typing import Final, NamedTuple
 
 from raftq.base.backoff import Backoff
-from raftq.base.batch import HEADERS, Batch, read_header
+from raftq.base.batch import HEADERS, Batch, decode_headers, read_header
 from raftq.base.batch.returned import markers_in, may_have_markers
+from raftq.base.filters.revisions import FilterHistory
 from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
-from raftq.base.limits import KIB, SECOND
+from raftq.base.limits import KIB, MAX_ACK_RANGES, SECOND
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS, WireError
 from raftq.broker.queue.commands.core import MatchCount
-from raftq.broker.queue.commands.matches import MAX_MATCHED_RANGES, MatchStored, encode_match_stored
+from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.offset_commands import Cancel, encode_cancel_filtered
+from raftq.broker.queue.commands.subscription_commands import MAX_MATCHED_RANGES, MatchStored, encode_match_stored
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.state.batch_matcher import BatchMatcher
-from raftq.broker.queue.state.matching import Matching
+from raftq.broker.queue.state.operation_progress import Matching
 from raftq.broker.queue.state.partition import Partition
+from raftq.broker.queue.state.partition_filters import BatchMatcher
 from raftq.broker.queue.structures.ranges import RangeSet, union
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.routing.calls import NodeCalls
+from raftq.broker.server.routing.node_calls import NodeCalls
+from raftq.broker.server.stats.hosted_partitions import batch_at
 from raftq.broker.server.time_slices import Search, run_in_turns
 from raftq.errors import RETRY_SOON_SECONDS, Busy, Corrupted, ProtocolError, ReplicaDamaged
 from raftq.log.host import Group
-from raftq.log.storage.reading import StoredBatch
+from raftq.log.storage.file_reads import StoredBatch
 
 MESSAGES_PER_COMMAND = 32_768
 """A command covers about this many messages at most, so that a change of leader loses little work."""
@@ -47,6 +53,9 @@ _POLLING: Final = Backoff(first=0.001, limit=0.02)
 _WAIT_US: Final = 2 * SECOND
 """After this long, a request is told to retry. Its sender would otherwise take the node for dead."""
 _KEPT_US: Final = 30 * SECOND
+
+_MESSAGES_PER_TURN: Final = 16
+"""Matching thousands without a pause would stall the node."""
 
 
 @dataclass(slots=True)
@@ -340,3 +349,86 @@ def _measured(partition: Partition, offsets: RangeSet, start: int, stop: int) ->
         _, start = some[-1]
         yield
     return messages, message_bytes
+
+
+async def with_matches(group: Group, header: bytes) -> bytes:
+    """Return the command to propose for a CANCEL_READY, with the subscriptions that each message matched.
+
+    A message that one subscription has acknowledged cannot be cancelled, but one that it has filtered can. The state
+    machine forgets that difference for old messages, and cannot read their headers. So the leader reads them.
+
+    The result cannot go stale before it is applied: each message is matched against the filter of its time, and a
+    changed filter starts after these messages.
+
+    Raises: Busy, NotLeader, ReplicaDamaged.
+    """
+    command = decode(header)
+    assert isinstance(command, Cancel)
+    partition = machine_of(group).partition_state(command.queue, command.partition)
+    if partition is None or partition.filters.matcher is None:
+        return header
+    if sum(stop - start for start, stop in command.ranges) > MAX_ACK_RANGES:
+        return header  # No node requests so many, and they might not fit into one command.
+    matcher = partition.filters.matcher
+    names = list(partition.subscriptions)
+    everyone = (1 << len(names)) - 1
+    offsets = sorted(set(chain.from_iterable(starmap(range, command.ranges))))
+    masks = dict.fromkeys(offsets, everyone)  # A bit for each subscription that it matched.
+    histories = {
+        position: subscription.filter_history()
+        for position, subscription in enumerate(partition.subscriptions.values())
+        if subscription.filter_since  # Its filter changed at that offset.
+    }
+    stored = _stored_headers(group, partition, offsets)
+    for count, (offset, encoded) in enumerate(stored, 1):
+        [mask] = matcher.match_all([encoded]).masks
+        masks[offset] = _as_published(mask, histories, offset, encoded) if histories else mask
+        if count % _MESSAGES_PER_TURN == 0:
+            await asyncio.sleep(0)
+            if group.stopped or not group.leading:
+                raise group.redirect()
+            present = machine_of(group).partition_state(command.queue, command.partition)
+            if present is not partition or partition.filters.matcher is not matcher:
+                raise Busy("the partition has changed; retry", retry_after=RETRY_SOON_SECONDS)
+    return encode_cancel_filtered(
+        command.by, queue=command.queue, partition=command.partition, names=names, masks=masks
+    )
+
+
+def _as_published(mask: int, histories: dict[int, FilterHistory], offset: int, encoded: bytes) -> int:
+    """Correct the mask's bits of the subscriptions whose filter has changed since the message was published.
+
+    If the former filter is forgotten, the message counts as matched, because it may have been acknowledged.
+    """
+    try:
+        headers = decode_headers(encoded)
+    except ProtocolError:  # The state machine takes such headers for none.
+        headers = {}
+    for position, history in histories.items():
+        bit = 1 << position
+        mask = mask & ~bit if history.has_filtered(offset, headers) else mask | bit
+    return mask
+
+
+def _stored_headers(group: Group, partition: Partition, offsets: list[int]) -> Iterator[tuple[int, bytes]]:
+    """The encoded headers of the unfinished messages among these ascending offsets.
+
+    The batches of finished messages may have been freed.
+    """
+    base = 0
+    headers: list[bytes] = []
+    for offset in offsets:
+        if not _is_unfinished(partition, offset):
+            continue
+        if offset >= base + len(headers):
+            stored = batch_at(group, partition.queue, partition.number, Offset(offset))
+            base = stored.base_offset
+            headers = Batch(stored.data).encoded_headers()
+        yield offset, headers[offset - base]
+
+
+def _is_unfinished(partition: Partition, offset: int) -> bool:
+    return any(
+        subscription.start <= offset < partition.next_offset and not subscription.finished.overlaps(offset, offset + 1)
+        for subscription in partition.subscriptions.values()
+    )

@@ -13,11 +13,7 @@ Rules:
    first task after an outage would run before those that wait for the relay. A row that is too large
    or malformed may never be sent, so its key goes on without it, as after a dead letter.
 
-models     the table
-rows       its queries
-databases  which databases have it
-sending    what `enqueue` does, and the send of one row
-records    the result of a task that is still a row
-relay      the workers' thread that sends leftover rows
-checks     system checks of the settings
+    models  the table
+    rows    its queries, and which databases have it
+    relay   sends rows: after their commit, and from the workers' thread
 """

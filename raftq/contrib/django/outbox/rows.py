@@ -1,25 +1,34 @@
-"""The queries on the transactional outbox's table, for Django's `enqueue` and the workers' relay.
+"""Accesses the transactional outbox's table, for Django's `enqueue` and `get_result` and the workers' relay.
 
-They name their database, because a router could choose a replica or another transaction. They send
-no model signals, because a receiver that enqueues a task for every change would never end.
+The queries name their database, because a router could choose a replica or another transaction. They send no model
+signals, because a receiver that enqueues a task for every change would never end.
+
+`outbox_of` chooses the database that stores a task, among those that have the table. The system checks of these
+settings connect neither to the database nor to the cluster.
 """
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import timedelta
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
 from django import db
 from django.apps import apps
+from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db.models import Count, F, Min, Q
 from django.db.models.functions import Now
 from django.utils import timezone
 
+from raftq.base.text.parsing import parse_duration
+from raftq.contrib.django.api import base
+from raftq.contrib.django.backend_options import BackendOptions, outbox_obstacle
+from raftq.contrib.django.backend_queues import opened
 from raftq.contrib.django.enqueueing import OutgoingTask
+from raftq.contrib.django.task_records import TaskRecord, to_seconds
 from raftq.errors import MessageTooLarge
-from raftq.jobs.calls.format import MalformedTask
+from raftq.jobs.calls.format import MalformedTask, decode
 
 APP: Final = "raftq.contrib.django.outbox"
 
@@ -30,6 +39,8 @@ _ERROR_CHARACTERS_MAX: Final = 1_000
 
 _with_table: Final[set[tuple[str, str]]] = set()
 """The databases in which the table has been seen, by alias and `NAME`. A test runner changes the latter."""
+
+_WINDOW_SECONDS_MIN: Final = 600
 
 
 class OutboxBacklog(NamedTuple):
@@ -195,3 +206,96 @@ def _storable(error: Exception) -> str:
     """Describe an error in ASCII. Databases refuse NUL and lone surrogates, and the row would not be postponed."""
     text = f"{type(error).__name__}: {error}"[:_ERROR_CHARACTERS_MAX]
     return text.encode("unicode_escape").decode()
+
+
+def possible_outboxes(alias: str, options: BackendOptions) -> list[OutboxRows]:
+    """Return the backend's rows in each database where the settings allow the table. It does not connect.
+
+    The first is that of `OPTIONS["outbox"]`, or else that of the default database.
+
+    Raises: ImproperlyConfigured.
+    """
+    named = [] if options.outbox is None else [OutboxRows(alias, options.outbox)]
+    if not apps.is_installed(APP) or outbox_obstacle(options):
+        return named
+    model = apps.get_model("raftq_outbox", "OutboxTask")
+    others = [name for name in writable_databases() if name != options.outbox]
+    return [*named, *(OutboxRows(alias, name) for name in others if db.router.allow_migrate_model(name, model))]
+
+
+def writable_databases() -> list[str]:
+    """Return the aliases of the databases, the default first, without those that are empty or marked as replicas."""
+    names = [
+        name
+        for name, settings in db.connections.settings.items()
+        if settings["ENGINE"] != "django.db.backends.dummy" and settings["TEST"]["MIRROR"] is None
+    ]
+    return sorted(names, key=lambda name: name != db.DEFAULT_DB_ALIAS)
+
+
+def outbox_of(transactions: Sequence[Any], outboxes: Sequence[OutboxRows]) -> OutboxRows | None:
+    """Return the first outbox whose table is in one of these open transactions."""
+    return next((rows for rows in outboxes if rows.connection in transactions and rows.has_table()), None)
+
+
+def refusal_in(databases: Sequence[str], alias: str, options: BackendOptions) -> str:
+    """Say why `enqueue` refuses a task in a transaction of these databases, and what to do."""
+    remedy = f'Run `manage.py migrate --database {databases[0]}`, with routers that allow the app "raftq_outbox" there'
+    if not apps.is_installed(APP):
+        remedy = f'Add "{APP}" to INSTALLED_APPS, and run `manage.py migrate`'
+    if obstacle := outbox_obstacle(options):
+        remedy = f"Change the settings ({obstacle})"
+    return (
+        f"enqueue refuses a task inside a transaction of the database {' or '.join(map(repr, databases))}, which has "
+        f"no outbox: the task could run before the commit, or after a rollback. {remedy}. Or set "
+        f'TASKS[{alias!r}]["OPTIONS"]["enqueue_on_commit"]: True sends after the commit, where a crash can lose the '
+        "task, and False sends at once"
+    )
+
+
+def check_outbox(alias: str, options: BackendOptions, where: str) -> Iterator[Any]:
+    try:
+        outboxes = possible_outboxes(alias, options)
+    except ImproperlyConfigured as error:
+        yield checks.Error(str(error), obj=where, id="raftq.E010")
+        return
+    covered = {rows.database for rows in outboxes}
+    uncovered = [name for name in writable_databases() if name not in covered]
+    if uncovered and options.enqueue_on_commit is None:
+        # Not an error: a project that enqueues only after its commits is right, and its workers must start.
+        yield checks.Warning(refusal_in(uncovered, alias, options), obj=where, id="raftq.W012")
+    if not outboxes:
+        return
+    if options.outbox is not None and not db.router.allow_migrate_model(options.outbox, outboxes[0].model):
+        yield checks.Warning(
+            f"a router keeps the outbox's table out of the database {options.outbox!r}",
+            hint='Let its allow_migrate accept the app "raftq_outbox" there.',
+            obj=where,
+            id="raftq.W010",
+        )
+    for given in (options.queue_options, *options.queues.values()):
+        window = given.get("dedup_window")
+        if window and parse_duration(window, "dedup_window") < _WINDOW_SECONDS_MIN:
+            yield checks.Warning(
+                f"a dedup_window of {window!r} can end before a worker relays a task that a "
+                "crashed process has already sent, and that task then runs twice",
+                hint='Use "2h", or at least "10m".',
+                obj=where,
+                id="raftq.W011",
+            )
+
+
+def record_of_row(row: Any, options: BackendOptions) -> TaskRecord:
+    """Return the row as a READY result. The task is not imported, because a relaying worker may not have it."""
+    call = decode(opened(options, bytes(row.body)))
+    return TaskRecord(
+        id=row.task_id,
+        task=call.task,
+        queue_name=row.queue_name,
+        priority=call.priority,
+        run_after=call.run_after,
+        args=call.args,
+        kwargs=call.kwargs,
+        status=str(base.TaskResultStatus.READY),
+        enqueued_at=to_seconds(row.created_at),
+    )

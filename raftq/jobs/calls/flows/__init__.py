@@ -4,12 +4,11 @@ A flow is a series of steps, and a step is a set of task calls, its *members*. T
 one message, so the flow is a job too. The *journal* is a log that records how far the flow has come.
 `raftq.jobs.flows` runs flows.
 
-plan      encodes the plan as the body of a job
-state     the records of a journal, and the state that results from them
-journal   reads and appends those records
-members   finds the jobs of members, and requests their statuses
-overview  describes a flow's steps, progress and failed members
-abort     stops a flow and its members
-retry     prepares the retry of a dead flow
-advice    says what a flow needs after the retry of a member
+    flow_plan     encodes the plan as the body of a job
+    flow_journal  reads and appends a journal's records, and replays them into a state
+    members       finds the jobs of members, and requests their statuses
+    abort         stops a flow and its members
+    overview      describes a flow's steps, progress and failed members
+    retry         prepares the retry of a dead flow
+    advice        says what a flow needs after the retry of a member
 """

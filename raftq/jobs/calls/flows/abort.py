@@ -20,14 +20,15 @@ from typing import Final
 
 from raftq import MessageStatus, Receipt
 from raftq.base.backoff import Backoff
+from raftq.base.call_errors import after_effect
 from raftq.base.endings import CANCELLED
-from raftq.base.partial_effects import after_effect
 from raftq.base.task_groups import at_most
-from raftq.client.internal.results import UNFINISHED
-from raftq.client.internal.stored import read_stored
+from raftq.client.internal.call_results import UNFINISHED
+from raftq.client.internal.stored_messages import read_stored
 from raftq.errors import AccessDenied, Conflict, QueueNotFound, RaftqError
 from raftq.jobs.calls.aborts import AbortState, abort, abort_log, grants_to_abort
-from raftq.jobs.calls.flows.journal import FlowJournal
+from raftq.jobs.calls.flows.flow_journal import Aborted, FlowJournal
+from raftq.jobs.calls.flows.flow_plan import FlowPlan
 from raftq.jobs.calls.flows.members import (
     FlowMember,
     by_queue,
@@ -37,8 +38,6 @@ from raftq.jobs.calls.flows.members import (
     record_found,
     statuses_of,
 )
-from raftq.jobs.calls.flows.plan import FlowPlan
-from raftq.jobs.calls.flows.state import Aborted
 from raftq.jobs.calls.job_logs import JobRef
 from raftq.worker.grants import NeededGrant, require_grants
 

@@ -10,12 +10,10 @@ from raftq.base.limits import MIB, OFFSET_MAX
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.errors import JobNotFound, RaftqError
 from raftq.jobs.calls.finding import JobFinder
-from raftq.jobs.calls.flow_queues import holds_flows
-from raftq.jobs.calls.ids import JobId
-from raftq.jobs.calls.log_names import FLOWS_QUEUE
-from raftq.jobs.calls.ownership import OwnerLookup
-from raftq.jobs.calls.reading import flows_in
-from raftq.jobs.calls.seen import WAITING, DeadLetterOrigin
+from raftq.jobs.calls.job_messages import JobId, flows_in
+from raftq.jobs.calls.job_queues import OwnerLookup
+from raftq.jobs.calls.job_summary import WAITING, DeadLetterOrigin
+from raftq.jobs.calls.log_names import FLOWS_QUEUE, holds_flows
 
 _LOOKED_UP_MAX: Final = 20
 """Each flow costs several requests, and one retry can reach the jobs of thousands."""

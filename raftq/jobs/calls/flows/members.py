@@ -21,18 +21,16 @@ from raftq import MessageStatus, Receipt
 from raftq.base.endings import FORMER_DEAD_LETTERS
 from raftq.base.limits import MAX_PARTITIONS, OFFSET_MAX
 from raftq.base.reserved_names import APPLICATION_LABEL
+from raftq.client.internal.call_results import UNKNOWN
+from raftq.client.internal.control_requests import BaseClient
 from raftq.client.internal.message_walk import MessageWalker
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.results import UNKNOWN
-from raftq.client.internal.stored import StoredBodies
+from raftq.client.internal.stored_messages import StoredBodies
 from raftq.errors import AccessDenied, InvalidQueueName, QueueNotFound
-from raftq.jobs.calls.flows.journal import FlowJournal
-from raftq.jobs.calls.flows.plan import FlowPlan, PlannedCall
-from raftq.jobs.calls.flows.state import MemberReceipts, OpenIntent, Sent
+from raftq.jobs.calls.flows.flow_journal import FlowJournal, MemberReceipts, OpenIntent, Sent
+from raftq.jobs.calls.flows.flow_plan import FlowPlan, PlannedCall
 from raftq.jobs.calls.format import Call
-from raftq.jobs.calls.ids import JobId
-from raftq.jobs.calls.reading import call_in
-from raftq.jobs.calls.seen import MessageLocation
+from raftq.jobs.calls.job_messages import JobId, call_in
+from raftq.jobs.calls.job_summary import MessageLocation
 
 _SEND_SECONDS: Final = 120.0
 """Calls are looked for within this time of their intent. It allows for a slow send, and for the nodes' clocks."""

@@ -12,19 +12,18 @@ from typing import Any, Final, Literal, NamedTuple
 
 from raftq import MessageStatus
 from raftq.base.endings import CANCELLED
-from raftq.base.text.plurals import counted
-from raftq.client.internal.requests import BaseClient
-from raftq.client.internal.results import UNFINISHED
+from raftq.base.text.quantities import counted
+from raftq.client.internal.call_results import UNFINISHED
+from raftq.client.internal.control_requests import BaseClient
 from raftq.errors import QueueNotFound
-from raftq.jobs.calls.flows.journal import FlowJournal
+from raftq.jobs.calls.flows.flow_journal import FailedMember, FlowJournal, FlowState
+from raftq.jobs.calls.flows.flow_plan import FlowPlan, NewerPlan, decode_plan, is_flow
 from raftq.jobs.calls.flows.members import members_of, statuses_of
-from raftq.jobs.calls.flows.plan import FlowPlan, NewerPlan, decode_plan, is_flow
-from raftq.jobs.calls.flows.state import FailedMember, FlowState
 from raftq.jobs.calls.format import MalformedTask
-from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_messages import JobId
+from raftq.jobs.calls.job_progress import Progress
 from raftq.jobs.calls.job_state import state_of
-from raftq.jobs.calls.progress import Progress
-from raftq.jobs.calls.seen import SeenJob, arguments_text
+from raftq.jobs.calls.job_summary import SeenJob, arguments_text
 
 StepState = Literal["pending", "running", "succeeded", "failed", "aborted", "unknown"]
 

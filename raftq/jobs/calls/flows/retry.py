@@ -14,10 +14,11 @@ from dataclasses import dataclass, field
 from raftq import AsyncClient, Receipt
 from raftq.base.endings import FORMER_DEAD_LETTERS, FORWARDED
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.client.internal.results import UNFINISHED
+from raftq.client.internal.call_results import UNFINISHED
 from raftq.errors import Conflict, JobNotFound
 from raftq.jobs.calls.finding import JobFinder
-from raftq.jobs.calls.flows.journal import FlowJournal
+from raftq.jobs.calls.flows.flow_journal import FlowJournal, MemberReceipts, Retried
+from raftq.jobs.calls.flows.flow_plan import NewerPlan, decode_plan
 from raftq.jobs.calls.flows.members import (
     FlowMember,
     by_queue,
@@ -27,13 +28,11 @@ from raftq.jobs.calls.flows.members import (
     members_of,
     statuses_of,
 )
-from raftq.jobs.calls.flows.plan import NewerPlan, decode_plan
-from raftq.jobs.calls.flows.state import MemberReceipts, Retried
 from raftq.jobs.calls.format import MalformedTask
 from raftq.jobs.calls.forwarded import grants_to_return
-from raftq.jobs.calls.ids import JobId
+from raftq.jobs.calls.job_messages import JobId
+from raftq.jobs.calls.job_summary import MessageLocation, SeenJob
 from raftq.jobs.calls.scan import JobScan
-from raftq.jobs.calls.seen import MessageLocation, SeenJob
 from raftq.worker.grants import NeededGrant
 
 RetryJobs = Callable[[Sequence[SeenJob]], Awaitable[dict[JobId, JobId]]]

@@ -62,9 +62,9 @@ from raftq.log.host.view import ReplicaView
 from raftq.log.raft import SnapshotMeta
 from raftq.log.raft.entry import MEMBERSHIP, Entry, verify
 from raftq.log.raft.membership import decode
-from raftq.log.storage.index import Hole
+from raftq.log.storage.entry_index import Hole
 from raftq.log.storage.patch import Patch
-from raftq.log.storage.snapshots import SnapshotWriter
+from raftq.log.storage.snapshot_store import SnapshotWriter
 
 _log = logger("raftq.host")
 

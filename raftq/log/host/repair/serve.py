@@ -1,4 +1,4 @@
-"""Serves entries, batches and snapshots to peers that lack them. `fetch.py` and `kept.py` are the requesting side.
+"""Serves entries, batches and snapshots to peers that lack them. `fetch.py` and `fetch_kept.py` request them.
 
 Rules:
 
@@ -22,8 +22,8 @@ from msgspec.structs import astuple
 from raftq.base.ids import Index, Micros, ReplicaId
 from raftq.base.limits import REPAIR_RESPONSE_BYTES, SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.errors import Corrupted
-from raftq.log.host.catch_up import CatchUpShare
-from raftq.log.host.proposals.acks import Propose
+from raftq.log.host.background import CatchUpShare
+from raftq.log.host.proposals import Propose
 from raftq.log.host.transport.repair_messages import (
     BatchesRequest,
     BatchesResponse,
@@ -39,7 +39,7 @@ from raftq.log.machine import Retaining
 from raftq.log.raft.entry import Entry
 from raftq.log.raft.membership import encode
 from raftq.log.storage.group_log import StoredBatch, suffix
-from raftq.log.storage.kept.format import PlacementKey
+from raftq.log.storage.kept.kept_format import PlacementKey
 from raftq.log.storage.kept.writer import STEP_BYTES
 
 _BATCHES_RESPONSE_BYTES: Final = 2 * STEP_BYTES
@@ -111,7 +111,7 @@ class RepairServer:
         That peer gets past them by taking a snapshot, which it does at its next applied entry.
         In an idle group none would come, and it would stay damaged.
 
-        The metadata group has no tick. Its replicas need no entry for that (`snapshots/self_contained.py`).
+        The metadata group has no tick. Its replicas need no entry for that (`snapshots/retention.py`).
         """
         group = self._group
         if not group.leading or not isinstance(group.machine, Retaining):

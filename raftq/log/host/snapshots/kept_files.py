@@ -23,12 +23,12 @@ from typing import Final, NamedTuple
 from raftq.base.ids import NEVER, NOBODY, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import SECOND, UNREADABLE_EXIT_US
 from raftq.base.observability.logs import logger
-from raftq.log.host.history import AuditHistory, complement
+from raftq.log.host.audit_history import AuditHistory, complement
 from raftq.log.host.snapshots.truncation import truncation_point
 from raftq.log.host.view import ReplicaView
 from raftq.log.machine import Retaining
-from raftq.log.storage.kept import erasing, merging
-from raftq.log.storage.kept.format import PlacementKey
+from raftq.log.storage.kept import merging
+from raftq.log.storage.kept.kept_format import PlacementKey
 
 _log = logger("raftq.host")
 
@@ -233,7 +233,7 @@ class KeptFileMaintainer:
             return history.live(key, start, stop)
 
         try:
-            erasure.blocker = yield from erasing.erase(self._group.log.kept, live)
+            erasure.blocker = yield from merging.erase(self._group.log.kept, live)
         except OSError as error:
             erasure.blocker = f"kept files cannot be written: {error}"
         erasure.is_done = not erasure.blocker

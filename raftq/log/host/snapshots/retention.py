@@ -1,7 +1,7 @@
 """Schedules the work that frees the disk space of one replica's log: truncation, compaction and expiry.
 
 The state machine reports what it still needs (`raftq.log.machine.Retaining`), and the log reports where
-that is stored and how old it is (`raftq.log.storage.extent`).
+that is stored and how old it is (`raftq.log.storage.log_lookup`).
 
     log.compaction.base      truncation point      log.compaction.bound
     ------------|--------------------|----------------------|---------------------->  entries
@@ -18,7 +18,7 @@ Files may then differ between replicas; their hash chains do not.
 
 Two more jobs run between its steps. Once a group's truncations go past messages that are still
 needed (`machine.passing`), `kept_files.py` copies those to *kept files* beside the log. And the leader
-expires the messages of queues with `retain="log"` (`expiry.py`).
+expires the messages of queues with `retain="log"` (`log_queue_expiry.py`).
 
 Rules:
 
@@ -34,6 +34,8 @@ Rules:
 5. A backup or a standby's mirror pauses the three jobs on the leader while it captures the group's state.
    Otherwise bodies which that state needs could be dropped before they are copied. A full disk ends the
    pause, and the capture fails.
+
+The metadata group needs no entry that a snapshot covers, and has a simpler rule: `truncate_self_contained`.
 """
 
 from collections.abc import Collection, Iterator
@@ -42,15 +44,12 @@ from typing import Final, NamedTuple
 from raftq.base.env import Clock
 from raftq.base.ids import NEVER, Index, Micros, Offset, PartitionNumber, QueueId, Term
 from raftq.base.limits import COMPACTION_BYTES_PER_SECOND, SECOND
-from raftq.log.host.history import AuditHistory
-from raftq.log.host.proposals.acks import Propose
-from raftq.log.host.snapshots.expiry import LogQueueExpiry
+from raftq.log.host.audit_history import AuditHistory
+from raftq.log.host.proposals import Propose
 from raftq.log.host.snapshots.kept_files import CopyLock, KeptErasure, KeptFileMaintainer
-from raftq.log.host.snapshots.moved import MovedPartitionCleanup
-from raftq.log.host.snapshots.proposer import RetentionProposer
-from raftq.log.host.snapshots.reclaim import SpaceReclaimer
-from raftq.log.host.snapshots.self_contained import truncate
-from raftq.log.host.snapshots.truncation import Truncator, truncation_point
+from raftq.log.host.snapshots.log_queue_expiry import LogQueueExpiry
+from raftq.log.host.snapshots.reclaim import MovedPartitionCleanup, SpaceReclaimer
+from raftq.log.host.snapshots.truncation import RetentionProposer, Truncator, truncation_point
 from raftq.log.host.tuning import Tuning
 from raftq.log.host.view import ReplicaView
 from raftq.log.machine import PartitionRetention, Retaining, SelfContained
@@ -62,6 +61,36 @@ _WAIT_US: Final = 5_000
 _PARTITIONS_PER_STEP: Final = 200
 _RESET_RETRY_US: Final = SECOND
 """The pause after an attempt to pack the segment with a snapshot's reset record (`log/storage/resets.py`)."""
+
+
+def truncate_self_contained(group: ReplicaView, machine: SelfContained, snapshot_entries: int) -> None:
+    """Remove the entries, segments and snapshots that this replica no longer needs.
+
+    Each replica decides by itself, so truncation adds nothing to the log. It stops at the second newest
+    multiple of the snapshot interval. Every replica has two snapshots from there on, so one that has lost an
+    entry can either still fetch it from a peer or truncate past it too. If replicas chose their points freely,
+    one could be left with a hole that no peer can fill.
+
+    That still happens to a replica whose snapshots have failed, or whose peers have installed newer ones. It truncates
+    past the hole at once (`repair/coordinator.py`), because this group may have no further entry for months.
+    """
+    log = group.log
+    if not machine.is_self_contained or log.needs_snapshot:
+        return
+    base = log.compaction.base.index
+    interval = snapshot_entries * machine.snapshot_spacing
+    second_newest_multiple = (group.applied_index // interval - 1) * interval
+    limit = Index(min(log.snapshots.bound, second_newest_multiple))
+    if limit > base:
+        covering = next(meta for meta in log.snapshots.good if meta.index >= limit)
+        # Large snapshots are thinned out, so there may be none at the limit. The entry's own chain
+        # hash then serves, unless that entry is lost too.
+        chain = log.chain(limit) if covering.index > limit else None
+        if chain is not None:
+            log.compaction.release(limit, chain)
+        else:
+            log.compaction.release(covering.index, covering.chain)
+    log.snapshots.forget_before(Index(base))
 
 
 class _ListedPartition(NamedTuple):
@@ -128,7 +157,7 @@ class ReplicaRetention:
     def tick(self, now: Micros) -> None:
         log = self._group.log
         if self._self_contained is not None:
-            truncate(self._group, self._self_contained, self._tuning.snapshot_entries)
+            truncate_self_contained(self._group, self._self_contained, self._tuning.snapshot_entries)
         if self._machine is None or self._keeper is None:
             return
         # This goes on during a pause: the captured state needs none of these entries.

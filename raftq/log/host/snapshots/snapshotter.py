@@ -1,4 +1,7 @@
-"""Takes state machine snapshots and digests while the group keeps running.
+"""Takes and loads state machine snapshots, and takes digests, while the node's groups keep running.
+
+Digesting or loading a large state takes seconds. In one piece it would hold up the heartbeats of every group on the
+node, and cause elections. So such work runs in short steps, between the event loop's other callbacks (`Stepper`).
 
 Replicas take snapshots at the same indexes, so that a new leader can resume a snapshot transfer.
 A snapshot is due:
@@ -20,20 +23,32 @@ on a snapshot, and a bug would stop all replicas at the same index.
 
 A digest, a hash of the state, is taken in steps at every multiple of `checkpoint_entries`. The leader sends
 its digest in heartbeats, and a replica with a different one at the same index has diverged.
+
+A received snapshot is verified and decoded into a second state before it is made durable, while the replica
+goes on with its old state. Installing it then only swaps the two, and the old one is freed in steps.
+
+A starting node loads its own snapshots at once: it does not serve anyone yet.
 """
 
 from asyncio import AbstractEventLoop
-from collections.abc import Callable, Iterator
-from typing import Final
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing
+from typing import Any, Final
 
+from raftq.base.env import Clock
 from raftq.base.ids import Index, Micros, Term
 from raftq.base.observability.logs import logger
-from raftq.log.host.snapshots.stepping import Stepper
+from raftq.errors import RaftqError
 from raftq.log.host.tuning import Tuning
 from raftq.log.host.view import ReplicaView
-from raftq.log.machine import Costed, Incremental, SelfContained
+from raftq.log.machine import Costed, Incremental, LoadedSnapshot, SelfContained
 from raftq.log.raft import Entry, SnapshotMeta
-from raftq.log.storage.snapshots import SnapshotWriter
+from raftq.log.storage.file_reads import is_read_error
+from raftq.log.storage.snapshot_store import SnapshotWriter
+
+_ITERATION_US: Final = 2_000
+_ITERATION_STEPS: Final = 64
+"""After either limit the work continues in the next iteration of the loop."""
 
 _log = logger("raftq.host")
 
@@ -43,6 +58,43 @@ _BYTES_PER_COST: Final = 4_096
 """Writing this much of a snapshot is one unit of `Costed`."""
 _DOUBLINGS_MAX: Final = 4
 """Limits how much longer the log after a large snapshot gets, and so its replay."""
+
+
+class Stepper:
+    """Runs generators that yield after each step."""
+
+    def __init__(self, loop: AbstractEventLoop, clock: Clock) -> None:
+        self._loop = loop
+        self._clock = clock
+
+    def run(
+        self,
+        steps: Generator[Any, None, Any] | Iterator[None],
+        done: Callable[[Any], None] = lambda _: None,
+        failed: Callable[[Exception], None] | None = None,
+    ) -> None:
+        """Run `steps` to their end, starting at once, so that short work ends before this returns.
+
+        `done` gets the generator's result, and `failed` its exception. Without `failed`, the exception
+        is raised: to the caller at first, and to the event loop in later iterations.
+        """
+        until = self._clock.monotonic() + _ITERATION_US
+        try:
+            for _ in range(_ITERATION_STEPS):
+                next(steps)
+                if self._clock.monotonic() >= until:
+                    break
+        except StopIteration as end:
+            result = end.value
+        except Exception as error:
+            if failed is None:
+                raise
+            failed(error)
+            return
+        else:
+            self._loop.call_soon(self.run, steps, done, failed)
+            return
+        done(result)  # This is outside the `try`, so that its own errors do not go to `failed`.
 
 
 class Snapshotter:
@@ -234,3 +286,79 @@ class Snapshotter:
     def _internal_error(self, error: Exception) -> None:
         self._failed(f"internal error: {error!r}")
         self._loop.call_exception_handler({"message": "a snapshot failed", "exception": error})
+
+
+class SnapshotLoader:
+    """Restores one replica's state machine."""
+
+    def __init__(self, group: ReplicaView, stepper: Stepper) -> None:
+        self._group = group
+        self._stepper = stepper
+        self._loaded_index = Index(0)
+        self._loaded: LoadedSnapshot | None = None
+        """The state of the snapshot at `_loaded_index`, until it is installed or no longer needed."""
+        self._slices: list[bytes] | None = None
+        """Its bytes instead, for a state machine that cannot load ahead. An installation must not need the disk."""
+
+    def finish(self, writer: SnapshotWriter) -> None:
+        """Load a snapshot whose last chunk has arrived, and then finish its writer."""
+        self._stepper.run(self._load_and_finish(writer))
+
+    def _load_and_finish(self, writer: SnapshotWriter) -> Generator[None]:
+        with closing(self._verify_and_load(writer)) as steps:
+            for _ in steps:
+                yield
+                # The group may have stopped since the last step, or a newer transfer may have begun.
+                if self._group.stopped or writer.is_abandoned:
+                    writer.abandon()
+                    return
+        writer.finish()
+
+    def _verify_and_load(self, writer: SnapshotWriter) -> Generator[None]:
+        for _ in writer.verify():
+            yield
+        machine = self._group.machine
+        if writer.problem is not None:
+            return
+        try:
+            if isinstance(machine, Incremental):
+                loaded = yield from machine.load(writer.slices())
+                self._discard()
+                self._loaded = loaded
+            else:
+                self._slices = list(writer.slices())
+            self._loaded_index = writer.index
+        except (RaftqError, OSError) as error:
+            # If it cannot be decoded, `restore` meets the same error and the replica is quarantined.
+            if is_read_error(error):  # A state machine reports that as corruption.
+                writer.reject(str(error))  # The peer sends it again.
+
+    def restore(self) -> None:
+        """Reset the state machine to the newest stored snapshot, if there is one."""
+        log = self._group.log
+        stored = None if log.needs_snapshot else log.read_snapshot()
+        if stored is None:
+            return
+        meta, slices = stored
+        assert meta.index == log.snapshot.index
+        if self._loaded is not None and self._loaded_index == meta.index:
+            loaded = self._loaded
+            self._loaded = None
+            self._stepper.run(loaded.install())
+        elif self._slices is not None and self._loaded_index == meta.index:
+            self._group.machine.restore(iter(self._slices))
+            self._slices = None
+        else:  # Nothing was loaded ahead for this snapshot, so the node waits while it is decoded.
+            self._group.machine.restore(slices)
+
+    def tick(self) -> None:
+        """Free a loaded state that is of no use, because the replica has applied its log beyond it."""
+        if self._group.applied_index > self._loaded_index:
+            self._discard()
+
+    def _discard(self) -> None:
+        self._slices = None
+        if self._loaded is not None:
+            loaded = self._loaded
+            self._loaded = None
+            self._stepper.run(loaded.discard())

@@ -1,11 +1,16 @@
 """The sending side of the link to one peer: batched frames and forwarded requests.
 
 Large forwarded requests and responses wait in a `FairFrameQueue`, and enter the write buffer one at a time.
-Otherwise Raft messages would queue behind megabytes of them, and commits would stall. Frames with the same
-`lane` argument keep their order.
+Otherwise Raft messages would queue behind megabytes of them, and commits would stall. Frames that must keep their
+order, such as the sends of one client, have the same key (`lane`). Each key has a FIFO, and the link takes from the
+FIFOs round-robin.
+
+`DirectPath` tracks whether the direct network path to the peer drops large packets, as it does with a wrong MTU.
+`links.py` uses that to choose between a direct link and a tunnel through another node.
 """
 
 from asyncio import AbstractEventLoop
+from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Final, NamedTuple, Protocol
 
@@ -13,12 +18,10 @@ from raftq.base.env import Buffer
 from raftq.base.env.network import WRITE_BUFFER_HIGH_BYTES
 from raftq.base.ids import GroupId
 from raftq.base.limits import KIB, MIB
-from raftq.base.wire import forwarding
+from raftq.base.wire import forward_frames
 from raftq.base.wire.frames import FrameKind, encode_frame
 from raftq.errors import Busy, ConnectionFailed, RaftqError
 from raftq.log.host.transport import raft_messages
-from raftq.log.host.transport.direct_path import DirectPath
-from raftq.log.host.transport.frame_queue import FairFrameQueue, WaitingFrame
 from raftq.log.raft import Message
 from raftq.log.raft.messages import Append, Heartbeat, HeartbeatReply
 
@@ -29,6 +32,66 @@ FULL_BYTES: Final = 64 * MIB
 
 OnResponse = Callable[[int, Buffer | RaftqError], None]
 """Receives the result of a forwarded request: (reply kind, body), or (ERROR, the error)."""
+
+
+class WaitingFrame(NamedTuple):
+    """An encoded frame."""
+
+    vectors: list[Buffer]
+    size: int
+    is_response: bool
+
+
+class FairFrameQueue:
+    """The waiting frames of one link: a FIFO for each key, served round-robin."""
+
+    def __init__(self) -> None:
+        self.request_bytes = 0
+        self.response_bytes = 0
+        self._lanes = OrderedDict[Hashable, deque[WaitingFrame]]()
+
+    def __bool__(self) -> bool:
+        return bool(self._lanes)
+
+    def __contains__(self, lane: Hashable) -> bool:
+        return lane in self._lanes
+
+    def add(self, lane: Hashable, frame: WaitingFrame) -> None:
+        self._lanes.setdefault(lane, deque()).append(frame)
+        self._count(frame, frame.size)
+
+    def pop(self) -> WaitingFrame:
+        """Remove and return the first frame of the next FIFO in the rotation."""
+        lane, frames = self._lanes.popitem(last=False)
+        frame = frames.popleft()
+        if frames:
+            self._lanes[lane] = frames
+        self._count(frame, -frame.size)
+        return frame
+
+    def _count(self, frame: WaitingFrame, growth: int) -> None:
+        if frame.is_response:
+            self.response_bytes += growth
+        else:
+            self.request_bytes += growth
+
+
+class DirectPath:
+    """What is known about the path to one peer, across connections."""
+
+    def __init__(self) -> None:
+        self.skips_filler = False
+        """Whether the process at the peer's address is known to accept padding frames before a hello."""
+        self.is_in_doubt = False
+        """Whether the last hello got no response, or one from another node. Probes precede the next."""
+        self.drops_large_packets = False
+        """Whether the last small probe got a response, and the padded one after it did not."""
+
+    def linked(self) -> None:
+        """Record that a direct link has passed its handshake."""
+        self.skips_filler = True
+        self.is_in_doubt = False
+        self.drops_large_packets = False
 
 
 class PeerProcess(NamedTuple):
@@ -162,18 +225,18 @@ class Link:
         stream = self._next_stream
         self._next_stream = stream % 0xFFFF_FFFF + 1
         self._callbacks[stream] = callback
-        parts = forwarding.encode_forward(kind, body, hops=hops, user_id=user_id)
+        parts = forward_frames.encode_forward(kind, body, hops=hops, user_id=user_id)
         self._send_in_lane(FrameKind.FORWARD, stream, parts, lane)
         return stream
 
     def respond(self, stream: int, kind: int, parts: Sequence[Buffer], *, lane: Hashable) -> None:
         """Send the response to a request that the peer has forwarded."""
-        encoded = forwarding.encode_forward(kind, *parts)
+        encoded = forward_frames.encode_forward(kind, *parts)
         self._send_in_lane(FrameKind.FORWARDED, stream, encoded, lane)
 
     def cancel(self, stream: int, *, lane: Hashable = None) -> None:
         """Ask the peer to respond to a waiting request now."""
-        parts = forwarding.encode_forward(FrameKind.CANCEL)
+        parts = forward_frames.encode_forward(FrameKind.CANCEL)
         self._send_in_lane(FrameKind.FORWARD, stream, parts, lane)
 
     def flush_soon(self) -> None:
@@ -253,7 +316,7 @@ class Link:
         return True
 
     def on_response(self, stream: int, body: memoryview) -> None:
-        reply = forwarding.decode_forward(body)
+        reply = forward_frames.decode_forward(body)
         callback = self._callbacks.pop(stream, None)
         if callback is not None:
             callback(reply.kind, reply.body)

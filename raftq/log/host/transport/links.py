@@ -4,7 +4,7 @@ While a link is down, that node also seeks the peer through the other nodes. If 
 and a fresh dial still fails, the direct path is broken, and a relayed tunnel replaces it until a dial succeeds.
 
 A hello, the first frame of a handshake, replaces the link at the node that gets it, even if the response is
-lost. So while there is a tunnel, or after a hello that went wrong, probes (`probe.py`) test the path before
+lost. So while there is a tunnel, or after a hello that went wrong, probes (`path_probes.py`) test the path before
 the next dial.
 """
 
@@ -20,10 +20,9 @@ from raftq.base.observability.logs import logger
 from raftq.base.wire import handshake
 from raftq.errors import RaftqError
 from raftq.log.host.identity import Identity, Member
-from raftq.log.host.transport.connection import PeerConnection
-from raftq.log.host.transport.padding import GreetingSize
+from raftq.log.host.transport.path_probes import GreetingSize, ProbeConnection
+from raftq.log.host.transport.peer_connection import PeerConnection
 from raftq.log.host.transport.peers import Handshake, LinkEvents, Peers, other_node_text
-from raftq.log.host.transport.probe import ProbeConnection
 from raftq.log.host.transport.tunnels import Tunnels
 from raftq.log.host.tuning import DEFAULT_TUNING, Tuning
 

@@ -11,19 +11,17 @@ from raftq.base import last_release
 from raftq.base.env import Environment
 from raftq.base.ids import GroupId, Micros, NodeIncarnation
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
-from raftq.base.observability.logs import logger
-from raftq.base.observability.repeats import LogRateLimiter
+from raftq.base.observability.logs import LogRateLimiter, logger
 from raftq.base.security.pending_connections import SMALL_PORT_CONNECTIONS, PendingConnections
-from raftq.base.text.commands import raftq_command
+from raftq.base.text.shell_commands import raftq_command
 from raftq.base.wire import handshake
-from raftq.base.wire.feature_level import level_feature, level_of
 from raftq.base.wire.frames import FrameKind
+from raftq.base.wire.handshake import level_feature, level_of
 from raftq.errors import ClusterMismatch
-from raftq.log.host.delays.monitor import DelayMonitor
-from raftq.log.host.identity import UNKNOWN, Identity, Member
-from raftq.log.host.roster import removal
+from raftq.log.host.delays import DelayMonitor
+from raftq.log.host.identity import UNKNOWN, Identity, Member, removal
 from raftq.log.host.transport.link import Link, LinkConnection
-from raftq.log.host.transport.padding import GreetingSize
+from raftq.log.host.transport.path_probes import GreetingSize
 from raftq.log.host.transport.repair_messages import RepairMessage
 from raftq.log.host.tuning import DEFAULT_TUNING, Tuning
 from raftq.log.raft import Message

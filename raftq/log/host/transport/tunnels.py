@@ -12,7 +12,14 @@ from typing import Final, NamedTuple, cast
 from raftq.base.env import Buffer
 from raftq.base.limits import KIB
 from raftq.base.wire.frames import FrameKind
-from raftq.base.wire.tunnels import ACK_BYTES, WINDOW_BYTES, TunnelMessage, TunnelStep, decode_tunnel, encode_tunnel
+from raftq.base.wire.tunnel_frames import (
+    ACK_BYTES,
+    WINDOW_BYTES,
+    TunnelMessage,
+    TunnelStep,
+    decode_tunnel,
+    encode_tunnel,
+)
 from raftq.log.host.transport.link import Link
 from raftq.log.host.transport.peers import Peers
 

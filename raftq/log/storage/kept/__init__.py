@@ -10,20 +10,15 @@ A gap below the log is normally settled messages, but may be a loss. Only the st
 Here a message is live while a consumer or an audit may read it, and dead afterwards; a dead letter is live.
 Decision 0033 has the reasons for the design.
 
-format     encodes a kept file and the manifest
-files      finds and verifies batches; it writes nothing, so offline tools use it too
-writer     writes one file
-store      owns a running replica's files, and knows whether they are complete
-needs      declares what the files ask of a state machine
-lookup     joins the files with the log, and tells harmless gaps from losses
-live       holds the offsets whose messages are still wanted
-splitting  stores only those messages of a mostly dead batch
-copying    copies batches from the log before their entries are deleted
-usage      measures how much of a file is live
-merging    rewrites files that are small, half dead or damaged
-erasing    rewrites every file that has a dead message
-salvage    reads damaged files and writes new ones, for a forced recovery
-entries    presents a kept batch as a log entry
+kept_format  encodes a kept file and the manifest
+files        finds and verifies batches; it writes nothing, so offline tools use it too
+writer       writes one file
+kept_store   owns a running replica's files, and knows whether they are complete
+lookup       joins the files with the log, and tells harmless gaps from losses
+splitting    stores only the live messages of a mostly dead batch
+copying      copies batches from the log before their entries are deleted
+merging      rewrites files that are small, half dead or damaged, or for erasure any with a dead message
+salvage      reads damaged files and writes new ones, for a forced recovery
 
 Long operations are generators. Each step yields its cost in bytes, by which the caller throttles it:
 1 for a step that reads or writes little, and 0 while it waits for the disk.

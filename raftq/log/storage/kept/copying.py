@@ -19,7 +19,7 @@ Rules:
    hold and the log's batch index agrees, since they may be the last copy.
 4. A copy that met a hole still lets the entries be deleted: the peers may have deleted theirs, so the
    hole might never be filled. But it is not recorded as complete. The replica then cannot lead until
-   it has fetched the missing batches by offset (`log/host/repair/kept.py`).
+   it has fetched the missing batches by offset (`log/host/repair/fetch_kept.py`).
 """
 
 from collections.abc import Generator, Iterable, Iterator
@@ -30,13 +30,12 @@ from raftq.base.ids import Index, Offset
 from raftq.errors import Corrupted, RaftqError
 from raftq.log.raft.entry import COMMANDS, Command, Entry, command_count, commands
 from raftq.log.storage.damage import LogDamage
-from raftq.log.storage.kept.format import PlacementKey
-from raftq.log.storage.kept.live import FindLive, LiveOffsets, ScanWidth
-from raftq.log.storage.kept.splitting import BatchSplitter
-from raftq.log.storage.kept.store import CopiedEntries, KeptStore
+from raftq.log.storage.file_reads import LogFiles, StoredBatch, check_batch, published_at
+from raftq.log.storage.kept.kept_format import PlacementKey
+from raftq.log.storage.kept.kept_store import CopiedEntries, KeptStore
+from raftq.log.storage.kept.splitting import BatchSplitter, FindLive, LiveOffsets, ScanWidth
 from raftq.log.storage.kept.writer import STEP_BYTES
-from raftq.log.storage.patches import PatchStore
-from raftq.log.storage.reading import LogFiles, StoredBatch, check_batch, published_at
+from raftq.log.storage.patch_store import PatchStore
 from raftq.log.storage.replay import LogContents
 
 _STEP_ENTRIES: Final = 64

@@ -27,8 +27,10 @@ from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted
 from raftq.log.storage import small_file
 from raftq.log.storage.batch_index import CoveredRanges
-from raftq.log.storage.kept import format as formats
-from raftq.log.storage.kept.format import (
+from raftq.log.storage.file_access import OpenFile
+from raftq.log.storage.file_reads import StoredBatch, is_read_error
+from raftq.log.storage.kept import kept_format as formats
+from raftq.log.storage.kept.kept_format import (
     MANIFEST,
     KeptFile,
     KeptManifest,
@@ -37,8 +39,6 @@ from raftq.log.storage.kept.format import (
     PlacementKey,
     file_name,
 )
-from raftq.log.storage.offline import OpenFile
-from raftq.log.storage.reading import StoredBatch, is_read_error
 
 _CACHED_TABLES: Final = 8
 _UNKNOWN_CHECKSUM: Final = 0

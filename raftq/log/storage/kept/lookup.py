@@ -27,12 +27,11 @@ from typing import Final, NamedTuple, TypeVar
 from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted
 from raftq.log.storage.batch_index import CoveredRanges
+from raftq.log.storage.file_reads import StoredBatch
 from raftq.log.storage.kept.files import DamagedBatches
-from raftq.log.storage.kept.format import PlacementKey
-from raftq.log.storage.kept.needs import PartitionBounds
-from raftq.log.storage.kept.store import KeptStore
+from raftq.log.storage.kept.kept_format import PlacementKey
+from raftq.log.storage.kept.kept_store import KeptStore, PartitionBounds
 from raftq.log.storage.kept.writer import STEP_BYTES
-from raftq.log.storage.reading import StoredBatch
 from raftq.log.storage.replay import LogContents
 
 NO_END: Final = Offset(1 << 64)

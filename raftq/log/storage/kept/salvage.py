@@ -18,11 +18,11 @@ from raftq.base.limits import MIB
 from raftq.errors import Corrupted, RaftqError
 from raftq.log.storage.bit_flips import correct_bit
 from raftq.log.storage.entry_search import read_around_errors
-from raftq.log.storage.kept import format as formats
-from raftq.log.storage.kept.format import KeptFile, KeptPiece, PieceBuilder, PieceTable, PlacementKey
+from raftq.log.storage.file_access import OfflineFile
+from raftq.log.storage.file_reads import StoredBatch
+from raftq.log.storage.kept import kept_format as formats
+from raftq.log.storage.kept.kept_format import KeptFile, KeptPiece, PieceBuilder, PieceTable, PlacementKey
 from raftq.log.storage.kept.writer import PIECE_BATCHES, PIECE_BYTES
-from raftq.log.storage.offline import OfflineFile
-from raftq.log.storage.reading import StoredBatch
 from raftq.log.storage.small_file import TEMPORARY
 
 _FILE_BYTES: Final = 16 * MIB

@@ -22,7 +22,9 @@ from typing import Final
 
 from raftq.base.env import Disk, File
 from raftq.base.limits import KIB, MIB
-from raftq.log.storage.kept.format import (
+from raftq.log.storage.disk_wait import wait_for
+from raftq.log.storage.file_reads import StoredBatch
+from raftq.log.storage.kept.kept_format import (
     TABLE_ROW_BYTES,
     KeptFile,
     KeptPiece,
@@ -31,9 +33,7 @@ from raftq.log.storage.kept.format import (
     encode_rows,
     file_name,
 )
-from raftq.log.storage.reading import StoredBatch
 from raftq.log.storage.small_file import TEMPORARY
-from raftq.log.storage.waiting import wait_for
 
 PIECE_BATCHES: Final = 2_048
 PIECE_BYTES: Final = 512 * KIB

@@ -7,8 +7,11 @@ however many pages name it, and each item of a list of cases counts.
 
 A rule names the allowance through which it excuses a broken promise, and a run counts each use. No rule names the
 others: the workload lacks their cases, or the model makes no demand there.
+
+A `Verdict` collects the violations, and counts what the model has checked and allowed.
 """
 
+from collections import Counter
 from enum import Enum, unique
 from typing import Final
 
@@ -116,3 +119,22 @@ class Allowance(Enum):
     PLAIN_REDRIVE_DIES_AGAIN = _FLOWS, "is enough once all its failed members are redriven"
     PURGE_LEAVES_MEMBERS = _FLOWS, "the members that are sent go on"
     DELETED_JOURNAL_RESTARTS_FLOW = _FLOWS, "A flow whose journal is deleted begins again"
+
+
+class Verdict:
+    """Has the first violation of each rule. The counts show a rule that no seed reaches."""
+
+    def __init__(self) -> None:
+        self.violations: dict[str, str] = {}
+        self.counters = Counter[str]()
+
+    def require(self, rule: str, holds: object, *subjects: object) -> None:
+        self.counters[f"checked {rule}"] += 1
+        if not holds:
+            self.violations.setdefault(rule, f"{rule}: {'; '.join(map(str, subjects))}")
+
+    def allows(self, allowance: Allowance, applies: object) -> bool:
+        """Return whether the caveat applies. Ask only once the promise itself is broken, because this counts."""
+        if applies:
+            self.counters[f"allowed {allowance.name.lower()}"] += 1
+        return bool(applies)

@@ -1,15 +1,29 @@
-"""Applies all rules of the model to the history of a finished run."""
+"""Applies all rules of the model to the history of a finished run.
 
-from raftq.sim.tasks.model.attempts import check_attempts
-from raftq.sim.tasks.model.flows import check_flows
-from raftq.sim.tasks.model.history import History
-from raftq.sim.tasks.model.progress import check_progress
-from raftq.sim.tasks.model.schedules import check_schedules
-from raftq.sim.tasks.model.secrets import check_secrets
-from raftq.sim.tasks.model.sharing import check_sharing
-from raftq.sim.tasks.model.stops import check_stops
-from raftq.sim.tasks.model.verdict import Verdict
-from raftq.sim.tasks.model.views import check_views
+The rule for encryption is here too: no node stores a job's argument, result or error in the clear.
+"""
+
+from typing import Final
+
+from raftq.sim.tasks.model.allowances import Verdict
+from raftq.sim.tasks.model.flow_rules import check_flows
+from raftq.sim.tasks.model.job_rules import check_attempts, check_progress, check_sharing, check_stops, check_views
+from raftq.sim.tasks.model.schedule_rules import check_schedules
+from raftq.sim.tasks.model.task_history import PRIVATE_ARGUMENT, PRIVATE_ERROR, PRIVATE_RESULT, History
+
+_SECRETS: Final = (PRIVATE_ARGUMENT, PRIVATE_RESULT, PRIVATE_ERROR)
+
+
+def secrets_in(stored: bytes) -> set[str]:
+    return {secret for secret in _SECRETS if secret.encode() in stored}
+
+
+def check_secrets(history: History, verdict: Verdict) -> None:
+    if history.configuration.is_encrypted:
+        verdict.require("secrets are encrypted", not history.stored_secrets, *sorted(history.stored_secrets))
+    else:
+        # These counts show that the search would find each secret.
+        verdict.counters.update(f"found {secret}" for secret in history.stored_secrets)
 
 
 def judge(history: History) -> Verdict:

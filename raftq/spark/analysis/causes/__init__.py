@@ -1,17 +1,13 @@
 """Diagnoses why messages were late, by comparing the calm time before an episode with the episode itself.
 
-An episode is a time in which unusually many of a subscription's messages exceeded the SLO. `findings` calls
-`explain.causes_of` for each.
+An episode is a time in which unusually many of a subscription's messages exceeded the SLO. `findings.causes_of` tries
+the rules in order for each.
 
-    kinds              the causes' names, and `Cause`
-    evidence           the episode's detailed timeline, and the measures and thresholds that rules share
-    explain            tries the rules in order
-    halts              nothing was delivered: pauses, outages, absent consumers
-    crashes_and_hangs  deliveries got neither an ack nor a nack: crashes, timeouts, hangs
-    failures           handlers reported errors, or postponed their jobs
-    limits_and_keys    limits or the order by key blocked messages
-    capacity           consumers handled less: they were fewer, slower or busy with something else
-    load               more became due than the consumers could handle
+    episode_evidence  the episode's detailed timeline, the measures and thresholds that rules share, and `Cause`
+    halts             nothing was delivered: pauses, outages, absent consumers
+    failure_causes    handlers reported errors, postponed their jobs, crashed or hung
+    limits_and_keys   limits or the order by key blocked messages
+    capacity_causes   consumers handled less, or more became due than they could handle
 
 Rules:
 

@@ -1,13 +1,22 @@
 """Diagnoses late messages by a time without any delivery: a pause, an outage, a stall, or absent consumers.
 
-`explain` calls each rule with the `EpisodeEvidence` of an episode, a time in which many messages exceeded the
-SLO, and gets a `Cause` or None.
+`findings.causes_of` calls each rule with the `EpisodeEvidence` of an episode, a time in which many messages exceeded
+the SLO, and gets a `Cause` or None.
 """
 
-from raftq.spark.analysis import figures
+from raftq.spark.analysis import number_formats
 from raftq.spark.analysis.aggregates import Bucket, Silence, Stretch
-from raftq.spark.analysis.causes.evidence import GOOD_PART, HALF, IDLE, EpisodeEvidence
-from raftq.spark.analysis.causes.kinds import CLUSTER_DOWN, CONSUMERS_GONE, PAUSED, STALLED, Cause
+from raftq.spark.analysis.causes.episode_evidence import (
+    CLUSTER_DOWN,
+    CONSUMERS_GONE,
+    GOOD_PART,
+    HALF,
+    IDLE,
+    PAUSED,
+    STALLED,
+    Cause,
+    EpisodeEvidence,
+)
 from raftq.spark.analysis.outages import SILENCED_MIN
 
 
@@ -15,7 +24,7 @@ def pause(evidence: EpisodeEvidence) -> Cause | None:
     longest = evidence.longest_halt(evidence.circumstances.pauses)
     if longest is None:
         return None
-    text = f"Deliveries were paused for {figures.duration(longest.seconds)}."
+    text = f"Deliveries were paused for {number_formats.duration(longest.seconds)}."
     return Cause(PAUSED, "deliveries were paused", text)
 
 
@@ -36,9 +45,9 @@ def outage(evidence: EpisodeEvidence) -> Cause | None:
 
 
 def outage_cause(silence: Silence) -> Cause:
-    text = f"For {figures.duration(silence.stretch.seconds)}, nothing was stored, delivered or acknowledged."
+    text = f"For {number_formats.duration(silence.stretch.seconds)}, nothing was stored, delivered or acknowledged."
     if silence.blocked_seconds:
-        text += f" A send waited through the last {figures.duration(silence.blocked_seconds)}."
+        text += f" A send waited through the last {number_formats.duration(silence.blocked_seconds)}."
     if silence.has_election:
         text += " The log goes on under a newly elected leader."
         return Cause(CLUSTER_DOWN, "the cluster was down", text)
@@ -72,7 +81,7 @@ def stall(evidence: EpisodeEvidence) -> Cause | None:
     if expected < SILENCED_MIN or not resumes:
         return None
     text = (
-        f"For {figures.duration(silence.seconds)}, nothing was sent, delivered or acknowledged, "
+        f"For {number_formats.duration(silence.seconds)}, nothing was sent, delivered or acknowledged, "
         f"although about {expected:,.0f} messages would normally arrive. Look at the nodes and the network."
     )
     return Cause(STALLED, "senders and consumers stood still", text)
@@ -90,7 +99,7 @@ def absence(evidence: EpisodeEvidence) -> Cause | None:
     gap = evidence.longest_halt(runs)
     if gap is None:
         return None
-    text = f"For {figures.duration(gap.seconds)}, messages were due and no consumer took any."
+    text = f"For {number_formats.duration(gap.seconds)}, messages were due and no consumer took any."
     if not any(each.in_flight for each in evidence.timeline if each.start < gap.start):
         return Cause(CONSUMERS_GONE, "no consumer was at work", text, is_absence=True)
     middle = gap.start + HALF * gap.seconds
@@ -99,7 +108,7 @@ def absence(evidence: EpisodeEvidence) -> Cause | None:
         return Cause(CONSUMERS_GONE, "consumers stopped taking messages", text, may_be_elsewhere=True, is_absence=True)
     crashes = [each for each in evidence.close_up.crashes if evidence.period.start <= each.time <= middle]
     if vanished := evidence.circumstances.deaths(crashes):
-        text += f" {figures.counted(vanished, 'consumer')} had vanished with messages in flight."
+        text += f" {number_formats.counted(vanished, 'consumer')} had vanished with messages in flight."
     return Cause(CONSUMERS_GONE, "consumers went away", text, is_absence=True)
 
 

@@ -1,28 +1,31 @@
 """Diagnoses late messages that the queue itself withheld, by a rate or concurrency limit or per-key FIFO order.
 
-More consumers would not have helped in these cases. `explain` calls each rule with the `EpisodeEvidence` of an
-episode, a time in which many messages exceeded the SLO, and gets a `Cause` or None.
+More consumers would not have helped in these cases. `findings.causes_of` calls each rule with the `EpisodeEvidence` of
+an episode, a time in which many messages exceeded the SLO, and gets a `Cause` or None.
 """
 
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from raftq.spark.analysis import figures
+from raftq.spark.analysis import number_formats
 from raftq.spark.analysis.aggregates import Bucket
-from raftq.spark.analysis.causes.evidence import (
+from raftq.spark.analysis.causes.episode_evidence import (
     GOOD_PART,
     HALF,
+    HOT_KEY,
+    KEY_BLOCKED,
+    LIMIT_REACHED,
     MOST,
     SAMPLE_MIN,
+    Cause,
     EpisodeEvidence,
     quoted_key,
     with_most,
 )
-from raftq.spark.analysis.causes.failures import commonest_error
-from raftq.spark.analysis.causes.kinds import HOT_KEY, KEY_BLOCKED, LIMIT_REACHED, Cause
-from raftq.spark.analysis.limits_reached import RATES, LimitedBacklog, ReachedLimit
-from raftq.spark.analysis.phases import pick
+from raftq.spark.analysis.causes.failure_causes import commonest_error
+from raftq.spark.analysis.episodes import pick
+from raftq.spark.analysis.facts import RATES, LimitedBacklog, ReachedLimit
 
 _PILE_MIN: Final = 10
 """A single request can send a few messages with one key, which then wait for each other."""
@@ -37,7 +40,7 @@ def limit(evidence: EpisodeEvidence) -> Cause | None:
         return None
     reached = found[0].limit
     steps = {step for each in found for step in each.backlogs}
-    seconds = figures.duration(len(steps) * evidence.timeline[0].seconds)
+    seconds = number_formats.duration(len(steps) * evidence.timeline[0].seconds)
     text = f"For {seconds}, messages were due while deliveries were at the queue's {reached}."
     by_key = {each.key: sum(each.backlogs.values()) for each in found if each.key is not None}
     key = with_most(by_key, sum(by_key.values()), least=0)
@@ -84,7 +87,7 @@ def blocked_key(evidence: EpisodeEvidence) -> Cause | None:
     title = general_title if blocked is None else f"a failing message blocked the key {quoted_key(blocked)}"
     text = (
         "The queue is ordered by key, so later messages waited for an earlier one's retries. "
-        f"{figures.counted(failed, 'attempt')} failed or timed out."
+        f"{number_formats.counted(failed, 'attempt')} failed or timed out."
     )
     text += commonest_error(evidence.close_up, evidence.phases.whole)
     tasks = evidence.close_up.tasks.items()
@@ -116,7 +119,7 @@ def hot_key(evidence: EpisodeEvidence, *, has_weakness: bool) -> Cause | None:
         return None
     text = (
         f"{late:,} of the late messages had this key, whereas {others_late:,} of "
-        f"{figures.counted(others, 'other message')} were late."
+        f"{number_formats.counted(others, 'other message')} were late."
     )
     return _behind(key, text, evidence)
 
@@ -135,8 +138,8 @@ def slow_key(evidence: EpisodeEvidence) -> Cause | None:
         arrived_share = evidence.count(own, "arrived") / arrived
         if share > max(HALF, _KEY_FACTOR * arrived_share):
             text = (
-                f"This key had {figures.percentage(arrived_share)} of the messages, "
-                f"and {figures.percentage(share)} of their time beyond the SLO."
+                f"This key had {number_formats.percentage(arrived_share)} of the messages, "
+                f"and {number_formats.percentage(share)} of their time beyond the SLO."
             )
             return _behind(key, text, evidence)
     return None

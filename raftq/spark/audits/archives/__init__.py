@@ -3,10 +3,8 @@
 `raftq.archive` describes the archive, and docs/reference/archive.md says what its audit proves. The archive
 stores each Raft group's log as intervals: a snapshot and the entries after it.
 
-    expectations  what the user demands: a span of time, a maximum age, an earlier report's digest
-    parts         the task that checks one interval
-    cache         the results that earlier audits have saved
-    results       checks the intervals that have no saved result, and streams all results
-    evidence      works out which times are proven, and reports what the archive lacks
-    audit         joins the results, and makes the report
+    expectations      what the user demands: a span of time, a maximum age, an earlier report's digest
+    interval_results  checks the intervals that have no saved result, and streams all results
+    archive_evidence  works out which times are proven, and reports what the archive lacks
+    archive_audit     joins the results, and makes the report
 """

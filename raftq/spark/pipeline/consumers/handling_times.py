@@ -32,6 +32,24 @@ An estimate is doubtful if a model with very different handling times is nearly 
 knows the number of slots, the subscription is taken as one consumer with those, unless the sessions of
 its only Raft group add up to that number already.
 
+The time for which the leader deferred an ack is subtracted (`deferred_us`). A consumer lets the leader defer an ack
+until the next log entry, for up to `LAZY_ACK_US`. On a quiet queue, that can be more than the handling time. The log
+does not say which acks were deferred, but the times of its entries tell:
+
+- An ack that shares its entry arrived at some time since the previous entry. Sharing it with a send is
+  evidence that acks are deferred. So is sharing it with other acks while their delivery is still being handled.
+- An ack in an entry of its own was deferred for the whole time. That is impossible if the previous entry is
+  more recent, so such an ack is evidence that acks are not deferred.
+- An ack is not deferred if its consumer's next receive finds a message that is already waiting.
+
+Without evidence that acks are deferred, nothing is subtracted. A handling time that is too long shows a fleet
+as too small, which is the safer error.
+
+`key_contention` tells whether the recorded consumers handled the messages of each key one at a time, as raftq's worker
+does. A replay must then do the same. More concurrency does nothing for a hot key, and a replay that ran its messages in
+parallel would promise waits that no worker achieves. Two consecutive messages of a key contend if the later one was due
+before the earlier one ended.
+
 This module is pure. Times are microseconds.
 """
 
@@ -43,8 +61,13 @@ from statistics import fmean, median
 from typing import Final, NamedTuple
 
 from raftq.base.limits import LAZY_ACK_US
-from raftq.spark.pipeline.consumers.deferred_acks import deferred_us
 from raftq.spark.pipeline.consumers.scripts import ACKED, DEAD, GIVEN_BACK, NACKED, RecordedAttempt
+
+_NEXT_RECEIVE_US: Final = 5_000
+"""A receive that enters the log this soon after an ack was sent with it."""
+_TIMER_SLACK_US: Final = 2_000
+_EVIDENCE_MIN: Final = 3
+"""So many entries must be evidence that acks are deferred, and twice as many as suggest the opposite."""
 
 _SAMPLE_ATTEMPTS: Final = 1_500
 """Models are compared on this many consecutive attempts of a session."""
@@ -76,6 +99,63 @@ _KEY_SEARCH_MAX: Final = 64
 """How far a slot looks past messages whose key is busy. It bounds the work for each message."""
 _UNDISTURBED_MIN: Final = 8
 _HANDLED: Final = frozenset((ACKED, NACKED, DEAD))
+
+_CONTENDING_MIN: Final = 10
+"""Fewer pairs may have run one after the other by chance, and hardly change the waits."""
+_PARALLEL_SHARE_MAX: Final = 0.05
+"""The handling times are estimates, so a few pairs seem to overlap even in a worker."""
+
+
+def deferred_us(attempts: Sequence[RecordedAttempt]) -> dict[int, int]:
+    """By the log time of the acks of one Raft group, for how long they were probably deferred."""
+    sends = {attempt.sent for attempt in attempts if attempt.sent is not None}
+    other_commands = set(sends)
+    hurrying_entries: set[int] = set()
+    acks = Counter[int]()
+    for attempt in attempts:
+        assert attempt.delivered is not None
+        other_commands.add(attempt.delivered)
+        if attempt.due is not None and attempt.due < attempt.delivered:
+            hurrying_entries.add(attempt.delivered)
+        if attempt.ended is None:
+            continue
+        if attempt.outcome == ACKED:
+            acks[attempt.ended] += 1
+        else:
+            other_commands.add(attempt.ended)
+
+    mid_delivery = _ends_in_mid_delivery(attempts)
+    entries = sorted(other_commands | acks.keys())
+    following = dict(pairwise(entries))
+    deferred: dict[int, int] = {}
+    supporting = 0
+    contradicting = 0
+    for previous, entry in pairwise(entries):
+        if entry not in acks or entry in hurrying_entries:
+            continue
+        next_entry = following.get(entry, entry)
+        if next_entry in hurrying_entries and next_entry - entry <= _NEXT_RECEIVE_US:
+            continue
+        longest = min(entry - previous, LAZY_ACK_US)
+        deferred[entry] = longest // 2
+        if entry in sends or (acks[entry] > 1 and entry in mid_delivery):
+            supporting += 1
+        elif entry in other_commands or acks[entry] > 1:
+            continue
+        elif longest >= LAZY_ACK_US - _TIMER_SLACK_US:
+            deferred[entry] = longest
+        else:
+            contradicting += 1
+    return deferred if supporting >= max(_EVIDENCE_MIN, 2 * contradicting) else {}
+
+
+def _ends_in_mid_delivery(attempts: Sequence[RecordedAttempt]) -> set[int]:
+    """The times at which a message ended before another of the same delivery."""
+    ends = defaultdict[tuple[int, int], set[int]](set)
+    for attempt in attempts:
+        if attempt.ended is not None:
+            ends[attempt.partition, attempt.delivery].add(attempt.ended)
+    return {end for of_delivery in ends.values() for end in sorted(of_delivery)[:-1]}
 
 
 class _ConsumerModel(NamedTuple):
@@ -532,3 +612,36 @@ def busy_slots(attempts: Iterable[RecordedAttempt]) -> int:
         if busy and waiting:
             micros_by_busy[busy] += following - time
     return max(micros_by_busy, key=micros_by_busy.__getitem__, default=peak)
+
+
+class KeyContention(NamedTuple):
+    """The pairs of messages that contended, and those of them that were handled in parallel."""
+
+    contending: int
+    parallel: int
+
+    @property
+    def is_in_turn(self) -> bool:
+        """Whether the messages of a key were handled one at a time."""
+        is_known = self.contending >= _CONTENDING_MIN
+        return is_known and self.parallel <= _PARALLEL_SHARE_MAX * self.contending
+
+
+def key_contention(attempts: Iterable[RecordedAttempt]) -> KeyContention:
+    """Count the contending and the parallel pairs among one subscription's attempts, which must have estimates."""
+    handled = sorted(
+        (attempt.started, attempt.handling, attempt.due, attempt.key)
+        for attempt in attempts
+        if attempt.key and attempt.handling and attempt.started is not None and attempt.due
+    )
+    contending = 0
+    parallel = 0
+    latest: dict[bytes, tuple[int, int]] = {}
+    for started, handling, due, key in handled:
+        previous_end, previous_handling = latest.get(key, (0, 0))
+        if due < previous_end:
+            contending += 1
+            # A late ack makes a message seem to reach a little into the next.
+            parallel += previous_end - started > min(handling, previous_handling) / 2
+        latest[key] = (started + handling, handling)
+    return KeyContention(contending=contending, parallel=parallel)

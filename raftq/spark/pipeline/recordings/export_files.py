@@ -27,17 +27,16 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from raftq.base.env.lookups import entries, is_present
-from raftq.base.env.syncing import sync_path
+from raftq.base.env.local_files import directory_entries, is_present, sync_path
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.base.limits import MAX_PARTITIONS, MIB, OFFSET_MAX, SECOND
 from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.broker.queue.config import check_queue_name
 from raftq.client.partitions import PartitionClient
-from raftq.client.reading.absent import AbsentOffsets, OffsetSet, united
+from raftq.client.reading.absent_offsets import AbsentOffsets, OffsetSet, united
 from raftq.errors import Corrupted, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.spark.batch_arrays import TIMESTAMP
-from raftq.spark.headers import HEADERS, header_maps
+from raftq.spark.header_arrays import HEADERS, header_maps
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.recording import (
     GAP_ADVICE,
@@ -49,7 +48,7 @@ from raftq.spark.pipeline.recordings.recording import (
 )
 from raftq.spark.pipeline.recordings.s3_files import S3Path
 from raftq.spark.pipeline.recordings.unfiltered import Unfiltered
-from raftq.spark.view.kinds import PartitionKinds
+from raftq.spark.view.message_kinds import PartitionKinds
 
 Location = Path | S3Path
 
@@ -314,8 +313,8 @@ def parquet_files(root: Location, name: str) -> list[Location]:
     folder = root / f"queue_name={name}"
     if isinstance(folder, S3Path):
         return list(folder.glob("date=*/*.parquet"))
-    days = [each for each in entries(folder) if each.name.startswith("date=")]
-    return [path for day in days for path in entries(day) if path.name.endswith(".parquet")]
+    days = [each for each in directory_entries(folder) if each.name.startswith("date=")]
+    return [path for day in days for path in directory_entries(day) if path.name.endswith(".parquet")]
 
 
 def exported_partitions(root: Location, name: str, queue: ExportedQueue) -> list[ExportedPartition]:

@@ -1,7 +1,11 @@
 """Defines `Recording`, the input of `raftq export` and `raftq replay`, whichever source it was opened from.
 
-A recording has queues, and input splits: sets of partitions that one Spark task reads in order. `sources` opens
-one. A task reads through a `RecordingCursor`, which gives each message once and notices missing offsets.
+A recording has queues, and input splits: sets of partitions that one Spark task reads in order. `recording_sources`
+opens one. A task reads through a `RecordingCursor`, which gives each message once and notices missing offsets.
+
+The view (`raftq.spark.view`) is applied to its blocks so that each offset stays accounted for.
+A message that is left out is no gap: an export lists its offset, as it does for one that `keep_last` has removed.
+One of unknown kind is a gap, because it may have been delivered.
 """
 
 from collections import Counter
@@ -12,16 +16,17 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import pyarrow as pa
 
+from raftq.base.limits import OFFSET_MAX
 from raftq.base.security.permissions import SYSTEM_QUEUES
-from raftq.client.partitions import PartitionClient
-from raftq.client.reading.absent import NOTHING_ABSENT, AbsentOffsets, OffsetSet, united
+from raftq.client.partitions import PartitionClient, Stretch
+from raftq.client.reading.absent_offsets import NO_OFFSETS, NOTHING_ABSENT, AbsentOffsets, OffsetSet, united
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
-from raftq.spark.connection import Connection
+from raftq.spark.cluster_connection import Connection
 from raftq.spark.pipeline import blocks
-from raftq.spark.pipeline.recordings import given
-from raftq.spark.pipeline.recordings.live_partition import LivePartition
 from raftq.spark.pipeline.recordings.unfiltered import Unfiltered
-from raftq.spark.view.kinds import ALL_MESSAGES, PartitionKinds
+from raftq.spark.view.cluster_view import ClusterView
+from raftq.spark.view.message_kinds import ALL_MESSAGES, Kind, PartitionKinds
 
 QueuePartition = tuple[str, int]
 Window = dict[QueuePartition, list[pa.RecordBatch]]
@@ -32,6 +37,102 @@ GAP_ADVICE: Final = "use --allow-gaps to continue without them"
 
 Failures = dict[str, RaftqError]
 """The first error of each queue."""
+
+
+def with_left_out(absent: AbsentOffsets, kinds: PartitionKinds) -> AbsentOffsets:
+    """Add the offsets that the kinds list as given to no consumer. `absent` already has the skipped ones."""
+    removed = absent.removed
+    for kind in (Kind.DUPLICATE, Kind.CANCELLED, Kind.ERASED, Kind.REMOVED):
+        removed |= kinds.offsets(kind)
+    return replace(absent, removed=removed)
+
+
+def known_parts(block: pa.RecordBatch, kinds: PartitionKinds, *, is_filtered: bool) -> Iterator[pa.RecordBatch]:
+    """Yield the parts of a block that are committed, and with `is_filtered` also of a known kind."""
+    offsets = blocks.offsets_of(block)
+    committed = range(offsets.start, min(offsets.stop, OFFSET_MAX if kinds.end is None else kinds.end))
+    unknown = kinds.offsets(Kind.UNKNOWN) if is_filtered else NO_OFFSETS
+    for part in unknown.around(committed):
+        yield block if part == offsets else blocks.trim(block, part)
+
+
+def hidden_by_content(block: pa.RecordBatch, kinds: PartitionKinds) -> OffsetSet:
+    """The offsets that are left out although the kinds may not list them, as those of an erased key in an archive."""
+    if not kinds.columns:
+        return NO_OFFSETS
+    return united((offset, offset + 1) for offset in block["offset"].to_numpy()[~kinds.is_shown(block)].tolist())
+
+
+class LivePartition(NamedTuple):
+    """A partition, with its retained offsets (`held`) and the `absent` ones when the recording was opened.
+
+    The offsets to read are fixed when the recording is opened. If keys can have been overwritten since, as with
+    `keep_last`, their values are beyond that end. A read then goes on with a catch-up
+    (`client/reading/partition_reader.py`). Otherwise a busy key would be in no export at all. A stretch is one fetched
+    range of offsets, with its batches.
+    """
+
+    queue: QueueInfo
+    partition: int
+    held: range
+    absent: AbsentOffsets
+
+    @property
+    def key(self) -> tuple[str, int]:
+        return self.queue.name, self.partition
+
+    @property
+    def offsets(self) -> dict[tuple[str, int], range]:
+        return {self.key: self.held}
+
+    @property
+    def weight(self) -> int:
+        return self.absent.jumps.messages_between(self.held.start, self.held.stop)
+
+    async def read(
+        self,
+        client: PartitionClient | None,
+        resume: Mapping[tuple[str, int], int],
+        removed_since: list[tuple[int, int]] | None = None,
+    ) -> AsyncGenerator[dict[tuple[str, int], list[pa.RecordBatch]]]:
+        """Yield the messages. `removed_since` gets the further ranges that are left out, and are no gap."""
+        assert client is not None
+        start = resume.get(self.key, self.held.start)
+        stretches = self._stretches(client, start, [] if removed_since is None else removed_since)
+        async with aclosing(stretches):
+            async for stretch in stretches:
+                for block in blocks.dense_blocks(stretch):
+                    yield {self.key: [block]}
+
+    async def _stretches(
+        self, client: PartitionClient, start: int, removed_since: list[tuple[int, int]]
+    ) -> AsyncGenerator[Stretch]:
+        planned = client.stretches(self.queue, self.partition, range(start, self.held.stop))
+        async with aclosing(planned):
+            async for stretch in planned:
+                _add_removed(removed_since, stretch, but_not=self.absent.removed)
+                yield stretch
+        # With `keep_last`, the superseded offsets may have expired, or a failed task may have passed them.
+        if not (removed_since or self.queue.config.get("keep_last")):
+            return
+        # The recording's kinds do not cover these messages.
+        view = ClusterView(client.reads(self.queue), self.partition)
+        rest = await client.catch_up(self.queue, self.partition, max(start, self.held.stop), narrow=view.narrow)
+        async with aclosing(rest):
+            async for fetched in rest:
+                stretch = fetched._replace(removed=fetched.removed | view.kinds.left_out.overlapping(fetched.offsets))
+                _add_removed(removed_since, stretch, but_not=view.kinds.offsets(Kind.UNKNOWN))
+                yield stretch
+
+
+def _add_removed(ranges: list[tuple[int, int]], stretch: Stretch, *, but_not: OffsetSet) -> None:
+    """Append the removed offsets of a stretch to ranges that ascend and do not touch."""
+    added = [
+        removed
+        for part in but_not.around(stretch.offsets)
+        for removed in stretch.removed.covered(part.start, part.stop)
+    ]
+    ranges[-1:] = united(ranges[-1:] + added).ranges
 
 
 @contextmanager
@@ -103,7 +204,7 @@ class Recording:
         """The recording without duplicates, and without cancelled and erased messages."""
         queues = {}
         for name, queue in self.queues.items():
-            more = {n: given.with_left_out(self.absent_in((name, n)), kinds) for n, kinds in queue.kinds.items()}
+            more = {n: with_left_out(self.absent_in((name, n)), kinds) for n, kinds in queue.kinds.items()}
             queues[name] = queue._replace(absent={**queue.absent, **more})
         return replace(self, queues=queues, is_filtered=True)
 
@@ -173,7 +274,7 @@ class RecordingCursor:
         self.removed_since: dict[QueuePartition, list[tuple[int, int]]] = {}
         """The ranges that were left out because they were removed after the recording was opened."""
         self.hidden: dict[QueuePartition, list[tuple[int, int]]] = {}
-        """The ranges that were left out for their content; see `given.hidden_by_content`."""
+        """The ranges that were left out for their content; see `hidden_by_content`."""
         self.passed_over = Counter[str]()
         """By queue, the messages that the source has from before the offset where it is complete."""
         self._opened: dict[QueuePartition, range] = {}
@@ -257,7 +358,7 @@ class RecordingCursor:
         """Drop the messages that are uncommitted or of unknown kind, and those before the start."""
         kinds = self.kinds_in(key)
         for stored in found:
-            for block in given.known_parts(stored, kinds, is_filtered=self._is_filtered):
+            for block in known_parts(stored, kinds, is_filtered=self._is_filtered):
                 early = max(self._first_wanted(key) - blocks.offsets_of(block).start, 0)
                 if early:
                     self.passed_over[key[0]] += int(kinds.is_shown(block[:early]).sum())
@@ -265,7 +366,7 @@ class RecordingCursor:
                     yield kinds.with_queue_delay(block[early:])
 
     def _hide(self, key: QueuePartition, block: pa.RecordBatch) -> OffsetSet:
-        hidden = given.hidden_by_content(block, self.kinds_in(key)) if self._is_filtered else OffsetSet()
+        hidden = hidden_by_content(block, self.kinds_in(key)) if self._is_filtered else OffsetSet()
         if hidden:
             ranges = self.hidden.setdefault(key, [])
             ranges[-1:] = united([*ranges[-1:], *hidden.ranges]).ranges

@@ -15,8 +15,7 @@ from typing import IO, Final
 from raftq.base.env.clock import RealClock
 from raftq.base.env.threads import RealThread
 from raftq.base.limits import MIB
-from raftq.copies.backup.locks import StoreLock
-from raftq.copies.backup.store import delete_or_replace
+from raftq.copies.backup.store import StoreLock, delete_or_replace
 from raftq.copies.stores.s3_store import ObjectReader, S3Store
 from raftq.errors import Busy, RaftqError
 

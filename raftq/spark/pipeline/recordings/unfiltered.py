@@ -14,7 +14,7 @@ from xxhash import xxh3_64_intdigest
 from raftq.base.batch import ALWAYS_REPEATED, NO_DEDUP
 from raftq.base.jumps import NO_JUMPS, Jumps
 from raftq.broker.queue.structures.ranges import union
-from raftq.client.reading.absent import OffsetSet
+from raftq.client.reading.absent_offsets import OffsetSet
 from raftq.spark.pipeline import blocks
 
 

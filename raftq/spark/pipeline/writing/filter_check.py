@@ -14,7 +14,7 @@ from raftq.base.batch import decode_headers
 from raftq.base.filters import encode_filter
 from raftq.base.filters.near_misses import NearMiss, NearMissFinder, explain_miss
 from raftq.errors import InvalidArgument, RaftqError
-from raftq.spark.client import PipelineClient
+from raftq.spark.cluster_connection import PipelineClient
 
 
 async def filters_of(client: PipelineClient, queue: str) -> dict[str, str]:

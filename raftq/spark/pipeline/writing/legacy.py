@@ -2,15 +2,15 @@
 
 Without them, the first run after an upgrade would publish an interrupted micro-batch or `writeVersion` again.
 
-- Release 0.2.0 named a producer after the write and the task, and kept no counters (see `fencing`).
+- Release 0.2.0 named a producer after the write and the task, and kept no counters (see `write_fencing`).
 - Releases up to 0.5.0 resolved every checkpoint's path in the driver's directory, also one in HDFS.
 """
 
 from pathlib import Path
 
 from raftq.base.task_groups import together
-from raftq.client.transport.queue_info import QueueInfo
-from raftq.spark.client import PipelineClient, ProducerPosition
+from raftq.client.transport.router_cache import QueueInfo
+from raftq.spark.cluster_connection import PipelineClient, ProducerPosition
 
 
 class OldProducers:
@@ -37,7 +37,7 @@ class OldProducers:
 
 
 def former_checkpoint_name(name: str) -> str | None:
-    """What releases up to 0.5.0 had in place of this `identity.checkpoint_name`, if that differs."""
+    """What releases up to 0.5.0 had in place of this `sink.checkpoint_name`, if that differs."""
     if not name or "://" in name or Path(name).is_absolute():
         return None
     return str(Path(name).resolve())

@@ -3,12 +3,16 @@
 Each task opens a named producer on every partition, which fences earlier attempts of the task. Spark
 repeats neither the order of rows nor their division into tasks, so a repeated task reads back what
 was stored (`write_history`), and skips one equal row for each message. No row is skipped otherwise.
-The tasks of an earlier run are stopped by `fencing`. A version is a micro-batch's id or a `writeVersion`.
+The tasks of an earlier run are stopped by `write_fencing`. A version is a micro-batch's id or a `writeVersion`.
 
 Several tasks may match their rows with the same message. Each reports its matches, and when the
 driver commits it publishes the rows for which no other equal message is stored.
+
+To tell a repeated micro-batch from a new one, the sink finds out which streaming query a write belongs to, from what
+Spark tells a driver and a task.
 """
 
+import os
 import secrets
 import time
 import warnings
@@ -16,34 +20,103 @@ from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Final
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 from pyspark import TaskContext
-from pyspark.sql import types
+from pyspark.sql import SparkSession, types
 from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 
 from raftq.base.filters.near_misses import NearMiss
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import together
-from raftq.base.text.plurals import counted
+from raftq.base.text.quantities import counted
 from raftq.client.partitions import PartitionWriter
-from raftq.client.transport.queue_info import QueueInfo
+from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import InvalidArgument, OffsetOutOfRange
-from raftq.spark.client import PipelineClient, ProducerPosition
-from raftq.spark.connection import Connection
-from raftq.spark.options import LIVE, DataSourceOptions
-from raftq.spark.pipeline import blocks, delivery_options
-from raftq.spark.pipeline.writing import identity, input_rows, legacy, stored_rows
-from raftq.spark.pipeline.writing.fencing import DRIVER, take_token
+from raftq.spark.cluster_connection import Connection, PipelineClient, ProducerPosition
+from raftq.spark.pipeline import blocks
+from raftq.spark.pipeline.writing import input_rows, legacy, write_history
 from raftq.spark.pipeline.writing.filter_check import FilterCheck, filters_of, warn_of_near_misses
-from raftq.spark.pipeline.writing.stored_rows import Runs, StoredRows
-from raftq.spark.pipeline.writing.write_history import QUERY_ID_ADVICE, ROWS_PER_VERSION, WriteHistory, WriteRun
+from raftq.spark.pipeline.writing.write_fencing import DRIVER, take_token
+from raftq.spark.pipeline.writing.write_history import (
+    QUERY_ID_ADVICE,
+    ROWS_PER_VERSION,
+    Runs,
+    StoredRows,
+    WriteHistory,
+    WriteRun,
+)
+from raftq.spark.source_options import LIVE, DataSourceOptions
 from raftq.spark.versions import DataSourceStreamArrowWriter
+
+_STREAM_SETTINGS: Final = ("spark.sql.cbo.enabled", "spark.sql.requireAllClusterKeysForDistribution")
+"""Spark sets these to false in the session of a stream. Tasks see only settings that were set."""
+
+_CONNECT_JOB_TAG: Final = "SparkConnect_OperationTag"
+"""Spark tags every job that a request through Spark Connect starts."""
+
+_PROGRAM_TAG: Final = "raftq-outside-foreach-batch"
 
 _VERSIONS: Final = 1 << 30
 _UNFIT_ADVICE: Final = "write to a queue like the source, or drop the column priority or deliver_at"
+
+
+class MicroBatch(NamedTuple):
+    """Identifies a micro-batch. The query's id comes from its checkpoint, and the numbers start at 0 in a new one."""
+
+    query_id: str
+    number: int
+
+
+def micro_batch(task: TaskContext) -> MicroBatch | None:
+    """The micro-batch of a task that the stream's own thread has started, also in `foreachBatch`."""
+    query_id = task.getLocalProperty("sql.streaming.queryId")
+    number = task.getLocalProperty("streaming.sql.batchId")
+    return None if query_id is None or number is None else MicroBatch(query_id, int(number))
+
+
+def tag_requests(spark: SparkSession) -> None:
+    """Let tasks see that a request through Spark Connect comes from the program itself.
+
+    The server runs a `foreachBatch` function in a process of its own, with another client. If that
+    function writes through the program's session, only the missing tag tells it from a batch job.
+    """
+    is_connect = not hasattr(spark, "sparkContext")
+    is_started_by_server = "SPARK_CONNECT_LOCAL_URL" in os.environ
+    if not is_connect or is_started_by_server:
+        return
+    # `addTag` would tag the requests of this thread only, and only until `clearTags`.
+    client: Any = spark.client
+    own_tags = client.get_tags
+    if _PROGRAM_TAG not in own_tags():
+        client.get_tags = lambda: own_tags() | {_PROGRAM_TAG}
+
+
+def may_be_in_stream(task: TaskContext) -> bool:
+    """Whether a task without a `micro_batch` may still belong to a `foreachBatch`.
+
+    Spark Connect runs such a write on another thread than the stream's, and so does a thread pool.
+    """
+    job_tags = task.getLocalProperty("spark.job.tags") or ""
+    if _CONNECT_JOB_TAG in job_tags:
+        return _PROGRAM_TAG not in job_tags
+    return all(task.getLocalProperty(name) == "false" for name in _STREAM_SETTINGS)
+
+
+def checkpoint_name(location: str) -> str:
+    """Normalize a checkpoint's location. Call it on the driver, after Spark has created the checkpoint."""
+    path = location.removeprefix("file://").removeprefix("file:")
+    if not path or "://" in path:
+        return path.rstrip("/")
+    local = Path(path).resolve()
+    if Path(path).is_absolute() or (local / "metadata").exists():
+        return str(local)
+    # The checkpoint is in another file system, like HDFS, where the driver's working directory has no
+    # meaning. That directory changes with each attempt of a YARN application, for example.
+    return str(Path(path))
 
 
 @dataclass
@@ -125,13 +198,13 @@ class _TaskAttempt:
         for partition, routed in blocks.route(rows, len(self._writers), keyless):
             for piece in blocks.cut(routed, self._queue):
                 await self._writers[partition].ready()
-                self._writers[partition].write(delivery_options.columns_of(piece))
+                self._writers[partition].write(blocks.columns_of(piece))
 
     async def finish(self) -> WriteResult:
         await together(writer.flush() for writer in self._writers)
         matched = [each.matched() for each in (self._own, self._others) if each is not None]
-        self._written.matched = stored_rows.to_runs(np.concatenate(matched))
-        self._written.own = stored_rows.to_runs(self._own.positions())
+        self._written.matched = write_history.to_runs(np.concatenate(matched))
+        self._written.own = write_history.to_runs(self._own.positions())
         return self._written
 
 
@@ -154,10 +227,10 @@ async def _publish_surplus(
     attempt = _TaskAttempt(client, queue, write, DRIVER)
     await attempt.open(is_idempotent=True)
     await attempt.exclude(positions)
-    for partition, offsets in stored_rows.spans(shared):
+    for partition, offsets in write_history.spans(shared):
         async with aclosing(_stored_blocks(client, queue, partition, offsets)) as fetched:
             async for block in fetched:
-                first = stored_rows.position(partition, blocks.offsets_of(block).start)
+                first = write_history.position(partition, blocks.offsets_of(block).start)
                 low, high = np.searchsorted(shared, [first, first + len(block)])
                 wanted = np.repeat(shared[low:high] - first, surplus[low:high])
                 for at in range(0, len(wanted), len(block)):
@@ -204,7 +277,7 @@ class _SinkBase:
 
     def _content(self, rows: pa.RecordBatch) -> pa.RecordBatch:
         messages = input_rows.messages_of(rows, self._columns, has_text_headers=self._has_text_headers)
-        return delivery_options.fitted(messages, self._queue, now_us=int(time.time() * SECOND), advice=_UNFIT_ADVICE)
+        return blocks.fitted(messages, self._queue, now_us=int(time.time() * SECOND), advice=_UNFIT_ADVICE)
 
     def write_task(
         self,
@@ -246,17 +319,17 @@ class _SinkBase:
         write = results[0].write if results else None
         if write is None:
             return
-        matched = stored_rows.from_runs([run for each in results for run in each.matched])
+        matched = write_history.from_runs([run for each in results for run in each.matched])
         if len(np.unique(matched)) < len(matched):
             assert write.ends is not None, "tasks share only the messages of earlier runs"
             queue = self._queue._replace(groups=self._queue.groups[: len(write.ends)])
             surplus = self._connection.call(lambda client: _publish_surplus(client, queue, write, matched))
-            matched = np.concatenate([matched, stored_rows.from_runs(surplus.matched)])
+            matched = np.concatenate([matched, write_history.from_runs(surplus.matched)])
         if write.token is not None:
             self._connection.call(lambda client: write.fence(client, self._queue).commit())
         near_misses = {name: miss for each in results for name, miss in each.near_misses.items()}
         warn_of_near_misses(self._queue.name, near_misses)
-        own = stored_rows.from_runs([run for each in results for run in each.own])
+        own = write_history.from_runs([run for each in results for run in each.own])
         if unmatched := len(np.setdiff1d(own, matched)):
             warnings.warn(
                 f"an earlier attempt stored {counted(unmatched, 'message')} in queue {self._queue.name!r} that "
@@ -303,7 +376,7 @@ class QueueWriter(_SinkBase, DataSourceArrowWriter):
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         task = _task()
         stream = self._stream(task)
-        is_query_unknown = stream is None and not self._trusts_id and identity.may_be_in_stream(task)
+        is_query_unknown = stream is None and not self._trusts_id and may_be_in_stream(task)
         return self.write_task(
             iterator, self._id, self._version or 0, task.partitionId(), stream, is_query_unknown=is_query_unknown
         )
@@ -315,7 +388,7 @@ class QueueWriter(_SinkBase, DataSourceArrowWriter):
         """
         if self._query_id is not None:
             return self._query_id
-        batch = identity.micro_batch(task)
+        batch = micro_batch(task)
         if batch is None:
             return None
         return f"{batch.query_id}/{batch.number}" if self._version is None else batch.query_id
@@ -333,13 +406,13 @@ class QueueStreamWriter(_SinkBase, DataSourceStreamArrowWriter):
     def __init__(self, options: Mapping[str, str], schema: types.StructType) -> None:
         parsed = DataSourceOptions(options)
         parsed.refuse_unknown((*LIVE, "idempotent", "headersAsText"))
-        self._checkpoint = identity.checkpoint_name(parsed.text("checkpointLocation") or "")
+        self._checkpoint = checkpoint_name(parsed.text("checkpointLocation") or "")
         self._former_checkpoint = legacy.former_checkpoint_name(self._checkpoint)
         super().__init__(parsed, schema, can_rerun=True)
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         task = _task()
-        batch = identity.micro_batch(task)
+        batch = micro_batch(task)
         if batch is None:
             raise InvalidArgument("the raftq sink needs a micro-batch trigger")
         return self.write_task(

@@ -1,4 +1,9 @@
-"""`manage.py raftq_worker`: runs a worker for the Django tasks of one backend, as `raftq worker` does for `Jobs`."""
+"""`manage.py raftq_worker`: runs a worker for the Django tasks of one backend, as `raftq worker` does for `Jobs`.
+
+`--reload` finds changes with Django's reloader, which also watches templates.
+`run_with_reloader` does not fit. It ends the worker in the middle of its tasks, misses the modules
+that only handler processes import, and survives an error in the models only under `runserver`.
+"""
 
 import json
 import logging
@@ -6,15 +11,19 @@ import signal
 import sys
 import threading
 from argparse import ArgumentParser
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, replace
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from django import db
+from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper
+from django.utils import autoreload
+from django.utils.module_loading import autodiscover_modules
 
 from raftq.base.env.service_manager import ServiceManager
 from raftq.base.env.service_output import buffer_output
@@ -23,16 +32,15 @@ from raftq.base.env.stdio import prepare_streams
 from raftq.base.env.threads import is_patched
 from raftq.base.filters.text import parse_filter_flags
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.base.journal import is_journal, prioritize_unhandled, with_priority
 from raftq.base.platforms import is_posix, require_posix
+from raftq.base.systemd_journal import is_journal, prioritize_unhandled, with_priority
 from raftq.base.text.parsing import parse_duration
 from raftq.contrib.django.backend import RaftqBackend, raftq_backends
+from raftq.contrib.django.backend_options import read_schedules
+from raftq.contrib.django.backend_queues import ProjectTasks
 from raftq.contrib.django.declared import tasks_of
 from raftq.contrib.django.deployment import DjangoDeployment
-from raftq.contrib.django.project import ProjectTasks
-from raftq.contrib.django.reloading import run_reloader
-from raftq.contrib.django.running import DatabaseHook, TaskHandler
-from raftq.contrib.django.schedules import read_schedules
+from raftq.contrib.django.task_handler import DatabaseHook, TaskHandler
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.checking.assess import assess
 from raftq.jobs.checking.gather import gather
@@ -41,9 +49,10 @@ from raftq.jobs.core.workload import Workload
 from raftq.worker import Worker
 from raftq.worker.dispatch import WorkerStats
 from raftq.worker.flags import BadFlag, parse_function, parse_schedules
-from raftq.worker.logs import choose_json
-from raftq.worker.reloading import follow_reloader
+from raftq.worker.reloading import WorkerReloader, follow_reloader
 from raftq.worker.soft_limits import can_interrupt_here
+from raftq.worker.source_files import LIBRARY_DIRECTORIES
+from raftq.worker.worker_log import choose_json
 
 _DURATION: Final = {"metavar": "DURATION"}
 
@@ -75,6 +84,45 @@ _OPTION_FLAGS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     "federation": ("The URL is a federation's home cluster.", {"action": "store_true"}),
 }
 """These replace the backend's `OPTIONS` of the same name."""
+
+
+def run_reloader(say: Callable[[str], None]) -> int:
+    """Run this command in a child process until a stop signal, and return its exit status."""
+    watcher = autoreload.get_reloader()
+
+    def before_start() -> None:
+        _watch_project(watcher)
+        autoreload.ensure_echo_on()
+
+    reloader = WorkerReloader(autoreload.get_child_arguments(), say=say, before_start=before_start)
+    return reloader.run(_changes(watcher))
+
+
+def _changes(watcher: Any) -> Iterator[list[Path]]:
+    changed: list[Path] = []
+
+    def record(file_path: Path, **_: object) -> bool:
+        changed.append(file_path)
+        return True  # It keeps Django from ending this process.
+
+    with suppress(Exception):  # The child reports it.
+        autodiscover_modules("tasks")
+    autoreload.autoreload_started.send_robust(sender=watcher)
+    autoreload.file_changed.connect(record)
+    _watch_project(watcher)
+    for _ in watcher.tick():
+        yield changed.copy()
+        changed.clear()
+
+
+def _watch_project(watcher: Any) -> None:
+    """Add what the worker may import later. Django watches only what this process has imported."""
+    root = Path(sys.path[0]).resolve()
+    watcher.watch_dir(root, "*.py")
+    packages = {path.parent for path in root.glob("*/*.py")}
+    for directory in packages | {Path(app.path) for app in apps.get_app_configs()}:
+        if LIBRARY_DIRECTORIES.isdisjoint(directory.parts):
+            watcher.watch_dir(directory, "**/*.py")
 
 
 class _ErrorOutput(OutputWrapper):

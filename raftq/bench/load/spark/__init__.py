@@ -1,1 +1,0 @@
-"""Runs the generators of a load on Spark executors, for a load beyond one machine."""

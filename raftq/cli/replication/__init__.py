@@ -1,1 +1,0 @@
-"""Commands that span clusters: federations and mirrors."""

@@ -1,1 +1,0 @@
-"""Work that only a group's leader does: transferring leadership, proposing ticks, recording clock skew."""

@@ -1,1 +1,0 @@
-"""Tracks a leader's proposals and linearizable reads, from their arrival to their response."""

@@ -1,0 +1,126 @@
+"""Tests the direct network path to a peer, by probes and by padding.
+
+A *probe* is a handshake that ends with the peer's response, and leaves any existing link alone. A node uses it to test
+a path, in its trial, and at its start to check that it is not an outdated copy.
+
+*Padding* in handshakes and keepalives finds out whether the path carries large packets.
+With a wrong MTU, a path passes small packets and silently drops large ones. TCP keeps the order, so the
+first large packet stalls its connection for good, and the peer seems to have fallen silent. On a slow
+path padding only arrives later.
+
+Rules
+
+1. The greetings of a direct connection (the handshake's hello and welcome) are padded. Otherwise every redial
+   would succeed, count as health, and keep a tunnel through another node from opening.
+2. The size limit of a greeting is too low to fill a jumbo packet. So if the peer is known to skip
+   them, filler frames precede the hello, and the peer sends as many before its welcome.
+3. A link sends padding every `PADDING_US`, so that the fault is found on an idle link too.
+"""
+
+import asyncio
+from enum import Enum, auto
+from typing import Final, cast
+
+from raftq.base.env import Transport
+from raftq.base.env.network import write
+from raftq.base.limits import KIB, SECOND
+from raftq.base.wire import errors, handshake
+from raftq.base.wire.frames import Frame, FrameKind, FrameReader, encode_frame
+from raftq.errors import RaftqError
+
+PADDING_BYTES: Final = 2 * KIB
+"""More than an Ethernet packet holds. With the filler, a greeting exceeds a jumbo packet of 9,216 bytes."""
+
+PADDING_US: Final = 2 * SECOND
+
+PADDED_PING: Final = b"".join(encode_frame(FrameKind.PING, 0, bytes(PADDING_BYTES)))
+
+_FILLER_FRAMES: Final = 2
+_FILLER_FRAME_BYTES: Final = 3_600
+FILLER: Final = b"".join(encode_frame(FrameKind.PING, 0, bytes(_FILLER_FRAME_BYTES))) * _FILLER_FRAMES
+
+
+class GreetingSize(Enum):
+    """How much padding a hello or a welcome has."""
+
+    SMALL = auto()
+    PADDED = auto()
+    JUMBO = auto()
+    """Padded, and preceded by the filler."""
+
+    @property
+    def padding_bytes(self) -> int:
+        return 0 if self is GreetingSize.SMALL else PADDING_BYTES
+
+    def encode(self, frame_kind: int, greeting: bytes) -> bytes:
+        """Return the frames as one buffer. In several writes, the kernel might send them in small packets."""
+        filler = FILLER if self is GreetingSize.JUMBO else b""
+        return b"".join([filler, *encode_frame(frame_kind, 0, greeting)])
+
+
+class GreetingReader:
+    """Reads the first frame of a connection that is not filler."""
+
+    def __init__(self, reader: FrameReader) -> None:
+        self.filler_frames = 0
+        self._reader = reader
+
+    def received(self, nbytes: int) -> Frame | None:
+        """The frame, if these bytes complete it. Raises: ProtocolError, UnsupportedVersion."""
+        while frames := self._reader.received(nbytes, one=True):
+            [frame] = frames
+            is_filler = frame.kind == FrameKind.PING and len(frame.body) == _FILLER_FRAME_BYTES
+            if not is_filler or self.filler_frames == _FILLER_FRAMES:
+                return frame
+            self.filler_frames += 1
+            nbytes = 0
+        return None
+
+
+class ProbeConnection(asyncio.BufferedProtocol):
+    """The asyncio protocol of one probe, which sends the frames `hello`.
+
+    The future `welcome` gets the response, or None after a refusal or a lost connection. `failure` then
+    says why.
+    """
+
+    def __init__(self, hello: bytes, loop: asyncio.AbstractEventLoop) -> None:
+        self.welcome: asyncio.Future[handshake.PeerWelcome | None] = loop.create_future()
+        self.failure = "the connection was closed during the handshake"
+        self._hello = hello
+        self._reader = FrameReader()
+        self._greeting = GreetingReader(self._reader)
+        self._transport: Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("Transport", transport)
+        write(self._transport, self._hello)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._reader.get_buffer(sizehint)
+
+    def buffer_updated(self, nbytes: int) -> None:
+        try:
+            if (frame := self._greeting.received(nbytes)) is not None:
+                if frame.kind == FrameKind.ERROR:
+                    self.failure = str(errors.decode_error(frame.body))
+                is_welcome = frame.kind == FrameKind.PEER_WELCOME
+                self.close(handshake.decode_peer_welcome(frame.body) if is_welcome else None)
+        except RaftqError as error:
+            self.failure = str(error)
+            self.close()
+
+    def eof_received(self) -> bool:
+        return False
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if exc is not None and not self.welcome.done():
+            self.failure = str(exc) or type(exc).__name__
+        self._transport = None
+        self.close()
+
+    def close(self, welcome: handshake.PeerWelcome | None = None) -> None:
+        if not self.welcome.done():
+            self.welcome.set_result(welcome)
+        if self._transport is not None:
+            self._transport.abort()
