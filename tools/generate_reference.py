@@ -11,6 +11,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 PAGES = {
     "api": "docs/reference/api.md",
+    "celery": "docs/reference/celery.md",
     "commands": "docs/reference/commands.md",
     "errors": "docs/reference/errors.md",
     "limits": "docs/reference/limits.md",
