@@ -8,7 +8,7 @@ python outbox.py relay &
 raftq worker outbox:post --queue payments &
 python outbox.py pay ada 1250
 
-docs/reference/outbox.md explains the design.
+docs/guide/transactions.md explains the design.
 """
 
 import argparse

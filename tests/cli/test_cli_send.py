@@ -19,7 +19,7 @@ from raftq.embedded import Node
 
 NUMBERS = count()
 LINES, BAD = 60, 41
-DOCS = Path(__file__).parents[2] / "docs" / "reference" / "input.md"
+DOCS = Path(__file__).parents[2] / "docs" / "guide" / "queues.md"
 
 
 @pytest.fixture(scope="module")

@@ -297,9 +297,10 @@ def test_rows_wait_for_a_missing_queue_and_a_stopped_cluster(postgres, database,
 
 
 def test_the_guide_quotes_the_example():
-    page = (ROOT / "docs" / "reference" / "outbox.md").read_text("utf-8")
+    page = (ROOT / "docs" / "guide" / "transactions.md").read_text("utf-8")
+    page = page.partition("## The transactional outbox")[2]
     quoted = re.findall(r"```(?:python|sql)\n(.*?)```", page, re.DOTALL)
-    assert [each in EXAMPLE.read_text("utf-8") for each in quoted] == [True, True, True, False]
+    assert [each in EXAMPLE.read_text("utf-8") for each in quoted] == [True, True, False]
 
 
 def pay_until(stopping, postgres, writer):

@@ -31,7 +31,7 @@ def rows_of(page):
 
 
 TABLE = rows_of(Path(__file__).with_name("table.md"))
-MANUAL = rows_of(ROOT / "docs/guide/message-life.md")
+MANUAL = rows_of(ROOT / "docs/concepts.md")
 CASES = [Case(ending, kind) for ending, row in TABLE.items() for kind in row["in"].split(" / ")]
 
 TESTED_ELSEWHERE = {
@@ -133,6 +133,6 @@ def test_the_manual_agrees_with_the_table():
 
 
 def test_the_manual_names_every_reason_that_a_status_shows():
-    manual = (ROOT / "docs/guide/message-life.md").read_text()
+    manual = (ROOT / "docs/concepts.md").read_text()
     shown = {expected(case, "status").rpartition(": ")[2] for case in CASES} & ENDINGS.keys()
     assert shown <= set(re.findall(r"`(\w+)`", manual))

@@ -1,4 +1,4 @@
-"""A group whose backlogs exceed every bound on the work of a command; see docs/reference/bounds.md."""
+"""A group whose backlogs exceed every bound on the work of a command."""
 
 from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, check_invariants, copy_of, offsets
 

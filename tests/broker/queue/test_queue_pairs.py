@@ -7,7 +7,7 @@ which names its first two columns.
 
 import ast
 import re
-from itertools import combinations
+from itertools import combinations, product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,10 +42,15 @@ class Row(NamedTuple):
 
 
 def rows():
-    """The table below the heading "Feature interactions"."""
+    """The table below the heading "Feature interactions", with a row for each pair of a row's alternatives."""
     _, _, section = PAGE.read_text("utf-8").partition("\n## Feature interactions\n")
     lines = re.findall(r"^\| (.+) \|$", section.partition("\n## ")[0], re.MULTILINE)
-    return [Row(*map(str.strip, line.split(" | "))) for line in lines[2:]]
+    written = [Row(*map(str.strip, line.split(" | "))) for line in lines[2:]]
+    return [
+        Row(this, other, row.meaning)
+        for row in written
+        for this, other in product(row.this.split(" or "), row.other.split(" or "))
+    ]
 
 
 ROWS = rows()
