@@ -125,7 +125,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The disk of {{ $labels.instance }} is full. Consume or purge a backlog, or add space: see docs/operating/capacity.md#add-space."
+          summary: "The disk of {{ $labels.instance }} is full. Consume or purge a backlog, or add space: see docs/operating/scaling.md#a-full-disk."
 
       - alert: RaftqSlowDisk
         expr: histogram_quantile(0.99, rate(raftq_disk_sync_duration_seconds_bucket[5m])) > 0.2

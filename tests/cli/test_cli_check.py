@@ -479,5 +479,5 @@ def test_a_name_stays_one_word_in_a_shell():
 
 
 def test_the_guide_lists_every_risk():
-    guide = (Path(__file__).parents[2] / "docs/operating/check.md").read_text()
+    guide = (Path(__file__).parents[2] / "docs/operating/monitoring.md").read_text()
     assert [name for name in RULES if f"`{name}`" not in guide] == []

@@ -87,7 +87,7 @@ def test_the_image_has_its_sources_and_does_not_run_as_root():
 
 def test_the_files_name_this_release():
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == VERSION
-    for path in (DOCKERFILE, COMPOSE, ROOT / "docs/operating/containers.md"):
+    for path in (DOCKERFILE, COMPOSE, ROOT / "docs/operating/kubernetes.md"):
         assert set(re.findall(r"raftq:(\d+\.\S+)", path.read_text())) == {VERSION}
 
 

@@ -145,7 +145,7 @@ def test_the_guide_works_as_written(tmp_path, one_way_ms):
         run("raftq send orders 'after the backup' --timeout 2m")
         follow(machines, "cold-backup.md#restore-the-archives")
         run("raftq send orders 'after the restore' --timeout 2m")
-        follow(machines, "deploy.md#install", "add-machine.md", nodes=["n4"])
+        follow(machines, "deploy.md#install", "scaling.md#add-a-node", nodes=["n4"])
         run("raftq queue update orders --partitions 4 --yes")
         status = json.loads(run("raftq cluster status --json"))
         assert [node["up"] for node in status["nodes"]] == [True] * 4

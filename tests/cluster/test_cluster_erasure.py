@@ -17,7 +17,7 @@ from raftq.embedded.launcher.processes import Processes
 pytestmark = pytest.mark.cluster
 
 PERIOD_SECONDS = 3
-GUIDE = Path(__file__).resolve().parents[2] / "docs/guide/erasure.md"
+GUIDE = Path(__file__).resolve().parents[2] / "docs/operating/erasure.md"
 
 
 def holders(directory, marker):

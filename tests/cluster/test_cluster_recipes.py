@@ -44,7 +44,7 @@ def count_commands(script):
 
 def test_three_machines_take_at_most_30_commands():
     assert count_commands("a && b $(c) \\\n d\ncat <<END\nx;\nEND\n") == 4
-    assert sum(count_commands(script) for _, script in blocks_of("deploy.md")) <= 30
+    assert sum(count_commands(script) for _, script in blocks_of("deploy.md#on-three-machines")) <= 30
 
 
 def assert_monitored(monitor):
@@ -70,7 +70,7 @@ def assert_clean(workstation):
 @pytest.mark.cluster
 @needs_programs
 def test_three_machines_serve_the_shop_before_and_after_a_disaster(site):
-    follow(site, "deploy.md")
+    follow(site, "deploy.md#on-three-machines")
     workstation = site["workstation"]
     charged = place_order(site["n1"])
     assert_monitored(site["monitor"])
@@ -97,13 +97,13 @@ def test_three_machines_serve_the_shop_before_and_after_a_disaster(site):
 @pytest.mark.cluster
 @needs_programs
 def test_a_single_server_serves_the_shop_before_and_after_its_loss(site):
-    sections = "start-the-node", "create-the-users", "install-the-services", "start-the-services"
-    follow(site, *(f"single-server.md#{each}" for each in sections))
+    sections = "start-the-single-node", "create-its-users", "install-its-services", "start-its-services"
+    follow(site, *(f"deploy.md#{each}" for each in sections))
     charged = place_order(site["server"])
     site["server"].run("systemctl start raftq-backup")
 
     site.destroy("server")
-    follow(site, *steps_of("single-server.md#replace-a-lost-server"))
+    follow(site, *steps_of("deploy.md#replace-a-lost-server"))
     server = site["server"]
     assert "state: succeeded" in server.run(f"raftq job show {charged}")
     place_order(server)
@@ -123,7 +123,7 @@ def test_each_secret_is_readable_only_by_the_program_that_uses_it():
     assert [path for path, mode, _ in rows if mode[-1] != "0"] == ["/etc/raftq/ca.pem"]
     settings = {
         "raftq": text_of("deploy.md#install"),
-        "raftq-gateway": re.search("GATEWAY_OPTIONS=.*", text_of("deploy.md"))[0],
+        "raftq-gateway": re.search("GATEWAY_OPTIONS=.*", text_of("deploy.md#install-the-services"))[0],
     }
     for unit in UNITS.glob("*.service"):
         text = re.sub("EnvironmentFile=.*", "", unit.read_text()) + settings.get(unit.stem, "")

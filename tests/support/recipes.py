@@ -34,12 +34,13 @@ needs_programs = pytest.mark.skipif(
 
 
 def text_of(link):
-    """The text of an operator's page, or of one section if the link has an anchor."""
+    """The text of an operator's page, or of one section with its subsections if the link has an anchor."""
     page, _, anchor = link.partition("#")
     text = (ROOT / "docs/operating" / page).read_text()
     sections = {
         title.lower().replace("'", "").replace(" ", "-"): body
-        for title, body in re.findall(r"(?ms)^## (.+?)\n(.*?)(?=^## |\Z)", text)
+        for level in ("##", "###")
+        for title, body in re.findall(rf"(?ms)^{level} (.+?)\n(.*?)(?=^(?:##|{level}) |\Z)", text)
     }
     return sections[anchor] if anchor else text
 

@@ -88,7 +88,7 @@ SECTIONS: dict[str, dict[str, int | str]] = {
         "named producers of a group, counted per partition": limits.MAX_PRODUCERS,
         "unnamed producers of a group; the least recently used is evicted": limits.MAX_UNNAMED_PRODUCERS,
         "sessions of a group; the least recently used is evicted": limits.MAX_SESSIONS,
-        "[per-message state](resources.md#per-message-state) of a group, at which sends fail with `QueueFull`": _size(
+        "[per-message state](../operating/scaling.md#memory) of a group, at which sends fail with `QueueFull`": _size(
             limits.MAX_STATE_BYTES
         ),
         "the same for small partitions, transactions with acks, and arriving partitions": _size(

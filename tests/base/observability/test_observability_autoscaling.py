@@ -1,4 +1,4 @@
-"""The worker Deployment and the KEDA query of docs/operating/scale-workers.md."""
+"""The worker Deployment and the KEDA query of docs/operating/kubernetes.md."""
 
 import asyncio
 import json
@@ -23,7 +23,7 @@ from raftq.base.env.network import RealNetwork
 from raftq.embedded import Node
 from raftq.embedded.address import free_addresses
 
-PAGE = (Path(__file__).parents[3] / "docs/operating/scale-workers.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/operating/kubernetes.md").read_text()
 DEPLOYMENT, SCALED = yaml.safe_load_all(re.findall(r"```yaml\n(.*?)```", PAGE, re.DOTALL)[0])
 POD = DEPLOYMENT["spec"]["template"]["spec"]
 ARGS = POD["containers"][0]["args"]

@@ -17,7 +17,7 @@ from raftq.cli.main import app
 from raftq.client.transport.url import parse_url
 from raftq.embedded import Cluster, Node
 
-RUNBOOK = Path(__file__).parents[3] / "docs/guide/secure-running.md"
+RUNBOOK = Path(__file__).parents[3] / "docs/operating/security.md"
 PASSWORD = "p@ss:w/örd, 1"
 ADMIN = {"RAFTQ_USER": "admin", "RAFTQ_PASSWORD": PASSWORD}
 

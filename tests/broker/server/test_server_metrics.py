@@ -183,7 +183,7 @@ def page():
     return scraper.texts[0]
 
 
-@pytest.mark.parametrize("path", [ALERTS, ROOT / "docs/operating/monitoring.md", ROOT / "docs/reference/monitoring.md"])
+@pytest.mark.parametrize("path", [ALERTS, ROOT / "docs/operating/monitoring.md"])
 def test_every_metric_that_is_mentioned_exists(page, path):
     page += generate_latest(ArchiveCollector(ArchiveStats(int))).decode()
     page += generate_latest(StandbyCollector(StandbyProgress(int))).decode()

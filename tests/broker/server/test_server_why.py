@@ -438,8 +438,9 @@ def test_every_code_is_explained_to_operators():
     root = Path(__file__).parents[3]
     admin = root / "raftq" / "broker" / "server" / "admin"
     source = "".join((admin / name).read_text(encoding="utf-8") for name in ("reasons.py", "retention_reasons.py"))
-    page = (root / "docs/operating/why-is-my-queue-not-moving.md").read_text(encoding="utf-8")
+    page = (root / "docs/operating/monitoring.md").read_text(encoding="utf-8")
+    cells = re.findall(r"^\| (.+?) \|", page.partition("## A queue that does not move\n")[2], re.MULTILINE)
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
     assert len(codes) == 26
     slow = [code for code, _ in _SLOW.values()]
-    assert {*codes, "paused", *limit_reasons._CAUSES, *slow} == set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))
+    assert {*codes, "paused", *limit_reasons._CAUSES, *slow} == set(re.findall(r"`(\w+)`", "".join(cells)))
