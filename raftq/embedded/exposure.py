@@ -30,7 +30,7 @@ PROBE_SECONDS: Final = 3.0
 """How long a cluster may take to say whether it has users."""
 _IN_USE: Final = (
     "That cuts off the nodes and clients that lack these settings; to keep a cluster serving meanwhile, "
-    "follow docs/guide/secure-running.md. "
+    "follow docs/operating/security.md. "
 )
 
 

@@ -11,7 +11,7 @@ from raftq.errors import Corrupted
 from raftq.log.storage import small_file
 
 IDENTITY_FILE: Final = "node"
-"""The file that names a data directory's node and cluster (see docs/operating/local-cluster.md)."""
+"""The file that names a data directory's node and cluster (see docs/operating/deploy.md)."""
 
 
 class StoredNode(NamedTuple):

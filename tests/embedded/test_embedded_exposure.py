@@ -109,7 +109,7 @@ def test_only_a_node_with_data_is_told_how_to_keep_serving(tmp_path):
         Node(data=tmp_path, listen=f"{NOT_OURS}:0").open()
     assert "secure-running" not in str(empty.value)
     Node(data=tmp_path).open().stop()
-    with pytest.raises(InvalidArgument, match=r"cuts off the nodes and clients.*docs/guide/secure-running\.md"):
+    with pytest.raises(InvalidArgument, match=r"cuts off the nodes and clients.*docs/operating/security\.md"):
         Node(data=tmp_path, listen=f"{NOT_OURS}:0").open()
 
 

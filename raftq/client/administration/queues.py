@@ -409,7 +409,7 @@ class Administration(ChosenMessages):
         """Explain why messages are not reaching consumers, most important reason first.
 
         One reason of each subscription names its oldest unfinished message, in `facts["oldest"]`.
-        docs/operating/why-is-my-queue-not-moving.md lists the codes. Later versions may add more.
+        docs/operating/monitoring.md lists the codes. Later versions may add more.
 
         Args:
             name: The name of the queue.
