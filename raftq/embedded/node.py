@@ -62,6 +62,10 @@ class Node(Lifecycle[BlockingNode]):
     Inside `with`, methods block and `client()` returns a `raftq.Client`. A node changes nothing
     global in your process, and logs to the standard `raftq.*` loggers.
 
+    A node in its own process keeps serving while your program shuts down: Ctrl-C does not reach it, and after
+    SIGTERM it waits up to 10 seconds for your program to exit. Only the user who started a shared node can use
+    its socket `node.sock`. If that is root, anyone who can enter the data directory can.
+
     Args:
         name: The node's name, unique in its cluster.
         data: The data directory. It is created if missing.

@@ -28,6 +28,13 @@ class Schedule:
     it once. The message's `timestamp` is the time of its tick. The header `raftq-schedule` has the name,
     and `raftq-scheduled-at` that time in ISO 8601.
 
+    When daylight saving time begins or ends, a fixed time fires once: at 03:00 if 02:30 is skipped, and at the
+    first 02:30 if it repeats. If the minute or hour starts with `*`, it fires whenever the local time matches.
+
+    A changed or removed schedule runs until its last worker stops, and a tick that the old and the new one
+    share is delivered once. Two programs with equal schedules need different names, prefixes or users.
+    A schedule's name and times are not encrypted.
+
     Args:
         name: The cluster remembers the last tick by it, also if `queue` changes. A new name runs no earlier tick.
         queue: The queue to send to. Its `dedup_window` must be at least `min_dedup_window`.
