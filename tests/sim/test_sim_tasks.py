@@ -91,8 +91,8 @@ def test_a_planted_bug_is_found(name, monkeypatch):
     assert any(text.startswith(f"{bug.rule}:") for each in results for text in each.violations)
 
 
-def test_the_manual_states_each_allowance():
-    missing = [each.name for each in Allowance if each.words not in (DOCS / each.page).read_text()]
+def test_the_manual_states_each_allowance_that_names_a_page():
+    missing = [each.name for each in Allowance if each.page and each.words not in (DOCS / each.page).read_text()]
     assert missing == [], "update or remove these in raftq/sim/tasks/model/allowances.py"
 
 

@@ -12,107 +12,115 @@ others: the workload lacks their cases, or the model makes no demand there.
 from enum import Enum, unique
 from typing import Final
 
-_GUARANTEES: Final = "GUARANTEES.md"
-_TASKS: Final = "reference/tasks.md"
-_FLOWS: Final = "reference/flows.md"
-_ABORTS: Final = "reference/aborts.md"
-_JOB_VIEWS: Final = "reference/job-views.md"
-_WORKERS: Final = "reference/workers.md"
-_FAILURES_GUIDE: Final = "guide/tasks/failures.md"
-_ABORTING_GUIDE: Final = "guide/tasks/aborting.md"
-_CANCELLING_GUIDE: Final = "guide/tasks/cancelling.md"
+_TASKS: Final = "tasks/tasks.md"
+_RESULTS: Final = "tasks/results.md"
+_FAILURES: Final = "tasks/failures.md"
+_SCHEDULES: Final = "tasks/schedules.md"
+_FLOWS: Final = "tasks/flows.md"
+_DEPLOYING: Final = "tasks/deploying.md"
+_LANGUAGES: Final = "tasks/other-languages.md"
+_WORKERS: Final = "guide/workers.md"
 
 
 @unique
 class Allowance(Enum):
-    """A caveat. Its value is a page below `docs`, and some words of the sentence that states it."""
+    """A caveat. Its value is a page below `docs`, and some words of the sentence that states it.
 
-    def __init__(self, page: str, words: str) -> None:
+    A caveat that is too rare for the manual has no page, and its words state it in full.
+    """
+
+    def __init__(self, page: str | None, words: str) -> None:
         self.page = page
         self.words = words
 
     # Attempts.
-    FIRST_CRASH_IS_NO_ATTEMPT = _TASKS, "a limit of 1 does not mean at most once"
-    OWN_LIMIT_READS_AS_REJECTED = _TASKS, "is dead with the reason `rejected`"
-    LOST_ATTEMPT_RUNS_ON = _GUARANTEES, "may still be running"
+    FIRST_CRASH_IS_NO_ATTEMPT = _FAILURES, "a limit of 1 does not mean at most once"
+    OWN_LIMIT_READS_AS_REJECTED = _FAILURES, "is dead with the reason `rejected`"
+    LOST_ATTEMPT_RUNS_ON = None, "An attempt that has lost its job may still be running after the job is cancelled."
     SUSPECT_HOLDS_SLOTS = _WORKERS, "starts nothing else"
-    SUSPECT_TAKES_BLAME = _WORKERS, "another job's crash can then count against a long suspect"
-    SUSPECT_WAITS_FOR_SUSPECT = _WORKERS, "other suspects that have failed still wait"
-    WAITING_SUSPECT_IS_DELAYED = _WORKERS, "with a delay of up to five minutes"
-    MIRROR_IGNORES_RUN_NOW = _TASKS, "keep a scheduled job's original time"
+    SUSPECT_TAKES_BLAME = None, "A suspect that runs for over 20 s can be blamed for another job's crash."
+    SUSPECT_WAITS_FOR_SUSPECT = None, "While a suspect runs its last attempt, other suspects that have failed wait."
+    WAITING_SUSPECT_IS_DELAYED = None, "Suspects that fill a worker's prefetch are delayed by up to five minutes."
+    MIRROR_IGNORES_RUN_NOW = None, "A mirror keeps the original time of a scheduled job that was run early."
 
     # Dedup ids and unique jobs.
-    REPLACEMENT_KEEPS_OLD_WINDOW = _TASKS, "from the first call that has used it"
-    CANCEL_TAKES_ABSORBED_CALLS = _TASKS, "also cancels the calls that it has absorbed"
-    ABSORPTION_PASSES_UNKNOWN_KEY = _TASKS, "It can miss other tasks"
-    EXTRA_JOB_BEYOND_TOKENS = _TASKS, "the latest 16 tokens"
-    EXTRA_JOB_IF_PREFETCHED = _TASKS, "is prefetched by a worker"
-    EXTRA_JOB_IF_POSTPONED = _TASKS, "- waits for a newer worker"
-    EXTRA_JOB_IF_UNFIT = _TASKS, "no longer fits the task's parameters"
-    EXTRA_JOB_IF_CLASS_CHANGED = _TASKS, "has an argument whose class has changed"
-    EXTRA_JOB_IF_OLD = _TASKS, "is older than `results_ttl`"
-    EXTRA_JOB_IF_OFTEN_DELIVERED = _TASKS, "has had more deliveries than"
-    EXTRA_JOB_IF_RUN_EARLY = _TASKS, "no longer absorbs calls with its `deliver_at`"
+    REPLACEMENT_KEEPS_OLD_WINDOW = _SCHEDULES, "from the first call that has used it"
+    CANCEL_TAKES_ABSORBED_CALLS = _SCHEDULES, "also cancels the calls that it has absorbed"
+    ABSORPTION_PASSES_UNKNOWN_KEY = _SCHEDULES, "can absorb a call out of order"
+    EXTRA_JOB_BEYOND_TOKENS = None, "A unique call is compared with only the latest 16 jobs of its value."
+    EXTRA_JOB_IF_PREFETCHED = _SCHEDULES, "is prefetched by a worker"
+    EXTRA_JOB_IF_POSTPONED = None, "A unique job that waits for a newer worker absorbs no call."
+    EXTRA_JOB_IF_UNFIT = None, "A unique job that does not fit the task's parameters absorbs no call."
+    EXTRA_JOB_IF_CLASS_CHANGED = None, "A unique job absorbs no call if an argument's class has changed."
+    EXTRA_JOB_IF_OLD = _SCHEDULES, "is older than `results_ttl`"
+    EXTRA_JOB_IF_OFTEN_DELIVERED = None, "A unique job absorbs no call after more deliveries than its task's limit."
+    EXTRA_JOB_IF_RUN_EARLY = None, "A unique job that was run early absorbs no call with its `deliver_at`."
 
     # Deploys.
-    UNFIT_JOB_FAILS_IN_THE_END = _TASKS, "Then it fails like any other"
-    UNNAMED_ARGUMENTS_GO_BY_POSITION = _TASKS, "its arguments go by position"
-    ID_FUNCTION_HIDES_NUMBER = _TASKS, "cannot see into the text that a function returns"
-    CHANGED_VALIDATOR_FAILS_JOB = _TASKS, "After a changed validator, it fails"
-    DIGEST_IS_UNREADABLE = _TASKS, "A reader whose classes have changed then cannot read it"
-    LARGE_CALL_READ_BY_POSITION = _TASKS, "reads it by values and positions"
-    FOREIGN_CALL_READ_BY_VALUE = _TASKS, "do not renumber an enum that it uses"
-    RESULT_LOSES_FIELD = _TASKS, "may lose a field that the reader lacks"
-    RESULT_IS_UNREADABLE = _TASKS, "`unreadable_result`"
+    UNFIT_JOB_FAILS_IN_THE_END = _DEPLOYING, "Then it fails like any other"
+    UNNAMED_ARGUMENTS_GO_BY_POSITION = _LANGUAGES, "a deploy can change the positions"
+    ID_FUNCTION_HIDES_NUMBER = _SCHEDULES, "cannot see into the text that a function returns"
+    CHANGED_VALIDATOR_FAILS_JOB = _TASKS, "the job fails with `InvalidValue`"
+    DIGEST_IS_UNREADABLE = None, "A result without room to describe its classes is unreadable once they change."
+    LARGE_CALL_READ_BY_POSITION = None, "A flow's call or an `on_failure` without room for names is read by position."
+    FOREIGN_CALL_READ_BY_VALUE = _LANGUAGES, "do not renumber an enum"
+    RESULT_LOSES_FIELD = None, "A result loses a field that the reader's version of its class lacks."
+    RESULT_IS_UNREADABLE = _RESULTS, "`unreadable_result`"
 
     # States and results.
-    RESULT_IS_UNSTORABLE = _TASKS, "`unstorable_result`"
-    FULL_DISK_FORGETS_JOB = _TASKS, "It forgets sooner if the disk fills up"
-    EARLY_ACK_HAS_NO_OUTCOME = _TASKS, "acknowledges a job before its task has ended"
-    JOBS_PAGE_COUNTS_FAILURE = _JOB_VIEWS, "counted by their acks alone"
-    FORWARDING_LOSES_ERROR = _TASKS, "only `keep_result` preserves its error"
-    OLD_JOB_MISSES_COPY = _TASKS, "stays dead unless the copy has succeeded"
+    RESULT_IS_UNSTORABLE = _RESULTS, "`unstorable_result`"
+    FULL_DISK_FORGETS_JOB = _RESULTS, "It forgets sooner if the disk fills up"
+    EARLY_ACK_HAS_NO_OUTCOME = (
+        None,
+        "After an early ack by middleware, `result` raises JobNotFound until the task ends.",
+    )
+    JOBS_PAGE_COUNTS_FAILURE = None, "When the Jobs page runs out of time, it counts successes by their acks alone."
+    FORWARDING_LOSES_ERROR = _FAILURES, "only `keep_result` preserves its error"
+    OLD_JOB_MISSES_COPY = _FAILURES, "for as long as the copy is among"
 
     # on_failure.
-    SUCCESS_AFTER_ON_FAILURE = _FAILURES_GUIDE, "and may even succeed"
-    UNKNOWN_TASK_HAS_NO_ON_FAILURE = _TASKS, "does not know its `on_failure` either"
-    VANISHED_LETTER_HAS_NO_ON_FAILURE = _TASKS, "is gone before a worker has looked"
-    ON_FAILURE_DROPPED_BY_OPTIONS = _TASKS, "can drop a call"
-    ON_FAILURE_LACKS_FAILURE = _TASKS, "if the arguments leave no space"
-    UNSENT_ON_FAILURE_BLOCKS_KEY = _TASKS, "stays in flight and blocks its key"
+    SUCCESS_AFTER_ON_FAILURE = _FAILURES, "and may even succeed"
+    UNKNOWN_TASK_HAS_NO_ON_FAILURE = None, "A worker that does not know a task does not know its `on_failure`."
+    VANISHED_LETTER_HAS_NO_ON_FAILURE = _FAILURES, "is gone before a worker has looked"
+    ON_FAILURE_DROPPED_BY_OPTIONS = None, "The `dedup_id`, `unique` or `expires` of an `on_failure` can drop its call."
+    ON_FAILURE_LACKS_FAILURE = None, "`current().failure` is None if the arguments leave no space for it."
+    UNSENT_ON_FAILURE_BLOCKS_KEY = _FAILURES, "stays in flight and blocks its key"
 
     # Cancellations and aborts.
-    PREFETCHED_JOB_IS_NOT_CANCELLED = _CANCELLING_GUIDE, "is not cancelled, even if it is only"
-    SUCCESS_BEATS_ABORT = _ABORTING_GUIDE, "returns before the abort reaches it"
-    PLAIN_TASK_IGNORES_ABORT = _ABORTING_GUIDE, "If it never reports, it runs to its end"
-    FAILURE_BEATS_ABORT = _ABORTS, "fails for good in that time"
-    ABORTED_JOB_IS_DEAD = _ABORTS, "An aborted job is dead at first"
-    OTHER_SUBSCRIPTION_PREVENTS_CANCEL = _ABORTS, "another subscription has received"
-    THREAD_OUTLASTS_ABORT = _ABORTS, "does not stop a thread"
-    ABORT_STAYS_IN_ITS_CLUSTER = _ABORTS, "repeat an abort that was still pending"
-    RECORD_LAPSES = _ABORTS, "it lapses only if"
+    PREFETCHED_JOB_IS_NOT_CANCELLED = _RESULTS, "is not cancelled, even if it is only"
+    SUCCESS_BEATS_ABORT = _RESULTS, "returns before the abort reaches it"
+    PLAIN_TASK_IGNORES_ABORT = _RESULTS, "If it never reports, it runs to its end"
+    FAILURE_BEATS_ABORT = _RESULTS, "fails for good in that time"
+    ABORTED_JOB_IS_DEAD = None, "An aborted job is dead at first if it is requeued after its expiry or last attempt."
+    OTHER_SUBSCRIPTION_PREVENTS_CANCEL = None, "An aborted job is dead if another subscription has received it."
+    THREAD_OUTLASTS_ABORT = _RESULTS, "does not stop a thread"
+    ABORT_STAYS_IN_ITS_CLUSTER = None, "A pending abort does not move to another cluster with its queue."
+    RECORD_LAPSES = _DEPLOYING, "a record lapses only if"
 
     # Progress.
-    CRASH_LOSES_REPORTS = _GUARANTEES, "A crash loses the reports"
-    ATTEMPTS_OVERLAP = _ABORTS, "its attempt runs on until it has reconnected"
-    LAST_REPORT_HOLDS_KEY = _ABORTS, "is settled only after its last report is stored"
-    MANY_LAST_REPORTS_HOLD_SLOTS = _ABORTS, "they keep their slots"
-    FORK_LOSES_REPORTS = _ABORTS, "has forked are not stored"
-    PROGRESS_BLOCKS_LOOP = _ABORTS, "blocks the other async tasks"
+    CRASH_LOSES_REPORTS = _RESULTS, "a crash loses about a second of reports"
+    ATTEMPTS_OVERLAP = _RESULTS, "Two attempts can overlap"
+    LAST_REPORT_HOLDS_KEY = None, "A finished job keeps its key until its last report is stored, or for ten seconds."
+    MANY_LAST_REPORTS_HOLD_SLOTS = None, "Beyond 256 jobs that wait for their last report, they keep their slots."
+    FORK_LOSES_REPORTS = _RESULTS, "has forked are not stored"
+    PROGRESS_BLOCKS_LOOP = _RESULTS, "Its first use waits for a request"
 
     # Flows.
     CALLS_IN_DOUBT = _FLOWS, '"may have been sent"'
     SUCCESS_FORGOTTEN = _FLOWS, "If none runs for most of `results_ttl`"
-    SUCCESS_NEVER_COPIED = _FLOWS, "Any worker that takes flows copies it"
-    EARLY_ACK_KILLS_FLOW = _FLOWS, "without an outcome, the flow is dead"
-    UNDECLARED_MEMBER_PASSES_AT_ACK = _FLOWS, "goes on unless a failure is stored by then"
-    RETURNED_MEMBER_IS_NOT_AWAITED = _FLOWS, "It does not wait for one that returns"
+    SUCCESS_NEVER_COPIED = _FLOWS, "Workers copy each success"
+    EARLY_ACK_KILLS_FLOW = None, "A flow is dead if a member has no outcome `unknown_task_timeout` after an early ack."
+    UNDECLARED_MEMBER_PASSES_AT_ACK = (
+        None,
+        "A member whose task the flow's worker lacks counts as a success at its ack.",
+    )
+    RETURNED_MEMBER_IS_NOT_AWAITED = None, "A running flow does not wait for a member retried from a dead-letter queue."
     UNSENDABLE_FLOW_PAUSES = _FLOWS, "pauses for up to two minutes"
-    FLOW_ON_FAILURE_UNSENT = _FLOWS, "If it cannot be sent, the flow's error says so"
-    FLOW_ON_FAILURE_TWICE = _FLOWS, "It can be enqueued twice"
-    STEP_STARTS_DESPITE_ABORT = _GUARANTEES, "its jobs may start before they are aborted"
+    FLOW_ON_FAILURE_UNSENT = None, "If a flow's `on_failure` cannot be sent, only the flow's error says so."
+    FLOW_ON_FAILURE_TWICE = _FLOWS, "`on_failure` is enqueued, at least once"
+    STEP_STARTS_DESPITE_ABORT = None, "The jobs of a step that is being sent may start before they are aborted."
     ABORTED_FLOW_SUCCEEDS = _FLOWS, "it may succeed"
-    ABORT_IN_DOUBT_NEEDS_WORKER = _FLOWS, "A worker then cancels the flow once that queue has space"
-    PLAIN_REDRIVE_DIES_AGAIN = _FLOWS, "is enough once all its failed members are redriven"
-    PURGE_LEAVES_MEMBERS = _FLOWS, "the members that are sent go on"
+    ABORT_IN_DOUBT_NEEDS_WORKER = None, "Only a worker can finish the abort of a flow that has a call in doubt."
+    PLAIN_REDRIVE_DIES_AGAIN = None, "A redriven flow dies again unless all its failed members were redriven too."
+    PURGE_LEAVES_MEMBERS = _FLOWS, "that were already sent still run"
     DELETED_JOURNAL_RESTARTS_FLOW = _FLOWS, "A flow whose journal is deleted begins again"
