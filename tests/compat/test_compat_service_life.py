@@ -229,5 +229,5 @@ def test_the_service_keeps_every_message_through_its_life(release, tmp_path):
 
 def test_the_guide_shows_the_code_of_the_service():
     page = (CURRENT / "docs/guide/embedding-replicas.md").read_text()
-    [shown] = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    shown = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
     assert shown in SERVICE.read_text()

@@ -14,7 +14,7 @@ from support.waiting import until, until_async
 import raftq
 
 pytestmark = pytest.mark.cluster
-GUIDE = Path(__file__).parents[2] / "docs/guide"
+PAGE = Path(__file__).parents[2] / "docs/guide/embedding-replicas.md"
 
 REPLICA = """
 import os, sys
@@ -38,22 +38,23 @@ asyncio.run(main())
 """
 
 
-def code_before_main(page):
-    text = (GUIDE / page).read_text()
-    [code] = re.findall(r"```python\n(.*?)\nasync def main", text, re.DOTALL)
-    return code
+def code_before_main(name):
+    """The example that defines this function, without its own `main`."""
+    blocks = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    [code] = [block for block in blocks if f"def {name}(" in block]
+    return code.partition("\nasync def main")[0]
 
 
-def defined_by(page, name):
+def defined(name):
     names = {}
-    exec(code_before_main(page), names)
+    exec(code_before_main(name), names)
     return names[name]
 
 
 def test_the_role_passes_on_from_a_killed_and_from_a_frozen_leader(raftq_cluster, tmp_path):
     ledger = tmp_path / "ledger"
     ledger.touch()
-    program = code_before_main("leader-only-work.md") + REPLICA
+    program = code_before_main("lead") + REPLICA
 
     def events(kind):
         rows = [line.split() for line in ledger.read_text().splitlines()]
@@ -86,7 +87,7 @@ def test_the_role_passes_on_from_a_killed_and_from_a_frozen_leader(raftq_cluster
 
 
 def test_the_role_outlasts_an_election_and_any_number_of_failed_leaders(raftq_cluster):
-    lead = defined_by("leader-only-work.md", "lead")
+    lead = defined("lead")
     tokens = []
 
     async def fail(token):
@@ -113,7 +114,7 @@ def test_the_role_outlasts_an_election_and_any_number_of_failed_leaders(raftq_cl
 
 
 def test_a_cancelled_leader_gives_the_role_up_while_its_client_stays_open(raftq_cluster):
-    lead = defined_by("leader-only-work.md", "lead")
+    lead = defined("lead")
     tokens = []
 
     async def work(token):
@@ -134,7 +135,7 @@ def test_a_cancelled_leader_gives_the_role_up_while_its_client_stays_open(raftq_
 
 
 def test_a_view_refuses_an_empty_key_and_does_not_wait_for_a_stopped_reader(raftq_cluster):
-    open_view = defined_by("replicated-state.md", "open_view")
+    open_view = defined("open_view")
 
     async def main():
         async with raftq.AsyncClient(raftq_cluster.url) as client:
@@ -149,7 +150,7 @@ def test_a_view_refuses_an_empty_key_and_does_not_wait_for_a_stopped_reader(raft
 
 
 def test_views_agree_after_an_election_and_a_late_one_catches_up(raftq_cluster):
-    open_view = defined_by("replicated-state.md", "open_view")
+    open_view = defined("open_view")
 
     async def write(view, name, rounds):
         for number in rounds:

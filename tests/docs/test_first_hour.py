@@ -16,13 +16,18 @@ from support.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
 DEV_URL = r"raftq://127.0.0.1:7400(,127.0.0.1:7401,127.0.0.1:7402)?"
-TUTORIAL = "docs/guide/tutorial.md"
+TUTORIAL = "docs/tasks/tutorial.md"
 
 pytestmark = pytest.mark.cluster
 
 
 def blocks(page, language):
     return re.findall(f"```{language}\n(.*?)```", (ROOT / page).read_text("utf-8"), re.DOTALL)
+
+
+def block_with(page, language, text):
+    [block] = [each for each in blocks(page, language) if text in each]
+    return block
 
 
 def readme(heading, language):
@@ -128,7 +133,7 @@ def test_the_readmes_audit_passes_after_its_client_has_run(terminals, raftq_clus
 
 
 def test_the_first_task(terminals, raftq_cluster):
-    terminals.save(blocks("docs/guide/tasks.md", "python")[:2], raftq_cluster.url)
+    terminals.save(blocks("docs/tasks/tasks.md", "python")[:2], raftq_cluster.url)
     terminals.start("worker", "raftq worker --app tasks:jobs")
     terminals.start("app", "python app.py")
     terminals.shows("app", "500 rows")
@@ -189,10 +194,10 @@ def test_the_first_worker(terminals, raftq_cluster):
     assert "resizing cat.jpg" in terminals.run(f"{script} --burst")
 
 
-@pytest.mark.parametrize("page", ["deploying", "processes"])
-def test_a_worker_command(terminals, raftq_cluster, raftq_client, page):
+@pytest.mark.parametrize("option", ["admin-listen", "processes"])
+def test_a_worker_command(terminals, raftq_cluster, raftq_client, option):
     terminals.environment["RAFTQ_URL"] = raftq_cluster.url
-    command = blocks(f"docs/guide/workers/{page}.md", "sh")[0].strip().replace(":9100", ":0")
+    command = block_with("docs/guide/workers.md", "sh", f"--{option}").strip().replace(":9100", ":0")
     handler, queue = re.search(r"tasks:(\w+) --queue (\w+)", command).groups()
     module = blocks("docs/guide/workers.md", "python")[0].replace("resize", handler)
     terminals.save([module], raftq_cluster.url)
@@ -202,13 +207,13 @@ def test_a_worker_command(terminals, raftq_cluster, raftq_client, page):
 
 
 def test_the_first_test(terminals):
-    example = blocks("docs/guide/pytest.md", "python")[0]
+    example = block_with("docs/guide/embedding.md", "python", "def test_")
     (terminals.directory / "test_reminders.py").write_text(example)
     assert "1 passed" in terminals.run("python -m pytest --basetemp=scratch test_reminders.py")
 
 
 def save_celery_application(terminals, url, settings=""):
-    application = blocks("docs/guide/celery.md", "python")[0]
+    application = blocks("docs/tasks/celery.md", "python")[0]
     application, replaced = re.subn(r'broker="[^"]+"', f'broker="{url}"', application)
     assert replaced == 1
     (terminals.directory / "tasks.py").write_text(application + settings)
@@ -221,7 +226,7 @@ def test_the_first_celery_task(terminals, raftq_cluster):
 
 
 def test_celery_limits(terminals, raftq_cluster, raftq_client):
-    settings = blocks("docs/guide/celery/limits.md", "python")[0]
+    settings = block_with("docs/tasks/celery.md", "python", "x-fair")
     save_celery_application(terminals, raftq_cluster.url, settings)
     terminals.run("python tasks.py")
     assert raftq_client.describe_queue("sync").options["max_in_flight_per_key"] == 2
@@ -230,7 +235,7 @@ def test_celery_limits(terminals, raftq_cluster, raftq_client):
 
 
 def test_celery_dead_letters(terminals, raftq_cluster, raftq_client):
-    settings = blocks("docs/guide/celery/dead-letters.md", "python")[0]
+    settings = block_with("docs/tasks/celery.md", "python", "x-delivery-limit")
     save_celery_application(terminals, raftq_cluster.url, settings)
     terminals.run("python -c 'import tasks; tasks.add.delay(1, 2)'")
     options = raftq_client.describe_queue("celery").options

@@ -14,7 +14,7 @@ from raftq.client.internal.message_walk import MessageStateRange
 from raftq.client.results import MessageState
 from raftq.jobs.calls.job_state import state_of
 
-REFERENCE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "job-views.md"
+REFERENCE = Path(__file__).resolve().parents[2] / "docs" / "tasks" / "results.md"
 
 
 def documented_pairs():

@@ -1,6 +1,6 @@
-"""The programs in the SQS guide work with the real SDKs and only the variables that it exports.
+"""The SQS guide's program works with only the variables that the page exports, also in each other SDK that it names.
 
-Each is installed as the page says, into a temporary directory and its toolchain's usual cache.
+Each SDK is installed into a temporary directory and its toolchain's usual cache.
 """
 
 import asyncio
@@ -17,9 +17,66 @@ from raftq.embedded import Cluster
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs/guide"
-PAGE = (GUIDE / "sqs.md").read_text(encoding="utf-8")
-PROGRAMS = (GUIDE / "sqs-sdks.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).resolve().parents[2] / "docs/guide/sqs.md").read_text(encoding="utf-8")
+GO = """\
+package main
+
+import (
+    "context"
+    "fmt"
+
+    "github.com/aws/aws-sdk-go-v2/aws"
+    "github.com/aws/aws-sdk-go-v2/config"
+    "github.com/aws/aws-sdk-go-v2/service/sqs"
+)
+
+func main() {
+    ctx := context.Background()
+    client := sqs.NewFromConfig(must(config.LoadDefaultConfig(ctx)))
+    url := must(client.CreateQueue(ctx, &sqs.CreateQueueInput{QueueName: aws.String("orders")})).QueueUrl
+    must(client.SendMessage(ctx, &sqs.SendMessageInput{QueueUrl: url, MessageBody: aws.String("hello")}))
+    reply := must(client.ReceiveMessage(ctx, &sqs.ReceiveMessageInput{QueueUrl: url, WaitTimeSeconds: 20}))
+    for _, message := range reply.Messages {
+        fmt.Println(*message.Body)
+        must(client.DeleteMessage(ctx, &sqs.DeleteMessageInput{QueueUrl: url, ReceiptHandle: message.ReceiptHandle}))
+    }
+}
+
+func must[T any](value T, err error) T {
+    if err != nil {
+        panic(err)
+    }
+    return value
+}
+"""
+JAVASCRIPT = """\
+import { SQS } from "@aws-sdk/client-sqs";
+
+const sqs = new SQS();
+const { QueueUrl } = await sqs.createQueue({ QueueName: "orders" });
+await sqs.sendMessage({ QueueUrl, MessageBody: "hello" });
+const { Messages = [] } = await sqs.receiveMessage({ QueueUrl, WaitTimeSeconds: 20 });
+for (const { Body, ReceiptHandle } of Messages) {
+  console.log(Body);
+  await sqs.deleteMessage({ QueueUrl, ReceiptHandle });
+}
+"""
+JAVA = """\
+import software.amazon.awssdk.services.sqs.SqsClient;
+
+public class Orders {
+    public static void main(String[] args) {
+        try (var sqs = SqsClient.create()) {
+            var url = sqs.createQueue(r -> r.queueName("orders")).queueUrl();
+            sqs.sendMessage(r -> r.queueUrl(url).messageBody("hello"));
+            for (var message : sqs.receiveMessage(r -> r.queueUrl(url).waitTimeSeconds(20)).messages()) {
+                System.out.println(message.body());
+                sqs.deleteMessage(r -> r.queueUrl(url).receiptHandle(message.receiptHandle()));
+            }
+        }
+    }
+}
+"""
 POM = """<project>
   <modelVersion>4.0.0</modelVersion>
   <groupId>example</groupId><artifactId>orders</artifactId><version>1</version>
@@ -29,14 +86,6 @@ POM = """<project>
 </project>
 """
 COPY_JARS = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
-
-
-def save_example(language, path):
-    """Write the program under this heading to `path`, and return what installs its SDK."""
-    section = PROGRAMS.partition(f"\n### {language}\n")[2]
-    text, _, rest = section.partition(f"```{language.lower()}\n")
-    path.write_text(rest.partition("```")[0], encoding="utf-8")
-    return re.findall(r"`(.+?)`", text)[0]
 
 
 def require(*programs):
@@ -92,7 +141,7 @@ def check(command, folder):
 
 
 def test_python(tmp_path):
-    save_example("Python", tmp_path / "orders.py")
+    (tmp_path / "orders.py").write_text(re.search(r"```python\n(.*?)```", PAGE, re.DOTALL)[1])
     check([sys.executable, "orders.py"], tmp_path)
 
 
@@ -100,9 +149,9 @@ def test_python(tmp_path):
 @pytest.mark.timeout(1800)
 def test_go(tmp_path):
     require("go")
-    install = save_example("Go", tmp_path / "orders.go")
+    (tmp_path / "orders.go").write_text(GO)
     run(["go", "mod", "init", "orders"], tmp_path)
-    run(install.split(), tmp_path)
+    run(["go", "get", "github.com/aws/aws-sdk-go-v2/config", "github.com/aws/aws-sdk-go-v2/service/sqs"], tmp_path)
     run(["go", "build"], tmp_path)
     check([tmp_path / "orders"], tmp_path)
 
@@ -111,9 +160,9 @@ def test_go(tmp_path):
 @pytest.mark.timeout(1800)
 def test_javascript(tmp_path):
     require("node", "npm")
-    install = save_example("JavaScript", tmp_path / "orders.mjs")
+    (tmp_path / "orders.mjs").write_text(JAVASCRIPT)
     (tmp_path / "package.json").write_text("{}")  # Or npm may install into a parent directory.
-    run(install.split(), tmp_path)
+    run(["npm", "install", "@aws-sdk/client-sqs"], tmp_path)
     check(["node", "orders.mjs"], tmp_path)
 
 
@@ -121,8 +170,8 @@ def test_javascript(tmp_path):
 @pytest.mark.timeout(1800)
 def test_java(tmp_path):
     require("java", "javac", "mvn")
-    dependency = save_example("Java", tmp_path / "Orders.java")
-    (tmp_path / "pom.xml").write_text(POM.format(*dependency.split(":")))
+    (tmp_path / "Orders.java").write_text(JAVA)
+    (tmp_path / "pom.xml").write_text(POM.format("software.amazon.awssdk", "sqs", "2.59.7"))
     run(["mvn", "--batch-mode", "--quiet", COPY_JARS], tmp_path)
     check(["java", "--class-path", "target/dependency/*", "Orders.java"], tmp_path)
 

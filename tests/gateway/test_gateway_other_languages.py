@@ -21,7 +21,7 @@ import raftq
 from raftq.jobs import Jobs
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGE = (DOCS / "guide/tasks/other-languages.md").read_text(encoding="utf-8")
+PAGE = (DOCS / "tasks/other-languages.md").read_text(encoding="utf-8")
 
 
 def blocks(language):

@@ -43,7 +43,7 @@ class ScheduleEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class BackendOptions(Settings):
-    """The options of one backend. `docs/reference/django.md` describes them."""
+    """The options of one backend. `docs/tasks/django.md` describes them."""
 
     federation: bool = False
     cluster_options: dict[str, dict[str, Any]] | None = None

@@ -1,6 +1,6 @@
 """What the transport supports. Everything else is refused by name: ignoring it would change what a program means.
 
-The table in `docs/reference/celery.md` has the same names, and a test compares the two.
+The table in `docs/reference/celery.md` is generated from these names.
 """
 
 from collections.abc import Collection, Iterable

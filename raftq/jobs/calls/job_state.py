@@ -57,7 +57,7 @@ Record = TypeVar("Record", bound=JobRecord)
 
 @dataclass(frozen=True, slots=True)
 class JobState(Generic[Record]):
-    """A job's state by its name in docs/reference/job-views.md, and the record that has its value or error."""
+    """A job's state by its name in docs/tasks/results.md, and the record that has its value or error."""
 
     name: str
     record: Record | None = None

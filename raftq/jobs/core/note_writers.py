@@ -106,7 +106,7 @@ class _NoteLog:
         if await has_storage_quota(self._client):
             raise InvalidArgument(
                 "a new log could use up this user's quota; an administrator can create it, "
-                "as docs/reference/job-views.md shows"
+                "as docs/tasks/deploying.md shows"
             )
 
     async def provide(self) -> None:

@@ -10,7 +10,7 @@ from amqp.exceptions import NotFound, ResourceLocked
 from kombu import Connection
 from support.waiting import until
 
-MANUAL = Path(__file__).resolve().parents[3] / "docs/reference/celery.md"
+MANUAL = [Path(__file__).resolve().parents[3] / "docs" / part / "celery.md" for part in ("reference", "tasks")]
 EXPIRY_FLOOR_SECONDS = 300
 SHARED_QUEUES = ("kombu.topology", "kombu.dead-letters", "kombu.revocations")
 """The transport's own, of which an application has one each."""
@@ -48,7 +48,8 @@ def at_any_pace(compare):
 
 def table(heading):
     """The rows of the tables under a heading of the manual, by the text of their first column."""
-    section = MANUAL.read_text("utf-8").partition(f"\n## {heading}\n")[2].partition("\n#")[0]
+    text = "".join(page.read_text("utf-8") for page in MANUAL)
+    section = text.partition(f"\n## {heading}\n")[2].partition("\n#")[0]
     plain = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", section)
     without_heads = re.sub(r"(?m)^\|.*\n\|---.*\n", "", plain)
     return dict(re.findall(r"(?m)^\| (.+?) \| (.+) \|$", without_heads))

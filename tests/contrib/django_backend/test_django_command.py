@@ -131,9 +131,7 @@ def test_a_failed_start_is_an_error_in_the_journal(shop, options):
 
 
 def test_the_guide(tmp_path, raftq_cluster):
-    guide = Path(__file__).parents[3] / "docs/guide"
-    names = ("django.md", "django/options.md", "django/results.md")
-    page = "".join((guide / name).read_text() for name in names)
+    page = (Path(__file__).parents[3] / "docs/tasks/django.md").read_text()
     page = page.replace("raftq://127.0.0.1:7400", raftq_cluster.url)
     if django.VERSION < (6,):
         page = page.replace("from django.tasks", "from django_tasks")

@@ -739,7 +739,7 @@ def test_without_an_outbox_an_exit_during_the_send_is_logged(configured, caplog)
 
 
 def test_the_guides_retries_outlast_an_outage_of_half_an_hour(configured, cluster, client, prefix):
-    page = (Path(__file__).parents[3] / "docs/guide/django.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/tasks/django.md").read_text()
     example = {}
     exec(re.search(r"```python\n(.*?)```", page, re.DOTALL)[1], example)
     options = example["TASKS"]["default"]["OPTIONS"]

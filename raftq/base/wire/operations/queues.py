@@ -494,7 +494,7 @@ MESSAGE_STATES = Operation(
 )
 """The messages in [`start`, `stop`) that are "ready", "delayed", "in_flight" or "dead". `until` is
 when a delay or a delivery ends, or 0. With `more`, pass `stop` as `start` for the next page.
-A worker keeps sending `skipping` while it [skips a backlog](reference/workers.md#hot-keys). After a true
+A worker keeps sending `skipping` while it [skips a backlog](guide/workers.md#hot-keys). After a true
 `may_skip`, no purge starts for 2 s. After a false one, the worker requeues the backlog."""
 
 
