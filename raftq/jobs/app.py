@@ -242,8 +242,8 @@ class Jobs:
             backoff: Seconds before the first retry, which double up to 5 minutes. Without it, the queue's pause
                 applies: by default half a second, which doubles up to a minute.
             reject_on: These exceptions make the job dead at once.
-            on_failure: A task that is enqueued with the same arguments when a worker makes the job dead,
-                or after its last failed attempt before an expiry.
+            on_failure: A task that is enqueued with the same arguments when the job becomes dead,
+                also by an expiry or a crash. It may run more than once.
             soft_time_limit: After this many seconds an async task is cancelled, and a plain one gets
                 a `TimeoutError`, for which it needs the worker's main thread.
             max_handling_time: After this many seconds the attempt fails. Only a worker with
