@@ -21,8 +21,7 @@ from raftq.client.administration.standbys import Promotion
 from raftq.copies.standby.resending import ResentQueue
 from raftq.embedded.launcher.processes import Processes
 
-PAGES = Path(__file__).parents[2] / "docs/operating"
-RUNBOOKS = "".join((PAGES / name).read_text() for name in ("standby.md", "switch-sites.md"))
+RUNBOOKS = (Path(__file__).parents[2] / "docs/operating/standby.md").read_text()
 QUEUES = {
     "failed": {},
     "mails": {"dead_letter_queue": "failed", "protected": True},

@@ -141,9 +141,9 @@ def test_the_guide_works_as_written(tmp_path, one_way_ms):
         assert float(machines["n1"].run(probe)) >= 2 * one_way_ms / 1_000
         assert "AuthenticationFailed" in run("RAFTQ_PASSWORD=wrong raftq queue list || true")
 
-        follow(machines, "cold-backup.md#archive-the-nodes-directories")
+        follow(machines, "backup.md#archive-the-nodes-directories")
         run("raftq send orders 'after the backup' --timeout 2m")
-        follow(machines, "cold-backup.md#restore-the-archives")
+        follow(machines, "backup.md#restore-the-archives")
         run("raftq send orders 'after the restore' --timeout 2m")
         follow(machines, "deploy.md#install", "scaling.md#add-a-node", nodes=["n4"])
         run("raftq queue update orders --partitions 4 --yes")

@@ -232,6 +232,6 @@ def test_the_manual_names_exactly_the_permissions_that_are_used(s3, s3_proxy, mo
     used = {
         PERMISSIONS[method, " ".join(sorted(re.findall(r"[?&]([\w-]+)", path)))] for method, path in s3_proxy.requests
     }
-    manual = (Path(__file__).parents[3] / "docs/reference/backup.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs/operating/backup.md").read_text()
     section = manual.partition("### Permissions")[2].partition("\n#")[0]
     assert set(re.findall(r"`(s3:[A-Z]\w+)`", section)) == used
