@@ -10,6 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 
 PAGES = {
+    "analysis": "docs/reference/analysis.md",
     "api": "docs/reference/api.md",
     "celery": "docs/reference/celery.md",
     "commands": "docs/reference/commands.md",
@@ -21,6 +22,7 @@ PAGES = {
     "queue_options": "docs/reference/queue-options.md",
     "reserved_names": "docs/reference/reserved-names.md",
     "settings": "docs/reference/settings.md",
+    "spark": "docs/reference/spark.md",
 }
 """The page that each module of `reference` renders."""
 

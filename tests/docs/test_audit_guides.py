@@ -18,15 +18,15 @@ from typer.testing import CliRunner
 from raftq.cli.main import app
 from raftq.embedded import Node
 
-GUIDE = Path(__file__).resolve().parents[2] / "docs" / "guide"
+GUIDE = Path(__file__).resolve().parents[2] / "docs" / "audit"
 
 pytestmark = pytest.mark.cluster
 
 
-def opening(page, section=""):
+def opening(page, section="", block=0):
     text = (GUIDE / f"{page}.md").read_text("utf-8")
     text = text[text.index(f"# {section}") :]
-    return re.search(r"```\w+\n(.*?)```", text, re.DOTALL)[1]
+    return re.findall(r"```\w+\n(.*?)```", text, re.DOTALL)[block]
 
 
 def run(command, url):
@@ -41,15 +41,15 @@ class Shop:
     def __init__(self, url, since, until):
         self._url = url
         self._replacements = {
-            r"raftq://(broker|10\.0\.0\.1):7400": url,
+            r"raftq://(broker|10\.0\.0\.1|127\.0\.0\.1):7400": url,
             "(s3:/)?/archives/": "archives/",
             "2030-12-23": since.isoformat(),
             "2030-12-24": until.isoformat(),
         }
 
-    def follow(self, page, line=0, *, section="", staging="", flags=""):
+    def follow(self, page, line=0, *, section="", block=0, staging="", flags=""):
         """The output of one command of the page's opening, or of a section's."""
-        command = re.findall(r"^(?:\$ )?raftq ([^#\n]+)", opening(page, section), re.MULTILINE)[line]
+        command = re.findall(r"^(?:\$ )?raftq ([^#\n]+)", opening(page, section, block), re.MULTILINE)[line]
         for pattern, replacement in self._replacements.items():
             command = re.sub(pattern, replacement, command)
         command = command.replace("raftq://staging:7400", staging)
@@ -90,30 +90,35 @@ def test_audit(shop, line):
     assert "passed" in shop.follow("audit", line).lower()
 
 
+@pytest.mark.usefixtures("shared_spark")
+def test_audit_on_spark(shop):
+    assert "(engine: spark)" in shop.follow("audit", section="Audit three nodes on Spark", block=1)
+
+
 def test_history(shop):
-    assert "became a dead letter, delivery_limit, bang" in shop.follow("history")
+    assert "became a dead letter, delivery_limit, bang" in shop.follow("audit", section="See a message's history")
 
 
 @pytest.mark.usefixtures("shared_spark")
 @pytest.mark.parametrize(
-    ("page", "line"),
+    ("section", "line"),
     [
-        ("analyze", 0),
-        ("analyze-tables", 0),
-        pytest.param("analyze", 1, marks=pytest.mark.soak),
-        pytest.param("analyze", 2, marks=pytest.mark.soak),
-        pytest.param("analyze-tables", 1, marks=pytest.mark.soak),
+        ("", 0),
+        ("Report on a month", 0),
+        pytest.param("", 1, marks=pytest.mark.soak),
+        pytest.param("", 2, marks=pytest.mark.soak),
+        pytest.param("Report on a month", 1, marks=pytest.mark.soak),
     ],
 )
-def test_analyze(shop, page, line):
-    [queue] = json.loads(shop.follow(page, line, flags="--json"))["queues"]
+def test_analyze(shop, section, line):
+    [queue] = json.loads(shop.follow("analyze", line, section=section, flags="--json"))["queues"]
     assert (queue["name"], queue["messages"], queue["dead"]) == ("orders", 2, 1)
 
 
 @pytest.mark.usefixtures("shared_spark", "shop")
 def test_query_logs(tmp_path, capsys):
     # The shared JVM has another working directory.
-    code = opening("query-logs").replace("raftq-data", str(Path("raftq-data").resolve()))
+    code = opening("spark", "Query the logs").replace("raftq-data", str(Path("raftq-data").resolve()))
     program = tmp_path / "query.py"
     program.write_text(code)
     runpy.run_path(str(program))
@@ -129,8 +134,8 @@ def test_audit_of_an_export(shop):
 
 @pytest.mark.usefixtures("shared_spark")
 def test_export_and_replay(shop, staging):
-    shop.follow("export")
-    shop.follow("replay", staging=staging.url)
+    shop.follow("spark", section="Export to Parquet")
+    shop.follow("spark", section="Replay traffic", staging=staging.url)
     with staging.client() as client:
         assert [each.body for each in client.reader("orders", follow=False)] == [b"good", b"bad"]
 
@@ -138,6 +143,6 @@ def test_export_and_replay(shop, staging):
 @pytest.mark.usefixtures("shared_spark")
 @pytest.mark.parametrize("line", [0, *(pytest.param(line, marks=pytest.mark.soak) for line in (1, 2, 3))])
 def test_replay_consumers(shop, staging, line):
-    output = shop.follow("replay-consumers", line, staging=staging.url, flags="--json")
+    output = shop.follow("analyze", line, section="Try other numbers", staging=staging.url, flags="--json")
     [subscription] = json.loads(output)["subscriptions"]
     assert (subscription["replayed"]["attempts"], subscription["replayed"]["dead"]) == (2, 1)

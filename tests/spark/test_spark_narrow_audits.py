@@ -39,7 +39,7 @@ from raftq.spark.report import FINDINGS_MAX
 from raftq.spark.run import audit
 from raftq.spark.scope import Scope
 
-GUIDE = Path(__file__).parents[2] / "docs" / "guide" / "audit.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "audit" / "audit.md"
 SHORT = Tuning(snapshot_entries=20, sizes=Sizes(4096, 4096, 0))
 QUEUES = ["orders", "mail", "neighbor"]
 """The first and the last share group 1."""

@@ -29,7 +29,7 @@ from raftq.spark.source import register
 from raftq.spark.time_zones import parse_zone
 from raftq.spark.versions import VERSION
 
-TUTORIAL = Path(__file__).parents[2] / "docs" / "guide" / "spark.md"
+TUTORIAL = Path(__file__).parents[2] / "docs" / "audit" / "spark.md"
 DRIVER = Path(__file__).with_name("spark_driver.py")
 
 
@@ -39,7 +39,7 @@ def test_the_tutorial_with_a_repeated_micro_batch(spark, tmp_path, monkeypatch):
     with live_cluster(tmp_path / "data") as cluster:
         url = cluster.url.replace("//", "//ada:hunter2@")
         text = TUTORIAL.read_text().replace("raftq://127.0.0.1:7400", url)
-        publish, aggregate = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+        publish, aggregate = re.findall(r"```python\n(.*?)```", text, re.DOTALL)[:2]
         exec(publish + aggregate, {})
         assert sorted(cluster.numbers("totals")) == [2500, 2550]
         # What a driver leaves that dies between the write and its commit.

@@ -22,7 +22,7 @@ from raftq.embedded import Cluster, Node
 from raftq.spark.pipeline import live
 from raftq.spark.source import RaftqDataSource, register
 
-REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "spark.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "audit" / "spark.md"
 
 
 @pytest.fixture(scope="module")
@@ -205,7 +205,7 @@ def test_operators_see_a_stream_that_is_stuck_finished_or_idle(spark, tmp_path):
         raise ZeroDivisionError
 
     register(spark)
-    section = REFERENCE.read_text().partition("### Show a stream's lag")[2]
+    section = GUIDE.read_text().partition("### Show a stream's lag")[2]
     example = re.findall(r"```python\n(.*?)```", section, re.DOTALL)[0]
     listening = {"listen": "127.0.0.1:0", "admin_listen": "127.0.0.1:0"}
     with Node("n1", data=tmp_path / "data", groups=1, **listening) as node, node.client() as client:
