@@ -16,12 +16,10 @@ from pathlib import Path
 from statistics import median, mode
 from typing import Final, NamedTuple
 
-from bench.interfaces.features import BASELINE as PLAIN_SEND
 from bench.task_systems.figures import BESIDE_PEERS, OWN_RATIOS, PEERS, TaskFigure
 from raftq.bench.applications.turns import FIGURE, OURS, summarise_variants
 from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FLOODS, JOBS
 from raftq.bench.features import BASELINE
-from raftq.bench.isolation.measuring import COLUMNS, describe_work
 from raftq.bench.plots import draw
 from raftq.bench.results import Row
 from raftq.bench.summary import TOTALS, CaseSummary, Ratio, paired, summarise
@@ -340,14 +338,6 @@ def _many_queues(rows: Sequence[Row]) -> str:
     return _table(["broker", "queues", *columns.values()], table)
 
 
-def neighbour_table(rows: Sequence[Row]) -> str:
-    table = [
-        [f"`{row['case']}`", *(figure(row[field]) for field in COLUMNS), describe_work(row["neighbour_work"])]
-        for row in rows
-    ]
-    return _table(["neighbour", *COLUMNS.values(), "its work meanwhile"], table)
-
-
 def _applications(rows: Sequence[Row]) -> str:
     fields = (FIGURE, "server_us_per_message", _RATE)
     table = [
@@ -361,20 +351,6 @@ def _applications(rows: Sequence[Row]) -> str:
     ]
     heading = ["workload", "with", "CPU in µs per message", "of that in servers", "messages/s"]
     return _table([*heading, "ratio of CPU"], table)
-
-
-def interface_table(rows: Sequence[Row]) -> str:
-    """A line for each feature, with its small and its large input in each cell. The plain send has its CPU time."""
-    cells: dict[str, dict[str, list[str]]] = {}
-    for row in sorted(rows, key=lambda row: row["messages"]):
-        value = row["cpu_ms"] if row["feature"] == PLAIN_SEND else row["ratio"]
-        cells.setdefault(row["feature"], {}).setdefault(row["interface"], []).append(figure(value))
-    interfaces = list(dict.fromkeys(row["interface"] for row in rows))
-    lines = []
-    for feature, by_interface in cells.items():
-        label = f"{feature}, in ms" if feature == PLAIN_SEND else feature
-        lines.append([label, *(" / ".join(by_interface.get(each, [figure(None)])) for each in interfaces)])
-    return _table(["feature", *interfaces], lines)
 
 
 def _beside_task_peers(rows: Sequence[Row], shown: TaskFigure, names: Sequence[str]) -> list[str]:
@@ -437,8 +413,6 @@ def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
         "redis": lambda: _relative(redis),
         "tasks": lambda: task_tables(_read_rows("tasks")),
         "queues": lambda: _many_queues(_read_rows("queues")),
-        "neighbours": lambda: neighbour_table(_read_rows("neighbours")),
-        "interfaces": lambda: interface_table(_read_rows("interfaces")),
         "applications": lambda: _applications(_read_rows("applications")),
     }
     return _MARKED.sub(lambda found: f"{found[1]}\n{tables[found[2]]()}\n{found[3]}", text)

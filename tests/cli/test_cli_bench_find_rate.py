@@ -20,7 +20,7 @@ from raftq.bench.load.report import Report
 from raftq.cli.bench import load
 from raftq.embedded.launcher.processes import Processes
 
-GUIDE = Path(__file__).parents[2] / "docs" / "operating" / "capacity.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "load.md"
 SLOW_SYNCS = """
 import os, runpy, time
 from raftq.base.env import disk

@@ -32,7 +32,7 @@ from raftq.errors import ConnectionFailed, RaftqError, Timeout
 pytestmark = pytest.mark.cluster
 
 PASSWORD = "correct-horse-battery"
-GUIDE = Path(__file__).parents[2] / "docs" / "operating" / "capacity.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "load.md"
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""`raftq bench neighbours`: what counts as work, its tables and, in the soak tests, each neighbour."""
+"""`raftq bench neighbours`: what counts as work, its table and, in the soak tests, each neighbour."""
 
 import asyncio
 import json
@@ -7,7 +7,6 @@ from itertools import chain, count, repeat
 import pytest
 from cli_process import raftq
 
-from bench import publish
 from raftq.bench.isolation.kinds import NEIGHBOURS
 from raftq.bench.isolation.measuring import JobTimes, NeighbourSample, figures
 from raftq.cli.bench.tables import print_results
@@ -57,11 +56,10 @@ def test_the_longest_job_includes_a_stall_that_stops_the_neighbour_too():
     assert figures(sample.jobs, sample)["longest_job_ms"] == 9_000
 
 
-def test_the_tables_show_the_ratios_and_the_work(capsys):
+def test_the_table_shows_the_ratios_and_the_work(capsys):
     alone = [JobTimes(began_at=0, sent_at=0.1, acked_at=0.5)]
     row = {"case": "backup"} | figures(alone, sample_of(2, bytes=count(step=600)))
-    line = "| `backup` | 100 | 500 | 5 | 500 | 1,000 | 2 | 1,000 | 1,200 bytes |"
-    assert publish.neighbour_table([row]).splitlines()[-1] == line
+    assert (row["send_factor"], row["job_factor"]) == (5, 2)
     print_results([row])
     assert "backup: 1,200 bytes" in capsys.readouterr().out
 

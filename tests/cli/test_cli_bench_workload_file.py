@@ -10,7 +10,7 @@ from raftq.bench.load.workload import Workload
 from raftq.bench.load.workload_file import read_workload
 from raftq.errors import InvalidArgument
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference" / "workload-files.md"
+PAGE = Path(__file__).parents[2] / "docs" / "load.md"
 EXAMPLE = re.search(r"```yaml\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
 
 

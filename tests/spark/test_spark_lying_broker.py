@@ -37,14 +37,9 @@ def test_each_bug_still_applies_to_the_source(bug):
     assert [each.name for each in BUGS].count(bug.name) == 1
 
 
-def test_the_manual_lists_the_bugs_and_the_scores():
-    page = (Path(__file__).parents[2] / "docs/reference/audit.md").read_text("utf-8")
+def test_the_manual_has_the_scores():
+    page = (Path(__file__).parents[2] / "docs/benchmarks.md").read_text("utf-8")
     section = page.partition("### Planted bugs")[2].partition("\n#")[0]
-    assert [line for line in section.splitlines() if line.startswith("| `")] == [
-        f"| `{bug.name}` | {bug.breaks.value} | {bug.chosen_by.name.lower().replace('_', ', ')} "
-        f"| {'missed' if bug.was_missed_at_first else 'caught'} | {'missed' if bug.is_beyond_the_audit else 'caught'} |"
-        for bug in BUGS
-    ]
     for chooser in Chooser.BLIND, Chooser.BLIND_LATER:
         blind = [bug for bug in BUGS if bug.chosen_by is chooser]
         caught_at_first = sum(not bug.was_missed_at_first for bug in blind)
