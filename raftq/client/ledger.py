@@ -1,7 +1,7 @@
 """Writes and reads the ledger: a client's file of acknowledged publishes, which `raftq audit` checks for losses.
 
 A ledger is JSON lines: a header, then one row per acknowledged range of offsets. Further headers
-may follow, so ledgers can be appended to and concatenated. `docs/reference/audit.md` has the format.
+may follow, so ledgers can be appended to and concatenated. `docs/audit/audit.md` has the format.
 """
 
 import json

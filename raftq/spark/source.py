@@ -7,7 +7,7 @@ depending on the options.
     spark.read.format("raftq").option("queue", "orders").load("data")
     read_table(spark, ["data"], "batches", ["node", "queue", "base_offset", "count"])
 
-`docs/reference/audit.md` lists the tables and options of file reads.
+`docs/reference/spark.md` lists the tables and options of file reads.
 """
 
 import json

@@ -73,7 +73,7 @@ def analyze(
     """Explain how long messages waited, why they waited too long, and what failed.
 
     Parts of the source that are missing or damaged raise no error. The report lists them in `gaps`.
-    docs/guide/analyze.md describes the figures.
+    docs/audit/analyze.md describes the figures.
 
     Args:
         source: A log archive, data directories or their parent, or the URL of a cluster.

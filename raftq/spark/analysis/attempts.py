@@ -31,7 +31,7 @@ def attempts(
     allow_gaps: bool = False,
     **options: object,
 ) -> DataFrame:
-    """Replay a log, and return a row for each delivery. The page on the Spark connector lists the columns.
+    """Replay a log, and return a row for each delivery. docs/reference/analysis.md lists the columns.
 
     A message waited from `due_at` to `delivered_at`, and was in flight from then to `ended_at`. The time in
     flight includes prefetching. The rows are on the executors' disks, so queries do not read the log again.

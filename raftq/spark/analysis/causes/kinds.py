@@ -1,6 +1,6 @@
 """Defines `Cause`, the diagnosis in a finding of `raftq analyze`, and the names that causes have in its JSON.
 
-docs/reference/findings.md gives the evidence for each.
+docs/reference/analysis.md gives the evidence for each.
 """
 
 from typing import Final, NamedTuple
