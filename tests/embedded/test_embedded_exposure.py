@@ -107,7 +107,7 @@ def test_a_stored_peer_address_counts(tmp_path):
 def test_only_a_node_with_data_is_told_how_to_keep_serving(tmp_path):
     with pytest.raises(InvalidArgument) as empty:
         Node(data=tmp_path, listen=f"{NOT_OURS}:0").open()
-    assert "secure-running" not in str(empty.value)
+    assert "security.md" not in str(empty.value)
     Node(data=tmp_path).open().stop()
     with pytest.raises(InvalidArgument, match=r"cuts off the nodes and clients.*docs/operating/security\.md"):
         Node(data=tmp_path, listen=f"{NOT_OURS}:0").open()
