@@ -51,7 +51,7 @@ def table(heading):
     text = "".join(page.read_text("utf-8") for page in MANUAL)
     section = text.partition(f"\n## {heading}\n")[2].partition("\n#")[0]
     plain = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", section)
-    without_heads = re.sub(r"(?m)^\|.*\n\|---.*\n", "", plain)
+    without_heads = re.sub(r"(?m)^\|.*\n\| ?---.*\n", "", plain)
     return dict(re.findall(r"(?m)^\| (.+?) \| (.+) \|$", without_heads))
 
 
