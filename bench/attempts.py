@@ -25,7 +25,7 @@ from raftq.archive.repository import ArchiveRepository
 from raftq.archive.writer import GroupWriter, IntervalSizes
 from raftq.base import batch
 from raftq.base.env.clock import RealClock
-from raftq.base.ids import GroupId, Index, Micros, Offset, Partition, QueueId, SessionId
+from raftq.base.ids import GroupId, Index, Micros, Offset, PartitionNumber, QueueId, SessionId
 from raftq.broker.queue import commands
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.sessions import session_id
@@ -37,7 +37,7 @@ from raftq.sim.backups.store import MemoryStore
 
 ROOT = Path(__file__).resolve().parent.parent
 GROUP = GroupId(1)
-PARTITION = Partition(0)
+PARTITION = PartitionNumber(0)
 BODY = bytes(20)
 KEYS = [b"customer-%d" % number for number in range(1_000)]
 MICROS_PER_MESSAGE = 2_000
@@ -106,13 +106,13 @@ class GeneratedLog:
             yield last
 
     @staticmethod
-    def _following(last: Entry, command: Command, pause_micros: int) -> Entry:
+    def _following(last: Entry, command: Command, pause_us: int) -> Entry:
         return build(
             previous_chain=last.chain,
             index=Index(last.index + 1),
             term=last.term,
             kind=COMMANDS,
-            log_time=Micros(last.log_time + pause_micros),
+            log_time=Micros(last.log_time + pause_us),
             commands=[command],
         )
 

@@ -6,7 +6,6 @@ It turns the arguments of `Node` into a server's configuration. `thread.py` and 
 
 import asyncio
 import errno
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -23,13 +22,14 @@ from raftq.base.env.disk import RealDisk
 from raftq.base.env.entropy import RealEntropy, secure_bytes
 from raftq.base.env.network import RealNetwork, is_wildcard, own_host, parse_ip
 from raftq.base.env.offload import offload
+from raftq.base.installation import LATE_MODULES
 from raftq.base.limits import (
     BALLAST_BYTES,
     FEATURE_LEVEL,
     LOWEST_LIVE_LEVEL,
     MAX_NODE_NAME,
     MIB,
-    READ_RETRY_MICROS,
+    READ_RETRY_US,
     SECOND,
 )
 from raftq.base.observability.logs import logger
@@ -375,7 +375,7 @@ class LoopRuntime:
 
     async def _start(self, config: NodeConfig) -> None:
         disk = RealDisk(str(self._options.data))
-        with disk.retrying_reads(READ_RETRY_MICROS / SECOND):
+        with disk.retrying_reads(READ_RETRY_US / SECOND):
             await self._start_on(disk, config)
 
     async def _start_on(self, disk: RealDisk, config: NodeConfig) -> None:
@@ -383,7 +383,7 @@ class LoopRuntime:
         if self._options.clock is not None:
             environment = replace(environment, clock=self._options.clock)
             # A test moves its clock on purpose.
-            config = replace(config, tuning=replace(config.tuning, clock_confirm_micros=0))
+            config = replace(config, tuning=replace(config.tuning, clock_confirm_us=0))
         secured = self._tls.secure(environment) if self._tls else environment
         self._node = ServerNode(secured, config, on_failure=self._on_failure, dial=self._dial)
         # The most peer connections that may be in their handshake.
@@ -571,9 +571,8 @@ def _preload(options: NodeOptions) -> None:
         import_module("raftq.client.client")
     if options.admin_listen is not None:
         import_module("raftq.embedded.admin")
-    if "raftq.jobs.app" in sys.modules:  # `Jobs.worker` would import these.
-        import_module("raftq.jobs.handler")
-        import_module("raftq.worker.worker")
+    for module in LATE_MODULES:
+        import_module(module)
 
 
 def _check_addresses(options: NodeOptions) -> None:

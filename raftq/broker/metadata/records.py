@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec import Struct
 
-from raftq.base.ids import NOBODY, GroupId, Index, Micros, NodeIncarnation, Partition, QueueId, ReplicaId
+from raftq.base.ids import NOBODY, GroupId, Index, Micros, NodeIncarnation, PartitionNumber, QueueId, ReplicaId
 from raftq.base.limits import SECOND
 from raftq.base.placement.federation import Destination
 from raftq.base.placement.shards import ShardMap
@@ -231,7 +231,7 @@ class DeleteRefusal(Struct, frozen=True, array_like=True):
     """Why a queue's delete was refused. `version` is the queue version that the partition refused."""
 
     version: int
-    partition: Partition
+    partition: PartitionNumber
     reason: str
 
 
@@ -283,7 +283,7 @@ class Queue(Struct, frozen=True, array_like=True):
     """With `expires_after`: the log time of its last recorded use. At 0 its time starts over."""
 
     @property
-    def expires_micros(self) -> int:
+    def expires_us(self) -> int:
         """Its `expires_after`; 0 if it has none, or is being deleted."""
         micros = self.config.get("expires_after_us")
         return micros if type(micros) is int and self.state != "deleting" else 0
@@ -310,7 +310,7 @@ class MovedPart(NamedTuple):
     """One partition of a move."""
 
     queue: QueueId
-    partition: Partition
+    partition: PartitionNumber
     source: GroupId
     target: GroupId
 
@@ -347,7 +347,7 @@ class PastMove(NamedTuple):
     """A move of one partition, once it is decided."""
 
     move: int
-    partition: Partition
+    partition: PartitionNumber
     source: GroupId
     target: GroupId
     decided_at: Micros

@@ -8,7 +8,7 @@ stay exact.
 from fractions import Fraction
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.text.rates import parse_rate
 from raftq.broker.queue.config import QueueConfig, share
 
@@ -42,7 +42,7 @@ class Rate(NamedTuple):
         """When an empty bucket has a token again."""
         return full_at - (self.burst - 1) * self.interval
 
-    def refill_micros(self, next_token: int, now: int) -> int:
+    def refill_us(self, next_token: int, now: int) -> int:
         """When to serve a bucket that is empty now. It is not full by then, so no token is lost."""
         pause = min(_REFILL_NANOS, self.burst * self.interval // 2)
         return -(-max(next_token, now + pause) // NANOS)
@@ -75,12 +75,12 @@ class DeliveryLimits(NamedTuple):
 _NO_LIMITS: Final = {is_fair: DeliveryLimits(is_fair=is_fair) for is_fair in (False, True)}
 
 
-def limits_of(config: QueueConfig, partition: Partition) -> DeliveryLimits:
+def limits_of(config: QueueConfig, partition: PartitionNumber) -> DeliveryLimits:
     if not (config.paused or config.max_in_flight or config.delivery_rate or config.needs_keys):
         return _NO_LIMITS[config.is_sqs_standard]
 
     def split(limit: int, parts: int) -> int:
-        return max(share(limit, parts, Partition(partition % parts)), 1) if limit else UNLIMITED
+        return max(share(limit, parts, PartitionNumber(partition % parts)), 1) if limit else UNLIMITED
 
     def rate(stored: int | str, burst: int, parts: int) -> Rate | None:
         if not stored:

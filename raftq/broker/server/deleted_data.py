@@ -15,8 +15,7 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from raftq.base.endings import KEY_DELETED
-from raftq.base.ids import Micros, Offset, QueueId
-from raftq.base.ids import Partition as PartitionNumber
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration.leftovers import has_dead_letter, has_dead_letter_of_deleted_key, next_leftovers
 from raftq.broker.queue.machine import QueueMachine
@@ -170,7 +169,7 @@ def _reasons_to_keep(group: Group, partition: Partition) -> Iterator[ops.Deleted
     if partition.config.audit_retention_us:
         kept_until = _stored_at(group, partition, end - 1) + partition.config.audit_retention_us
         if kept_until >= group.raft.log_time():
-            yield _reason("audit_retention", kept_until - group.raft.lead_micros())
+            yield _reason("audit_retention", kept_until - group.raft.lead_us())
 
 
 def _stored_at(group: Group, partition: Partition, offset: int) -> int:

@@ -7,7 +7,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final, Literal
 
-from raftq.base.ids import Offset, Partition
+from raftq.base.ids import Offset, PartitionNumber
 from raftq.base.labels import OwnLabels
 from raftq.base.limits import SECOND
 from raftq.client.client import AsyncClient
@@ -26,7 +26,7 @@ EMPTY_TIMES: Final = 2
 PASSES: Final = 8
 CLOSE_ITERATIONS: Final = 50
 """A closed reader ends within this many iterations of the loop."""
-EXPIRY_GRACE_MICROS: Final = 15 * SECOND
+EXPIRY_GRACE_US: Final = 15 * SECOND
 """Each new leader postpones an expiry by 5 s, and leaderships are still evened out after the last fault."""
 
 
@@ -103,7 +103,7 @@ class CursorReader(WorkloadWorker):
             return
         self.succeeded("read")
         assert reader.next_offset is not None, "it has read"
-        position = Position(plan.name, Partition(partition), Offset(reader.next_offset))
+        position = Position(plan.name, PartitionNumber(partition), Offset(reader.next_offset))
         ledger.committing(self.name, position)
         if await self.call_ok("commit", reader.commit()):
             ledger.committed(self.name, position)
@@ -223,9 +223,9 @@ class ReadOffsets:
 
     def check(self) -> None:
         for partition, offset in self._reader.positions.items():
-            self._advance(Partition(partition), offset)
+            self._advance(PartitionNumber(partition), offset)
 
-    def _advance(self, partition: Partition, offset: int) -> None:
+    def _advance(self, partition: PartitionNumber, offset: int) -> None:
         queue, expected = self._plan.name, self._expected.get(partition, 0)
         if offset < expected or (offset > expected and not self._skips):
             raise ViolationError(f"a reader of {queue}/{partition} went from {expected} to {offset}")
@@ -327,5 +327,5 @@ class Describer(WorkloadWorker):
             return
         now = self.workload.loop.now
         first_seen = self._first_seen.setdefault(subscription, now)
-        if now > max(until, first_seen + EXPIRY_GRACE_MICROS):
+        if now > max(until, first_seen + EXPIRY_GRACE_US):
             raise ViolationError(f"subscription {subscription} of {queue} should have expired")

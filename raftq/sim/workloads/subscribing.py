@@ -8,7 +8,7 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from raftq.base.ids import Partition, QueueId
+from raftq.base.ids import PartitionNumber, QueueId
 from raftq.client.client import AsyncClient
 from raftq.client.message import Message
 from raftq.errors import InvalidArgument, QueueNotEmpty, RaftqError
@@ -20,7 +20,7 @@ from raftq.sim.workloads.workload import SUBSCRIPTION, Workload
 QUEUE: Final = "fan-out"
 PARTITIONS: Final = (3, 5)
 EXPIRES_SECONDS: Final = 2
-GAP_MICROS_MAX: Final = EXPIRES_SECONDS * MICROS // 2
+GAP_US_MAX: Final = EXPIRES_SECONDS * MICROS // 2
 """After a longer gap between polls it may expire, because a node's clock can run twice as fast."""
 
 
@@ -129,11 +129,11 @@ class FanOutSubscriber(WorkloadWorker):
     def _copies(self) -> list[object]:
         """The model of the subscription in each of the queue's first partitions."""
         partitions = self.workload.cluster.monitor.locations.partitions
-        found = (partitions[QueueId(self._queue), Partition(number)] for number in range(PARTITIONS[0]))
+        found = (partitions[QueueId(self._queue), PartitionNumber(number)] for number in range(PARTITIONS[0]))
         return [each.subscriptions.get(self._name) for each in found]
 
     def _is_excused(self) -> bool:
-        is_late = self.workload.loop.now - self._polled_at > GAP_MICROS_MAX
+        is_late = self.workload.loop.now - self._polled_at > GAP_US_MAX
         self._may_have_expired |= self._expires and is_late
         return self._may_have_expired
 

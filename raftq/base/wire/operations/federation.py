@@ -7,13 +7,13 @@ that move or mirror a queue to another cluster. A mirror's *hold* keeps messages
 
 from typing import Annotated, NotRequired, TypedDict
 
-from raftq.base.limits import DELAY_MICROS_MAX, MAX_PARTITIONS
+from raftq.base.limits import DELAY_US_MAX, MAX_PARTITIONS
 from raftq.base.wire.operations.declaration import (
     U32,
     Empty,
     Field,
     Operation,
-    PartitionNumber,
+    PartitionField,
     QueueName,
     QueueNumber,
     SubscriptionName,
@@ -271,7 +271,7 @@ CLOSE_QUEUE = Operation("close_queue", CloseQueue, Empty, "manage", "metadata le
 """Closes a queue to publishes: each node refuses them once it has learned of this. Without a `destination` it
 accepts them again. Only the moves of 0.9.0 close a queue."""
 
-OfPartition = TypedDict("OfPartition", {"name": QueueName, "partition": PartitionNumber})
+OfPartition = TypedDict("OfPartition", {"name": QueueName, "partition": PartitionField})
 
 
 class FromOffset(OfPartition):
@@ -345,7 +345,7 @@ REMOVE_HOLD = Operation("remove_hold", OfHold, Empty, "manage", "all group leade
 
 class SubscribePartition(OfPartition):
     subscription: SubscriptionName
-    expires_after: Annotated[int, Field(high=DELAY_MICROS_MAX)]
+    expires_after: Annotated[int, Field(high=DELAY_US_MAX)]
     start: NotRequired[int | None]
 
 

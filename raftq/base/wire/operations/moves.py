@@ -7,13 +7,13 @@ rest and its delivery state, and then switches to the copy. A *piece* is a run o
 from typing import Annotated, NotRequired, TypedDict
 
 from raftq.base.ids import GroupId, QueueId
-from raftq.base.limits import KIB, MAX_BATCH_BYTES, MAX_REASON_BYTES, MIB, TIMESTAMP_MICROS_MAX
+from raftq.base.limits import KIB, MAX_BATCH_BYTES, MAX_REASON_BYTES, MIB, TIMESTAMP_US_MAX
 from raftq.base.wire.operations.declaration import (
     Empty,
     Field,
     GroupNumber,
     Operation,
-    PartitionNumber,
+    PartitionField,
     QueueName,
     QueueNumber,
 )
@@ -22,7 +22,7 @@ from raftq.base.wire.operations.queues import StoredConfig
 
 MoveNumber = Annotated[int, Field(low=1, high=1 << 62)]
 MoveNote = Annotated[str, Field(high=MAX_REASON_BYTES // 4)]
-TimeShift = Annotated[int, Field(low=-TIMESTAMP_MICROS_MAX, high=TIMESTAMP_MICROS_MAX)]
+TimeShift = Annotated[int, Field(low=-TIMESTAMP_US_MAX, high=TIMESTAMP_US_MAX)]
 
 
 class MovedPartition(TypedDict):
@@ -65,7 +65,7 @@ AllMoves = TypedDict("AllMoves", {"moves": list[MoveStatus]})
 
 class MovePartition(TypedDict):
     name: QueueName
-    partition: PartitionNumber
+    partition: PartitionField
     group: GroupNumber
     force: NotRequired[bool | None]
 
@@ -148,7 +148,7 @@ class InMove(TypedDict):
     group: GroupNumber
     move: MoveNumber
     queue: QueueNumber
-    partition: PartitionNumber
+    partition: PartitionField
 
 
 class ExportBatches(InMove):

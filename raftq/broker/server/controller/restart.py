@@ -9,7 +9,7 @@ from typing import Final
 
 from raftq.base import levels
 from raftq.base.filters.revisions import newest_of_each
-from raftq.base.ids import Partition
+from raftq.base.ids import PartitionNumber
 from raftq.base.jumps import LAST_FLOOR, floor_at, stop_after
 from raftq.base.limits import LOWEST_LIVE_LEVEL, SECOND
 from raftq.base.observability.logs import logger
@@ -29,7 +29,7 @@ from raftq.errors import Busy
 
 _log = logger("raftq.server")
 
-ELECTION_MICROS: Final = 3 * SECOND
+ELECTION_US: Final = 3 * SECOND
 """How long to wait for a leader of the other groups that know the subscriptions.
 
 After that, the restart waits only for a group that alone knows them and can be saved.
@@ -64,7 +64,7 @@ class GroupRestarts:
         for queue in queues:
             subscriptions = found.subscriptions.get(queue.queue)
             headers += [
-                restart_command(queue, Partition(number), work.generation, subscriptions, floor=work.floor)
+                restart_command(queue, PartitionNumber(number), work.generation, subscriptions, floor=work.floor)
                 for number, group in enumerate(queue.groups)
                 if group == work.group
             ]
@@ -74,7 +74,7 @@ class GroupRestarts:
         """Store what the other groups know. If that is too little, let the next call of `first_commands` ask again."""
         now = self._context.now()
         waited = now - self._since.setdefault(work.replica, now)
-        is_early = waited < self._context.host.delays.stretch(ELECTION_MICROS)
+        is_early = waited < self._context.host.delays.stretch(ELECTION_US)
         sources = list(subscription_sources(machine, queues))
         others = sorted({group.group for _, groups in sources for group in groups})
         found = await self._search.run(others, queues=[queue.queue for queue in queues], closed=not is_early)
@@ -113,7 +113,7 @@ def _must_wait(machine: MetadataMachine, sources: list[Group], found: ReplicaFin
 
 
 def restart_command(
-    queue: Queue, number: Partition, generation: int, subscriptions: list[SubscriptionSpec] | None, *, floor: int
+    queue: Queue, number: PartitionNumber, generation: int, subscriptions: list[SubscriptionSpec] | None, *, floor: int
 ) -> bytes:
     """The command that opens one partition empty: at the floor, or if that is 0, at the generation's first offset."""
     config = QueueConfig.from_map(queue.config)
@@ -123,9 +123,9 @@ def restart_command(
     return at_floor(floor, encode_restart_partition(generation, add))
 
 
-def restart_floor(machine: MetadataMachine, wall_micros: int) -> int:
+def restart_floor(machine: MetadataMachine, wall_us: int) -> int:
     """The offset at which a lost partition restarts now; 0 below feature level 10."""
     if not levels.JUMPS.at(machine.level):
         return 0
     earlier = max(machine.floor_of(WHOLE_CLUSTER), *(group.floor for group in machine.groups()))
-    return min(stop_after(earlier, floor_at(wall_micros)), LAST_FLOOR)
+    return min(stop_after(earlier, floor_at(wall_us)), LAST_FLOOR)

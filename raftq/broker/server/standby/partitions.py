@@ -9,7 +9,7 @@ fencing token (`run`) in its field `move`, so a newer mirror locks out an older 
 from functools import partial
 from typing import Final
 
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import KIB, SECOND
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.commands import move
@@ -29,7 +29,7 @@ from raftq.errors import Busy, Corrupted, InvalidArgument, QueueNotFound, Replic
 
 _SAVED_AT_ONCE_BYTES: Final = 16 * KIB
 """A smaller state is decoded by SAVE itself, which saves a commit."""
-_CONFIRM_MICROS: Final = 2 * SECOND
+_CONFIRM_US: Final = 2 * SECOND
 """Until then the next SAVE is likely to say which generation is committed."""
 
 
@@ -77,7 +77,7 @@ class StandbyPartitions:
         are_pairs = all(len(each) == 2 and each[0] < each[1] <= OFFSET_MAX for each in ranges)
         if not are_pairs or len(ranges) > ops.MEASURED_RANGES_MAX:
             raise InvalidArgument(f"ranges are at most {ops.MEASURED_RANGES_MAX:,} ascending pairs of offsets")
-        queue, partition = QueueId(fields["queue"]), Partition(fields["partition"])
+        queue, partition = QueueId(fields["queue"]), PartitionNumber(fields["partition"])
         transit = call.machine.transit(queue, partition)
         if transit is None or transit.standby is None:
             raise InvalidArgument(f"queue {queue} has no standby partition in this group")
@@ -135,7 +135,7 @@ class StandbyPartitions:
                     continue
                 number = standby.saved[-1].number
                 command = move.Move(move.CONFIRM, each.queue, each.number, each.move, True, number)
-                is_due = each.since + _CONFIRM_MICROS <= group.raft.log_time()
+                is_due = each.since + _CONFIRM_US <= group.raft.log_time()
                 # Before its first command (FOLLOW), a new mirror has committed nothing for this queue.
                 if is_due and number <= row.generation and command not in self._confirming:
                     self._confirming.add(command)
@@ -152,7 +152,7 @@ def _run_command(call: ServerCall, fields: ops.InMove) -> move.Move:
     Raises: Busy, InvalidArgument, ProducerFenced.
     """
     metadata, group = call.metadata, call.group.group
-    queue, partition = fields["queue"], Partition(fields["partition"])
+    queue, partition = fields["queue"], PartitionNumber(fields["partition"])
     row, host = metadata.standbys.get(queue), metadata.group_of(queue, partition)
     if metadata.was_deleted(queue):
         call.fail(QueueNotFound(f"standby queue {queue} was deleted"))

@@ -7,19 +7,19 @@ another leader. So a move does not change what the next plan sees.
 from collections import Counter
 from typing import Final, NamedTuple
 
-from raftq.base.ids import Micros, Partition, QueueId
+from raftq.base.ids import Micros, PartitionNumber, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.placement.partitions import Part
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.state.partition import Partition as PartitionState
+from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.routing.calls import NodeCalls
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.rates import WINDOW_SECONDS, RateCounters
 
-_WINDOW_MICROS: Final = WINDOW_SECONDS * SECOND
+_WINDOW_US: Final = WINDOW_SECONDS * SECOND
 _WINDOWS: Final = 12
 """Traffic is a moving average over about this many windows."""
 _TRAFFIC_MIN: Final = 0.05
@@ -37,7 +37,7 @@ class MeasuredLoads(NamedTuple):
     free_bytes: dict[str, int]
 
 
-def stored_bytes(partition: PartitionState) -> int:
+def stored_bytes(partition: Partition) -> int:
     """About what a move copies. Settled messages that are still retained count at the average size."""
     sizes, end = partition.sizes, partition.next_offset
     count = partition.published or 1
@@ -59,11 +59,11 @@ class PartitionLoads:
 
     def tick(self, now: Micros) -> None:
         """Called a few times a second."""
-        if now - self._averaged_at >= _WINDOW_MICROS:
+        if now - self._averaged_at >= _WINDOW_US:
             self._averages, self._averaged_at = self._traffic(), now
 
     def _traffic(self) -> dict[Part, float]:
-        share = min((self._context.now() - self._averaged_at) / _WINDOW_MICROS, 1) / _WINDOWS
+        share = min((self._context.now() - self._averaged_at) / _WINDOW_US, 1) / _WINDOWS
         found = {key: rate * (1 - share) for key, rate in self._averages.items() if rate >= _TRAFFIC_MIN}
         for key, rates in self._rates.by_partition().items():
             found[key] = found.get(key, 0) + (rates.published + rates.delivered) * share
@@ -78,7 +78,7 @@ class PartitionLoads:
                 request = ops.PARTITION_LOADS(start=start, stop=queues.stop if queues else None)
                 page = await (self._calls.call(request) if node == own else self._calls.peer(node, request))
                 for queue, number, size, traffic in page["partitions"]:
-                    key = (QueueId(queue), Partition(number))
+                    key = (QueueId(queue), PartitionNumber(number))
                     loads.stored_bytes[key] = max(loads.stored_bytes[key], size)
                     loads.traffic[key] += traffic
                 loads.free_bytes[node], start = page["free_bytes"], page["next"]
@@ -105,7 +105,7 @@ class PartitionLoads:
                 if isinstance(machine, QueueMachine)
                 for partition in machine.partitions_of(queue.queue)
             }
-            for number in map(Partition, range(len(queue.groups))):
+            for number in map(PartitionNumber, range(len(queue.groups))):
                 row = (sizes.get(number, 0), round(traffic.get((queue.queue, number), 0)))
                 if any(row):
                     page["partitions"].append((queue.queue, number, *row))

@@ -24,7 +24,7 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from raftq.base.env import Disk
-from raftq.base.ids import NEVER, Index, Micros, Offset, Partition, QueueId
+from raftq.base.ids import NEVER, Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.log.host.erasure.reports import ErasureReport
 from raftq.log.host.erasure.rounds import ErasureRounds, LogState, RoundStart, log_needs
 from raftq.log.host.group import Group
@@ -58,17 +58,19 @@ class Eraser:
         self._steps: Iterator[_RoundWait] | None = None
         self._waiting = _RoundWait()
         self._is_blocked_by_move = False
-        self._obsolete: Collection[tuple[QueueId, Partition]] = ()
+        self._obsolete: Collection[tuple[QueueId, PartitionNumber]] = ()
 
     @property
     def is_busy(self) -> bool:
         return self.rounds.current is not None
 
     def wants_round(self, now: Micros) -> bool:
-        within_micros = self._machine.erase_within_us
-        return within_micros > 0 and self.rounds.is_due(now, within_micros)
+        within_us = self._machine.erase_within_us
+        return within_us > 0 and self.rounds.is_due(now, within_us)
 
-    def begin(self, start: RoundStart, *, asked_at: Micros, obsolete: Collection[tuple[QueueId, Partition]]) -> None:
+    def begin(
+        self, start: RoundStart, *, asked_at: Micros, obsolete: Collection[tuple[QueueId, PartitionNumber]]
+    ) -> None:
         """Begin a round. `obsolete` has the partitions of rule 5, as of the cutoff or later."""
         self._restart_if_old_data_arrived()
         self._obsolete = obsolete
@@ -97,16 +99,16 @@ class Eraser:
     def hurry_if_late(self, now: Micros) -> None:
         """Claim more background time once half of `--erase-within` is gone, unless that would not help."""
         is_working = self.is_busy and not (self._waiting.blocker or self._replica_problem())
-        if is_working and 2 * self.rounds.lag_micros(now) > self._machine.erase_within_us:
+        if is_working and 2 * self.rounds.lag_us(now) > self._machine.erase_within_us:
             self._group.background.hurry()
 
-    def report(self, own_within_micros: int) -> ErasureReport:
+    def report(self, own_within_us: int) -> ErasureReport:
         self._restart_if_old_data_arrived()
         blocker = self._replica_problem() or self._waiting.blocker
         if not blocker and self._is_blocked_by_move:
             blocker = _MOVING
         return ErasureReport(
-            within_micros=own_within_micros,
+            within_us=own_within_us,
             erased_before=self.rounds.erased_before,
             blocker=blocker,
             truncate_through=self._waiting.truncate_through,
@@ -158,7 +160,7 @@ class Eraser:
 
     def _audit_retentions(self) -> AuditRetentions:
         @cache
-        def of_partition(queue: QueueId, partition: Partition) -> int:
+        def of_partition(queue: QueueId, partition: PartitionNumber) -> int:
             if (queue, partition) in self._obsolete:
                 return 0
             kept = self._machine.kept_of(queue, partition)
@@ -167,9 +169,9 @@ class Eraser:
                 # not applied yet, and so come after the cutoff.
                 is_deleted = bool(self._machine.settled(queue, partition, Offset(0), Offset(1)))
                 return 0 if is_deleted else NEVER
-            return NEVER if kept.is_moving else kept.audit_micros
+            return NEVER if kept.is_moving else kept.audit_us
 
-        known = (kept.audit_micros for kept in self._machine.kept() if not kept.is_moving)
+        known = (kept.audit_us for kept in self._machine.kept() if not kept.is_moving)
         return AuditRetentions(of_partition=of_partition, shortest=min(known, default=0))
 
     def _work_on_log(self, due: DueFiles) -> _RoundWait:

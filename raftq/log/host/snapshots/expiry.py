@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
-from raftq.base.ids import Micros, Offset, Partition, QueueId
+from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
 from raftq.base.limits import KIB
 from raftq.base.observability.logs import logger
 from raftq.errors import RaftqError
@@ -37,7 +37,7 @@ _STEP_BYTES: Final = 512 * KIB
 _HURRY_MAX: Final = 8
 """Steps grow by up to this factor while measurements outlast their rounds, so that writers do not outrun them."""
 
-_PartitionKey = tuple[QueueId, Partition]
+_PartitionKey = tuple[QueueId, PartitionNumber]
 
 
 class LogQueueExpiry:
@@ -169,9 +169,9 @@ def _may_be_cut(group: ReplicaView, retained: RetainedView, offset: int) -> bool
 
 
 def _floor_by_age(group: ReplicaView, needs: PartitionRetention) -> Offset:
-    if needs.expire_micros is None:
+    if needs.expire_us is None:
         return Offset(0)
-    oldest_time = Micros(log_time(group) - needs.expire_micros)
+    oldest_time = Micros(log_time(group) - needs.expire_us)
     since = group.log.extent.first_offset_since(needs.queue, needs.partition, oldest_time)
     if since is None:  # This replica cannot tell.
         return Offset(0)

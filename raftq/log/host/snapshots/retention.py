@@ -40,7 +40,7 @@ from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
 from raftq.base.env import Clock
-from raftq.base.ids import NEVER, Index, Micros, Offset, Partition, QueueId, Term
+from raftq.base.ids import NEVER, Index, Micros, Offset, PartitionNumber, QueueId, Term
 from raftq.base.limits import COMPACTION_BYTES_PER_SECOND, SECOND
 from raftq.log.host.history import AuditHistory
 from raftq.log.host.proposals.acks import Propose
@@ -57,10 +57,10 @@ from raftq.log.machine import PartitionRetention, Retaining, SelfContained
 from raftq.log.raft import SnapshotMeta
 from raftq.log.storage.compaction import DeadRangeFinder
 
-_WAIT_MICROS: Final = 5_000
+_WAIT_US: Final = 5_000
 """The minimum pause between two steps, which leaves the loop and the disk to other work."""
 _PARTITIONS_PER_STEP: Final = 200
-_RESET_RETRY_MICROS: Final = SECOND
+_RESET_RETRY_US: Final = SECOND
 """The pause after an attempt to pack the segment with a snapshot's reset record (`log/storage/resets.py`)."""
 
 
@@ -72,7 +72,7 @@ class _ListedPartition(NamedTuple):
     """Its batches below this offset are beyond the audit retention by bytes, however young they are."""
 
 
-_PartitionListing = dict[tuple[QueueId, Partition], _ListedPartition]
+_PartitionListing = dict[tuple[QueueId, PartitionNumber], _ListedPartition]
 
 
 class ReplicaRetention:
@@ -103,8 +103,8 @@ class ReplicaRetention:
             self._truncator = Truncator(group, self._machine, tuning, self._proposer)
         now = clock.monotonic()
         self._deadline = Micros(now) if self._machine is not None else NEVER
-        self._next_pass = Micros(now + tuning.retention_micros)
-        self._next_expiry = Micros(now + tuning.expire_micros)
+        self._next_pass = Micros(now + tuning.retention_us)
+        self._next_expiry = Micros(now + tuning.expire_us)
         self._next_reset_packing = Micros(0)
         self._pass: Iterator[int] | None = None
         self._expiry: LogQueueExpiry | None = None
@@ -143,7 +143,7 @@ class ReplicaRetention:
             self._deadline = min(self._deadline, self._next_pass)
         if self._pass is None and now >= self._next_reset_packing and log.compaction.can_pack_reset:
             self._pass = log.compaction.pack_reset()
-            self._next_reset_packing = Micros(now + _RESET_RETRY_MICROS)
+            self._next_reset_packing = Micros(now + _RESET_RETRY_US)
             self._deadline = now
         if now < self._deadline and log.compaction.bound == self._pass_bound:
             return
@@ -160,7 +160,7 @@ class ReplicaRetention:
             self._hasten_next_pass(now)
         next_pass = self._next_pass if self._pass is None else NEVER
         is_expiring = self._expiry is not None and self._expiry.is_busy
-        next_expiry = Micros(now + _WAIT_MICROS) if is_expiring else self._next_expiry
+        next_expiry = Micros(now + _WAIT_US) if is_expiring else self._next_expiry
         self._deadline = min(next_pass, next_expiry, Micros(now + pause))
 
     def resume(self, owner: object) -> None:
@@ -172,7 +172,9 @@ class ReplicaRetention:
             del self.paused_by[owner]
             self._deadline = Micros(0)
 
-    def erase_kept_files(self, cutoff: Micros, obsolete: Collection[tuple[QueueId, Partition]] = ()) -> KeptErasure:
+    def erase_kept_files(
+        self, cutoff: Micros, obsolete: Collection[tuple[QueueId, PartitionNumber]] = ()
+    ) -> KeptErasure:
         """Have every kept file rewritten that holds a dead message, and return the progress to poll.
 
         The leader's log time has reached `cutoff`, so audit retentions that end by then are over.
@@ -240,7 +242,7 @@ class ReplicaRetention:
         elif self._expiry is None:
             self._expiry = LogQueueExpiry(self._group, machine, self._proposer)
         if now >= self._next_expiry:
-            self._next_expiry = Micros(now + self._tuning.expire_micros)
+            self._next_expiry = Micros(now + self._tuning.expire_us)
             # The same timer notices partitions that have moved, whose space is not to wait for long.
             if self._leftovers.refresh():
                 self._next_pass = now
@@ -264,7 +266,7 @@ class ReplicaRetention:
     def _begin_pass(self, now: Micros) -> None:
         log = self._group.log
         self._pass_bound = log.compaction.bound
-        interval = self._reclaimer.interval if log.is_pressed else self._tuning.retention_micros
+        interval = self._reclaimer.interval if log.is_pressed else self._tuning.retention_us
         self._next_pass = Micros(now + interval)
         self._leftovers.refresh()
         if self._keeper is not None:
@@ -295,7 +297,7 @@ class ReplicaRetention:
             if size is None:
                 self._pass = None
             else:
-                pause = Micros(max(size * SECOND // COMPACTION_BYTES_PER_SECOND, _WAIT_MICROS))
+                pause = Micros(max(size * SECOND // COMPACTION_BYTES_PER_SECOND, _WAIT_US))
             return False
 
         self._group.background.take_turn(self._run_soon, step)
@@ -364,7 +366,7 @@ class ReplicaRetention:
             return self._pass_bound
         needs = listed.needs
         first_retained = 1
-        if (first_young := history.first_young(needs.audit_micros)) is not None:
+        if (first_young := history.first_young(needs.audit_us)) is not None:
             first_retained = max(first_retained, first_young)
         if listed.audit_bytes_from > needs.passed:
             by_bytes = log.extent.index_of(needs.queue, needs.partition, listed.audit_bytes_from)
@@ -384,7 +386,7 @@ class ReplicaRetention:
         assert machine is not None
 
         def find_dead(
-            queue: QueueId, partition: Partition, start: Offset, stop: Offset, last_entry: Index, /
+            queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset, last_entry: Index, /
         ) -> list[tuple[int, int]]:
             if not is_pressed:  # Rule 4.
                 listed = listing.get((queue, partition))
@@ -396,7 +398,7 @@ class ReplicaRetention:
                 elif listed.needs.is_moving:
                     return []  # The audit retention that it will have after its move is not known.
                 else:
-                    first_young = history.first_young(listed.needs.audit_micros)
+                    first_young = history.first_young(listed.needs.audit_us)
                     if first_young is None or last_entry >= first_young:
                         # The range is cut before the state machine searches it. Only the returned
                         # ranges count toward a step's limit, so cutting afterwards could make a step long.

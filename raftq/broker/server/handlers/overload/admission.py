@@ -11,7 +11,7 @@ from asyncio import Handle
 from collections.abc import Callable
 from typing import Final
 
-from raftq.base.ids import NEVER, GroupId, Partition
+from raftq.base.ids import NEVER, GroupId, PartitionNumber
 from raftq.base.wire import cbor, errors, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.frames import FrameKind
@@ -23,7 +23,7 @@ from raftq.broker.server.handlers.overload.admission_queue import (
     WaitingWrite,
     WriteDestination,
     has_room,
-    needed_micros,
+    needed_us,
 )
 from raftq.broker.server.handlers.overload.forwarded import ForwardedWrites
 from raftq.broker.server.handlers.overload.precheck import check_limits
@@ -112,7 +112,7 @@ class WriteAdmission:
 
     @serves(ops.WAIT_FOR_ROOM)
     async def wait_for_room(self, call: ServerCall, fields: ops.WaitForRoom) -> ops.RoomGrant:
-        number = self._context.metadata.group_of(fields["queue"], Partition(fields["partition"]))
+        number = self._context.metadata.group_of(fields["queue"], PartitionNumber(fields["partition"]))
         if number is None:
             raise QueueNotFound(f"partition {fields['partition']} of queue {fields['queue']} was not found")
         if call.request.is_for_own_client and self._router.leading(number) is None:
@@ -148,7 +148,7 @@ class WriteAdmission:
             "granted": refusal is None,
             "full": None if shortage is None else str(shortage),  # What it has waited for.
             # A write with less time left is not worth sending.
-            "needed": needed_micros(destination),
+            "needed": needed_us(destination),
         }
 
     async def _wait_here_and_at_leader(
