@@ -19,7 +19,7 @@ from raftq.bench.result_rows import Histogram
 from raftq.cli.bench import custom_load
 from raftq.embedded.launcher.processes import Processes
 
-GUIDE = Path(__file__).parents[2] / "docs" / "operating" / "capacity.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "load.md"
 SLOW_SYNCS = """
 import os, runpy, time
 from raftq.base.env import disk

@@ -5,7 +5,7 @@ Publishers apply the TTL and the length limits, because raftq's own would count 
 countdown, headers, and messages that are delayed or unacknowledged.
 
 What the transport does not support is refused by name: ignoring it would change what a program means.
-The table in `docs/reference/celery.md` has the same names, and a test compares the two.
+The table in `docs/reference/celery.md` is generated from these names.
 """
 
 from collections.abc import Collection, Iterable, Mapping
