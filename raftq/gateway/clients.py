@@ -240,7 +240,7 @@ class GatewayClients:
         """Whether the cluster has no users. Once it has some, it never opens again.
 
         Raises: AuthenticationFailed or AccessDenied unless the gateway is an administrator; InvalidArgument if
-        it must not serve an open cluster.
+        it must not serve an open cluster, or plain HTTP.
         """
         if not self._has_users:
             user = await self._whoami()
@@ -248,16 +248,22 @@ class GatewayClients:
                 raise AccessDenied("the gateway must log in as an administrator")
             self._has_users = user.name is not None
         # Not only at the start: a worker that is restarted may find another cluster at the same URL.
-        if not self._has_users and not self._may_serve_anyone:
+        if not self._has_users and not self._is_network_trusted:
             raise InvalidArgument(
                 "the cluster has no users, so anyone who reaches the gateway beyond loopback could use every "
                 "queue. To secure it, run `raftq user create admin`, and give the gateway that login in RAFTQ_USER "
                 f"and RAFTQ_PASSWORD. On a network that you trust, start the gateway with {SWITCH}"
             )
+        if not self._settings.is_https and not self._is_network_trusted:
+            raise InvalidArgument(
+                "the gateway would serve plain HTTP beyond loopback, so anyone on the network could read messages "
+                "and passwords, and repeat signed requests. Give it --tls-cert and --tls-key, or the https:// "
+                f"address of its proxy as --public-url. On a network that you trust, start the gateway with {SWITCH}"
+            )
         return not self._has_users
 
     @cached_property
-    def _may_serve_anyone(self) -> bool:
+    def _is_network_trusted(self) -> bool:
         settings = self._settings
         try:
             return is_open_allowed(settings.allow_open) or not is_beyond_loopback(settings.host)

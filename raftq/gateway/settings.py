@@ -54,7 +54,7 @@ class Settings:
         encryption_keys: Keys by queue name, newest first; "*" stands for any encrypted queue.
         encrypt_by_default: With a key, also encrypt new queues that do not ask for it.
         usage_log: A file to which usage records are appended.
-        allow_open: Serve a cluster without users beyond loopback. The default is RAFTQ_ALLOW_OPEN.
+        allow_open: Serve a cluster without users, or plain HTTP, beyond loopback. The default is RAFTQ_ALLOW_OPEN.
 
     Raises:
         InvalidArgument: A value is malformed.
@@ -91,6 +91,11 @@ class Settings:
     def public_path(self) -> str:
         """The path of the public URL, without a trailing slash; empty if there is none."""
         return urlsplit(self.public_url or "").path.rstrip("/")
+
+    @property
+    def is_https(self) -> bool:
+        """Whether clients use HTTPS, to the gateway itself or to its proxy."""
+        return self.tls_cert is not None or urlsplit(self.public_url or "").scheme == "https"
 
     def has_key(self, queue: str) -> bool:
         """Whether the gateway can encrypt messages for this queue."""

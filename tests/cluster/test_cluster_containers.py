@@ -135,6 +135,7 @@ def test_the_chart_needs_its_secrets_or_the_switch(values, missing):
 def test_only_an_open_chart_sets_the_switch():
     assert all(spec["env"]["RAFTQ_ALLOW_OPEN"] == "1" for spec in chart_specs("gateway.enabled=true").values())
     assert "RAFTQ_ALLOW_OPEN" not in render(SECURED)
+    assert chart_specs(f"{SECURED},tls.mode=allow")["gateway"]["env"]["RAFTQ_ALLOW_OPEN"] == "1"  # Plain HTTP.
 
 
 def test_compose_is_open_only_on_loopback():

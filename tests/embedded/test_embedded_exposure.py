@@ -163,7 +163,7 @@ def test_a_node_that_expected_users_in_vain_serves_nobody(tmp_path):
         assert "`allow_open`" in "".join(node.not_ready())
 
 
-def test_a_gateway_needs_users_or_the_switch(tmp_path):
+def test_a_gateway_needs_users_and_https_or_the_switch(tmp_path, tls):
     async def start(**settings):
         async with serving(Settings(url=node.url, host=OUTSIDE, port=0, **settings)) as endpoint:
             assert OUTSIDE in endpoint
@@ -175,7 +175,13 @@ def test_a_gateway_needs_users_or_the_switch(tmp_path):
         asyncio.run(start(allow_open=True))
     with Node(data=tmp_path / "data", admin_password=PASSWORD) as node, node.client() as client:
         client.whoami()
-        asyncio.run(start(client_options={"user": "admin", "password": PASSWORD}))
+        login = {"user": "admin", "password": PASSWORD}
+        for public_url in None, "http://queues.example":
+            with pytest.raises(InvalidArgument, match=r"plain HTTP.*--tls-cert.*--public-url.*--allow-open"):
+                asyncio.run(start(client_options=login, public_url=public_url))
+        asyncio.run(start(client_options=login, tls_cert=tls["tls_cert"], tls_key=tls["tls_key"]))
+        asyncio.run(start(client_options=login, public_url="https://queues.example"))
+        asyncio.run(start(client_options=login, allow_open=True))
 
 
 def test_a_shared_node_refuses_other_security_settings(tmp_path, tls):

@@ -44,7 +44,7 @@ _AllowOpen = Annotated[
     typer.Option(
         "--allow-open",
         envvar=ALLOW_OPEN_VARIABLE,
-        help="Serve a cluster without users beyond loopback. Only for a network that you trust.",
+        help="Serve a cluster without users, or plain HTTP, beyond loopback. Only for a network that you trust.",
     ),
 ]
 _UsageLog = Annotated[Path | None, typer.Option(**FILE, help="Append usage records as JSON lines.")]
@@ -85,7 +85,7 @@ def gateway(
 
     Prints the endpoint once it is listening. Gateways are stateless: run as many as you need.
     If the cluster has users, log in as an administrator; requests must then be signed with an access key.
-    Without users, it listens only on loopback, unless you give --allow-open.
+    Beyond loopback, it needs users and HTTPS (--tls-cert, or an https:// --public-url), or else --allow-open.
     """
     survive_hangup()
     buffer_output()

@@ -46,7 +46,7 @@ spec:
             {{- end }}
           env:
             {{- include "raftq.clientEnv" . | nindent 12 }}
-            {{- if and .Values.allowOpen (not .Values.auth.secretName) }}
+            {{- if and .Values.allowOpen (not (and .Values.auth.secretName .Values.tls.secretName)) }}
             - name: RAFTQ_ALLOW_OPEN
               value: "1"
             {{- end }}
