@@ -59,7 +59,9 @@ def renew(
     gateway_hosts: GatewayHostsOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Replace node.pem and node.key, keeping the authority. Nodes load them without a restart.
+    """Replace the nodes' and the gateways' certificates and keys, keeping the authority.
+
+    They keep their hosts unless you name others. Nodes and gateways load them without a restart.
 
     ```
     raftq tls renew certs
@@ -71,6 +73,8 @@ def renew(
 
     names = _split(hosts) if hosts else certificates.inspect(directory / "node.pem").hosts
     gateways = _split(gateway_hosts) if gateway_hosts else None
+    if gateways is None and (directory / "gateway.pem").exists():
+        gateways = certificates.inspect(directory / "gateway.pem").hosts
     certificates.renew(directory, names, days, gateways)
     _report(directory, with_gateway=bool(gateways), as_json=as_json)
 
@@ -96,7 +100,5 @@ def _report(directory: Path, *, with_gateway: bool, as_json: bool) -> None:
     if with_gateway:
         cert, key = gateway_files
         print_text(f"Gateway: raftq gateway ... --tls-cert {cert} --tls-key {key}")
-    elif (directory / "gateway.pem").exists():
-        print_text("gateway.pem is unchanged; --gateway-hosts renews it too.")
     print_text(f"Clients: export {CA_VARIABLE}={ca} RAFTQ_URL=raftqs://HOST:7400")
     print_text(f"Keep {ca_key} off the nodes: only `raftq tls renew` needs it.")

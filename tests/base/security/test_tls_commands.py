@@ -38,7 +38,7 @@ def test_a_bad_host_writes_nothing(tmp_path, hosts):
     assert not list(tmp_path.iterdir())
 
 
-def test_the_gateway_certificate_is_only_for_servers_and_is_renewed_on_request(tmp_path):
+def test_the_gateway_certificate_is_only_for_servers_and_is_renewed_too(tmp_path):
     init = "tls", "init", tmp_path, "--hosts", "a.test", "--gateway-hosts"
     assert "not a host name" in raftq(*init, "q:1").output
     assert not list(tmp_path.iterdir())
@@ -47,8 +47,9 @@ def test_the_gateway_certificate_is_only_for_servers_and_is_renewed_on_request(t
     made = certificates.inspect(path)
     assert (made.hosts, made.is_for_servers, made.is_for_nodes) == (["q.test"], True, False)
     first = path.read_bytes()
-    assert "gateway.pem is unchanged" in raftq("tls", "renew", tmp_path).output
-    assert path.read_bytes() == first
+    assert "gateway.key" in raftq("tls", "renew", tmp_path).output
+    assert path.read_bytes() != first
+    assert certificates.inspect(path).hosts == ["q.test"]
     renewed = raftq("tls", "renew", tmp_path, "--gateway-hosts", "r.test", "--json")
     assert json.loads(renewed.stdout)["gateway_cert"] == str(path)
     assert certificates.inspect(path).hosts == ["r.test"]
