@@ -163,7 +163,7 @@ def run_outages(seed: int, plan: OutagePlan, *, table: bool = False) -> SimResul
     """Run one seed of a scenario, which varies its order of nodes and its timing."""
     choose = truncation.choose_passing_point if plan.is_passing else lambda *_, **__: Index(0)
     with (
-        mock.patch.object(truncation, "choose", choose),
+        mock.patch.object(truncation, "choose_passing_point", choose),
         simulation(seed, table=table, small_cache=True, short_pins=True) as loop,
     ):
         cluster = SimCluster(loop, seed, nodes=3, clients=1, groups=plan.groups, tuning=_TUNING)

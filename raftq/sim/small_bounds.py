@@ -7,7 +7,6 @@ an SQS FIFO queue, keep their values.
 """
 
 import importlib
-import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -29,11 +28,11 @@ _SMALL_VALUES: Final[Mapping[str, tuple[int, ...]]] = {
     "broker.queue.administration.operations._JOINED_AT_ONCE": (3, 8),
     "broker.queue.administration.tick.STEP_WORK": (16, 32),
     "broker.queue.administration.tick._RETRIES_SEARCHED": (4, 16),
-    "broker.queue.consuming.eviction.EVICTED_SPANS": (8, 32),
+    "broker.queue.consuming.overflow.EVICTED_SPANS": (8, 32),
     "broker.queue.consuming.fairness.CONVERTED_BACK": (4, 32),
-    "broker.queue.consuming.overdue.EXPIRED_SPANS_MAX": (2, 8),
-    "broker.queue.consuming.overdue._LOOK_AHEAD": (2, 8),
-    "broker.queue.consuming.receive_limit.DEAD_SPANS_MAX": (2, 8),
+    "broker.queue.consuming.checked_sources.EXPIRED_SPANS_MAX": (2, 8),
+    "broker.queue.consuming.checked_sources._LOOK_AHEAD": (2, 8),
+    "broker.queue.consuming.checked_sources.DEAD_SPANS_MAX": (2, 8),
     "broker.queue.consuming.session_commands.REQUEUE_WORK": (8, 32),
     "broker.queue.ordering.fair._BACKLOG": (4, 16),
     "broker.queue.ordering.fair._MANY_KEYS": (4, 16),
@@ -42,15 +41,15 @@ _SMALL_VALUES: Final[Mapping[str, tuple[int, ...]]] = {
     "broker.queue.ordering.key_fifos._LOADED_TOGETHER": (2, 8),
     "broker.queue.ordering.message_groups.FILL_WINDOW": (8, 32),
     "broker.queue.ordering.message_groups._SCAN_MESSAGES": (4, 8),
-    "broker.queue.ordering.outstanding_keys.LOOSE_KEYS": (2, 16),
+    "broker.queue.ordering.key_fifos.LOOSE_KEYS": (2, 16),
     "broker.queue.ordering.per_key.DEEP": (4, 8),
     "broker.queue.ordering.per_key.WINDOW": (8, 16),
     "broker.queue.ordering.per_key._LOOK_AHEAD": (3, 8),
-    "broker.queue.ordering.scan_budget.SCAN_WORK": (4, 16),
-    "broker.queue.ordering.stored_fifos._PAGE_OFFSETS": (4, 16),
-    "broker.queue.ordering.turns.LOOSE_TURNS": (2, 8),
+    "broker.queue.ordering.traits.SCAN_WORK": (4, 16),
+    "broker.queue.ordering.key_fifos._PAGE_OFFSETS": (4, 16),
+    "broker.queue.ordering.message_groups.LOOSE_TURNS": (2, 8),
     "broker.queue.state.retries.BEHIND_SPANS": (2, 16),
-    "broker.queue.state.sweeps.STEP_SPANS": (8, 16),
+    "broker.queue.state.operation_progress.STEP_SPANS": (8, 16),
     "broker.queue.structures.offset_index.BLOCK_OFFSETS": (2, 16),
     "broker.queue.structures.packed_rows.CHUNK_ROWS": (8, 32),
 }
@@ -62,15 +61,27 @@ def is_deep(seed: int) -> bool:
     return DEEP_TURNS[seed % len(DEEP_TURNS)]
 
 
-_PART: Final = re.compile(r"^(base|broker|log)\.")
-"""The name of a bound's random stream omits this, so that known seeds keep their values."""
+_STREAMS: Final = {
+    "broker.queue.consuming.overflow.EVICTED_SPANS": "queue.consuming.eviction.EVICTED_SPANS",
+    "broker.queue.consuming.checked_sources.EXPIRED_SPANS_MAX": "queue.consuming.overdue.EXPIRED_SPANS_MAX",
+    "broker.queue.consuming.checked_sources._LOOK_AHEAD": "queue.consuming.overdue._LOOK_AHEAD",
+    "broker.queue.consuming.checked_sources.DEAD_SPANS_MAX": "queue.consuming.receive_limit.DEAD_SPANS_MAX",
+    "broker.queue.ordering.key_fifos.LOOSE_KEYS": "queue.ordering.outstanding_keys.LOOSE_KEYS",
+    "broker.queue.ordering.traits.SCAN_WORK": "queue.ordering.scan_budget.SCAN_WORK",
+    "broker.queue.ordering.key_fifos._PAGE_OFFSETS": "queue.ordering.stored_fifos._PAGE_OFFSETS",
+    "broker.queue.ordering.message_groups.LOOSE_TURNS": "queue.ordering.turns.LOOSE_TURNS",
+    "broker.queue.state.operation_progress.STEP_SPANS": "queue.state.sweeps.STEP_SPANS",
+}
+"""The names of random streams that differ from their bound's path. A new name would redraw every known seed."""
 
 
 def draw_small_bounds(seed: int) -> dict[str, int]:
     """Choose a small value for each bound, as the argument of `replaced`."""
-    return {
-        path: generator(seed, "bounds", _PART.sub("", path)).choice(values) for path, values in _SMALL_VALUES.items()
-    }
+    drawn = {}
+    for path, values in _SMALL_VALUES.items():
+        stream = _STREAMS.get(path, path.partition(".")[2])
+        drawn[path] = generator(seed, "bounds", stream).choice(values)
+    return drawn
 
 
 @contextmanager

@@ -25,7 +25,7 @@ def test_results_are_printed_as_a_table(run, monkeypatch):
         assert arguments == (1_000_000, 1_024, 2)
         return ROW
 
-    monkeypatch.setattr(copy_workloads, "measure", measure)
+    monkeypatch.setattr(copy_workloads, "measure_backup", measure)
     result = run("bench", "backup", "--size", "1MB", "--partitions", 2, env={"COLUMNS": "200"})
     assert result.exit_code == 0, result.stderr
     lines = dict(line.split() for line in result.stdout.splitlines()[1:])

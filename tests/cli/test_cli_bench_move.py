@@ -22,7 +22,7 @@ def test_results_are_printed_as_a_table(run, monkeypatch):
         assert (size, message_bytes) == (1_000_000, 100)
         return ROW
 
-    monkeypatch.setattr(copy_workloads, "measure", measure)
+    monkeypatch.setattr(copy_workloads, "measure_move", measure)
     result = run("bench", "move", "--size", "1MB", "--message-size", "100", env={"COLUMNS": "200"})
     assert result.exit_code == 0, result.stderr
     lines = dict(line.split() for line in result.stdout.splitlines()[1:])

@@ -24,14 +24,14 @@ pytestmark = [
 # The command with a short limit for frozen children. SIGUSR1 and SIGUSR2 block its main thread.
 COMMAND = """
 import os, signal, time
-from raftq.base.env import freezes
+from raftq.base.env import service_manager
 from raftq.cli import main
 
 def spin(*_):
     while not os.path.exists("go-on"):
         pass
 
-freezes.IDLE_SECONDS = 4
+service_manager.IDLE_SECONDS = 4
 signal.signal(signal.SIGUSR1, lambda *_: time.sleep(1_000))
 signal.signal(signal.SIGUSR2, spin)
 main()

@@ -90,9 +90,9 @@ class Shop:
 @pytest.fixture
 def shop(site, tmp_path, monkeypatch):
     for limit in (
-        "gateway.ui.jobs._FINISHED_SECONDS",
-        "gateway.ui.jobs._FURTHER_SECONDS",
-        "gateway.ui.jobs._SCHEDULES_SECONDS",
+        "gateway.ui.job_pages._FINISHED_SECONDS",
+        "gateway.ui.job_pages._FURTHER_SECONDS",
+        "gateway.ui.job_pages._SCHEDULES_SECONDS",
         "jobs.core.note_writers._CLOSE_SECONDS",
     ):
         monkeypatch.setattr(f"raftq.{limit}", 60)  # A busy machine must not cut a result short.

@@ -120,5 +120,5 @@ def test_a_change_that_misses_partitions_is_found(monkeypatch):
     def only_the_first(cluster, queue, behind, target, *, is_new):
         return change(cluster, queue, behind[:1], target, is_new=is_new)
 
-    monkeypatch.setattr(revisions, "_change", only_the_first)
+    monkeypatch.setattr(revisions, "_change_filter", only_the_first)
     assert "a confirmed change is missing" in short_run(None, ClusterSetup(), changes=True).violations[0]

@@ -32,10 +32,10 @@ def first_violation(kind):
 
 
 def test_a_rollback_that_goes_unnoticed_is_a_violation(monkeypatch):
-    monkeypatch.setattr(generations, "includes", lambda *_: True)
+    monkeypatch.setattr(generations, "history_includes", lambda *_: True)
     assert "was not refused" in first_violation("roll_back")
 
 
 def test_a_rival_that_keeps_running_is_a_violation(monkeypatch):
-    monkeypatch.setattr(copy_guard, "is_shown_by", lambda *_: False)
+    monkeypatch.setattr(copy_guard, "is_rival_shown_by", lambda *_: False)
     assert "to await replacement" in first_violation("wipe")

@@ -28,7 +28,8 @@ _ROWS = {
     ),
     "Deleting": "Purging a queue; deleting a queue or an exchange, with `if_unused` and `if_empty`",
     "Transport options": (
-        f"{codes((*declarations.OWN_OPTIONS, *declarations.CLIENT_OPTIONS))}; kombu's own {codes(declarations.RETRY_OPTIONS)}"
+        f"{codes((*declarations.OWN_OPTIONS, *declarations.CLIENT_OPTIONS))}; "
+        f"kombu's own {codes(declarations.RETRY_OPTIONS)}"
     ),
     "Connection": (
         "Several URLs, a user and password, a connect timeout, and TLS. "

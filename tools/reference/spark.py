@@ -68,7 +68,8 @@ LOGS = {
     "since until": "Only the rows with a `log_time` from `since` on and before `until`. A time is ISO 8601 (by default "
     "in UTC), seconds since 1970, or a duration before now such as `24h`.",
     "node group partition": "Read only these, separated by commas.",
-    "payload": f"`binary` adds {codes(('body', *table_schemas.WITH_BODY))} to `messages`. Encrypted bodies stay encrypted.",
+    "payload": f"`binary` adds {codes(('body', *table_schemas.WITH_BODY))} to `messages`. "
+    "Encrypted bodies stay encrypted.",
     "view": "`physical` makes `messages` [the physical log](#the-physical-log).",
     "replicas": "`one` returns each row once, and is the default for `messages`. `all` returns every replica's copy.",
     "copies": "`one` (the default) returns a batch of a moved partition once, and `all` every stored copy.",

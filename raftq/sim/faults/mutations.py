@@ -616,7 +616,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
         Wrap(SkippedOffsets, "of", lambda *_: RangeSet()),
     ],
     # The log is never truncated beyond a message that is still needed.
-    "release_stops_at_oldest": [Wrap(passing, "choose", _returns(0))],
+    "release_stops_at_oldest": [Wrap(passing, "choose_passing_point", _returns(0))],
     # A follower that installs a snapshot gives up all its entries, and fetches them again.
     "snapshot_discards_log": [Wrap(LogContents, "may_keep_before", _returns(False))],
     # A snapshot keeps only the entries that the replica knows to be committed.
@@ -628,7 +628,7 @@ MUTATIONS: Final[dict[str, list[Wrap]]] = {
     # A segment is deleted before the kept file, to which its live messages are copied, is synced.
     "kept_file_unsynced": [Wrap(kept_writer, "wait_for", _returns(())), _WITHOUT_DISK_CHECK],
     # Recovery ignores the record of how far the log was synced.
-    "durable_end_ignored": [Wrap(walk, "synced_through", _returns(0))],
+    "durable_end_ignored": [Wrap(walk, "read_durable_end", _returns(0))],
     # Missing kept files do not count as damage in elections.
     "incomplete_leads": [Wrap(RepairCoordinator, "report_damage", lambda mark, it: it.fetcher.is_open and mark(it))],
     # The messages of a lost kept file are mistaken for settled ones.

@@ -9,7 +9,7 @@ import pytest
 PROGRAM = """
 import logging
 from raftq.base.observability import logs
-from raftq.worker import logs as worker_logs
+from raftq.worker import worker_log
 
 logs.configure(level="DEBUG", json={json})
 log = logs.logger("raftq.test")
@@ -18,7 +18,7 @@ log.info("second")
 log.warning("third")
 logging.getLogger("asyncio").warning("fourth\\n<0>forged")
 job_log = logging.getLogger("shop")
-job_log.addHandler(worker_logs.stderr_handler())
+job_log.addHandler(worker_log.stderr_handler())
 job_log.critical("fifth\\nline")
 try:
     raise ValueError("sixth")

@@ -326,7 +326,7 @@ ONE_ITEM = (requests.SettleItem(0, 1, 0, 1),)
 def test_a_transaction_that_does_not_fit_an_entry_is_refused_at_both_ends(commit, monkeypatch):
     with pytest.raises(MessageTooLarge, match="split it into smaller"):
         requests.encode_commit(commit)
-    monkeypatch.setattr(requests, "too_large", lambda _: None)
+    monkeypatch.setattr(requests, "transaction_too_large", lambda _: None)
     encoded = joined(requests.encode_commit(commit))
     monkeypatch.undo()
     with pytest.raises(ProtocolError):

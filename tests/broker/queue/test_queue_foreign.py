@@ -276,7 +276,7 @@ def test_the_books_and_a_restarting_replica_agree_on_random_commands(seed):
 
 
 def test_the_books_notice_a_letter_that_was_not_discarded(monkeypatch):
-    monkeypatch.setattr(filtering, "discard", lambda *_, **__: None)
+    monkeypatch.setattr(filtering, "discard_foreign", lambda *_, **__: None)
     world = fan_out()
     send(world, "billing")
     [finding] = findings_of(world)

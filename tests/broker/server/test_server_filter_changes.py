@@ -252,7 +252,7 @@ def test_leaders_stop_comparing_filters_that_agree(monkeypatch):
         await create_topic(client, partitions=3)
         await change(client, "b")
         await asyncio.sleep(10)
-        monkeypatch.setattr(filter_changes, "_query_copies", None)  # A further one would fail the node.
+        monkeypatch.setattr(filter_changes, "_query_filters", None)  # A further one would fail the node.
         await send(client, "ab" * 6)
         await asyncio.sleep(10)
         assert await drain(client) == "b" * 6

@@ -458,7 +458,12 @@ def test_a_mirror_does_not_keep_updating_a_target_with_filters_of_its_own(world)
 
 
 @pytest.mark.parametrize(
-    "limit", ["operations.MAX_SUBSCRIPTIONS", "filter_rules.MAX_QUEUE_FILTER_BYTES", "filter_rules.MAX_PATTERN_STATES"]
+    "limit",
+    [
+        "operations.MAX_SUBSCRIPTIONS",
+        "subscription_changes.MAX_QUEUE_FILTER_BYTES",
+        "subscription_changes.MAX_PATTERN_STATES",
+    ],
 )
 def test_a_filter_past_a_limit_of_the_queue_leaves_no_label(world, limit, monkeypatch):
     async def scenario(client):

@@ -18,11 +18,11 @@ from raftq.client.transport.routing import fetch_status
 def world(monkeypatch):
     for name, size in {
         "queues.PAGE_BYTES": 1_000,
-        "describe.PAGE_SUBSCRIPTIONS": 5,
+        "describe_queue.PAGE_SUBSCRIPTIONS": 5,
         "group_description.PAGE_SUBSCRIPTIONS": 3,
         "queue_stats.PAGE_SUBSCRIPTIONS": 2,
-        "offsets.PAGE_CURSOR_PARTITIONS": 3,
-        "status.PAGE_GROUPS": 2,
+        "offset_operations.PAGE_CURSOR_PARTITIONS": 3,
+        "cluster_status.PAGE_GROUPS": 2,
     }.items():
         monkeypatch.setattr(f"raftq.broker.server.admin.{name}", size)
     with SecuredWorld(groups=2) as world:

@@ -87,7 +87,7 @@ def test_a_client_that_leaves_waits_no_longer(world):
 
 
 def test_requests_awaiting_a_leader_are_bounded_in_bytes(world, monkeypatch):
-    monkeypatch.setattr(router, "WAITING_BYTES_MAX", 1_000)
+    monkeypatch.setattr(router, "LEADER_WAITING_BYTES_MAX", 1_000)
     queue, group, _, (front, _) = begun(world)
     client = world.connect(front)
     leaderless(world, group, front)

@@ -86,9 +86,9 @@ def test_queues_count_against_their_creator_until_either_is_deleted(world):
 @pytest.mark.parametrize(
     ("table", "size", "config", "shares"),
     [
-        ("queues.MAX_QUEUES", 10, {}, [4, 2]),
-        ("queues.MAX_ALL_PARTITIONS", 18, {"partitions": 2}, [4, 2]),
-        ("shares.MAX_GROUPS", 6, {"dedicated": True}, [2, 1]),
+        ("queue_lifecycle.MAX_QUEUES", 10, {}, [4, 2]),
+        ("queue_lifecycle.MAX_ALL_PARTITIONS", 18, {"partitions": 2}, [4, 2]),
+        ("accounts.MAX_GROUPS", 6, {"dedicated": True}, [2, 1]),
     ],
 )
 def test_no_user_fills_a_table_of_the_metadata(world, monkeypatch, table, size, config, shares):

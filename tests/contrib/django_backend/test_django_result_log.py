@@ -105,7 +105,7 @@ def test_a_burst_ends_by_itself(configured, work):
         "raftq.calls.format.MalformedTask",
         "raftq.calls.format.UnknownTask",
         "raftq.contrib.django.declared.UnknownTask",
-        "raftq.contrib.django.task_records.MalformedTask",
+        "raftq.contrib.django.messages.MalformedTask",
         "raftq.jobs.core.calls.MalformedTask",
         "raftq.jobs.core.calls.UnknownTask",
     ],

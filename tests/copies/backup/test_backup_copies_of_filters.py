@@ -234,7 +234,7 @@ def test_a_copy_from_the_middle_of_a_change_finishes_it(sites, monkeypatch, copi
     async def scenario(east, west):
         await fill(east)
         await east.update_queue("orders", partitions=3)
-        monkeypatch.setattr(revisions, "_change", only_the_first)
+        monkeypatch.setattr(revisions, "_change_filter", only_the_first)
         await narrow(east)
         await copied(east, west)
         monkeypatch.undo()
