@@ -16,6 +16,7 @@ from pathlib import Path
 from statistics import median, mode
 from typing import Final, NamedTuple
 
+from bench.interfaces.features import BASELINE as PLAIN_SEND
 from bench.task_systems.figures import BESIDE_PEERS, OWN_RATIOS, PEERS, TaskFigure
 from raftq.bench.application_costs import FIGURE, OURS, summarise_variants
 from raftq.bench.cases import BACKLOGS, FAILED_JOBS, FEATURE_BASELINE, FLOODS, JOBS
@@ -399,6 +400,20 @@ def read_run(name: str) -> SavedRun:
     return SavedRun(_read_rows(name))
 
 
+def interface_table(rows: Sequence[Row]) -> str:
+    """A line for each feature, with its small and its large input in each cell. The plain send has its CPU time."""
+    cells: dict[str, dict[str, list[str]]] = {}
+    for row in sorted(rows, key=lambda row: row["messages"]):
+        value = row["cpu_ms"] if row["feature"] == PLAIN_SEND else row["ratio"]
+        cells.setdefault(row["feature"], {}).setdefault(row["interface"], []).append(figure(value))
+    interfaces = list(dict.fromkeys(row["interface"] for row in rows))
+    lines = []
+    for feature, by_interface in cells.items():
+        label = f"{feature}, in ms" if feature == PLAIN_SEND else feature
+        lines.append([label, *(" / ".join(by_interface.get(each, [figure(None)])) for each in interfaces)])
+    return _table(["feature", *interfaces], lines)
+
+
 def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
     """A page with its marked tables replaced."""
     tables: dict[str, Callable[[], str]] = {
@@ -412,6 +427,7 @@ def rewritten(text: str, run: SavedRun, redis: SavedRun) -> str:
         "tasks": lambda: task_tables(_read_rows("tasks")),
         "queues": lambda: _many_queues(_read_rows("queues")),
         "applications": lambda: _applications(_read_rows("applications")),
+        "interfaces": lambda: interface_table(_read_rows("interfaces")),
     }
     return _MARKED.sub(lambda found: f"{found[1]}\n{tables[found[2]]()}\n{found[3]}", text)
 

@@ -1,6 +1,6 @@
 """The CPU time of each feature through each interface, on few and on many messages, as JSON lines.
 
-    python -m bench.interfaces.run
+    python -m bench.interfaces.run > bench/results/interfaces.jsonl
     python -m bench.interfaces.run --interfaces async command --features cancel --large 50000
 
 CPU is that of the caller, its child processes, the gateway and three nodes. A row has the least of its rounds,

@@ -1,4 +1,4 @@
-"""Tasks for any Python service. `docs/guide/tasks.md` is the guide.
+"""Tasks for any Python service. `docs/tasks/tasks.md` is the guide.
 
 A *task* is a declared function, and a *job* is one call of it that has been enqueued.
 

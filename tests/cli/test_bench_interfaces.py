@@ -1,9 +1,10 @@
-"""The benchmark of features by interface: each entry runs, and affects the messages that it claims."""
+"""The table of features by interface: each entry runs, and affects the messages that it claims."""
 
 import pytest
 
 from bench.interfaces import run
 from bench.interfaces.features import BASELINE, FEATURES, Feature
+from bench.publish import interface_table
 
 pytestmark = pytest.mark.cluster
 
@@ -12,6 +13,8 @@ def test_every_feature_of_the_clients_runs():
     rows = list(run.measure(interfaces=["async", "blocking"], features=list(FEATURES), sizes=[2], rounds=1))
     assert [row["feature"] for row in rows] == [name for name, feature in FEATURES.items() if feature.client] * 2
     assert all(row["cpu_ms"] > 0 for row in rows)
+    heading, _, baseline, *_ = interface_table(rows).splitlines()
+    assert (heading, baseline.count("|")) == ("| feature | async | blocking |", 4)
 
 
 @pytest.mark.parametrize(

@@ -104,8 +104,9 @@ def terminals(tmp_path):
 
 
 def test_the_readme(terminals):
-    [start], [use] = readme("Start a cluster", "sh"), readme("Run tasks", "sh")
+    [start, greet, _scripts], [use] = readme("Start a cluster", "sh"), readme("Run tasks", "sh")
     terminals.start_cluster(start)
+    assert terminals.run(greet).splitlines()[-1].endswith("hello")
     terminals.save(readme("Run tasks", "python"), terminals.environment["RAFTQ_URL"])
     worker, send, fail, look = use.splitlines()
     terminals.start("worker", worker.removesuffix(" &"))

@@ -8,17 +8,6 @@ import pytest
 from raftq.cli.main import app
 
 ROOT = Path(__file__).resolve().parents[2]
-DETAILS = (
-    "backup",
-    "cluster",
-    "federation",
-    "gateway",
-    "kubernetes",
-    "monitoring",
-    "recovery",
-    "resources",
-    "security",
-)
 
 
 def page(name):
@@ -50,7 +39,6 @@ def test_every_metric_is_listed(source):
 
 def test_alerts_and_pages_name_only_metrics_that_exist():
     texts = [*(ROOT / "deploy").rglob("*.yml"), *(ROOT / "docs" / "operating").glob("*.md")]
-    texts += [ROOT / "docs" / "reference" / f"{name}.md" for name in DETAILS]
     used = {name for path in texts for name in re.findall(r"\braftq_\w+", path.read_text("utf-8"))}
     assert len(used) > 20
     assert [name for name in used if f"`{name.removesuffix('_bucket')}`" not in page("metrics")] == []

@@ -1,4 +1,4 @@
-"""The Amazon SQS API, in its JSON and query protocols. docs/reference/sqs.md lists the differences from AWS.
+"""The Amazon SQS API, in its JSON and query protocols. docs/guide/sqs.md lists the differences from AWS.
 
 One HTTP request:
     endpoint            authenticates, decodes, dispatches and responds

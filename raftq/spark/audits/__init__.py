@@ -1,6 +1,6 @@
 """The checks of `raftq audit`, which verifies from the Raft logs that a cluster has kept its promises.
 
-`docs/reference/audit.md` lists the audits, and decision 0034 explains their design. They are a map-reduce. An
+`docs/audit/audit.md` lists the audits, and decision 0034 explains their design. They are a map-reduce. An
 interval is a range of consecutive entries of one Raft group's log. A task checks one interval and returns a
 summary. The driver then joins the summaries: it appends them in log order, which checks the boundaries
 between them. `stored_entries` does that for what the entries contain, and `lifecycle` for their replay, which it

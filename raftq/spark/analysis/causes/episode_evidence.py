@@ -4,7 +4,7 @@ An episode is a time in which unusually many of a subscription's messages exceed
 its detailed timeline (`CloseUp`), divided into the normal time, the growth of the backlog and so on; see
 `analysis.episodes`. A step is the index of a bucket in that timeline.
 
-The thresholds that rules share are here too. docs/reference/findings.md gives the evidence for each cause.
+The thresholds that rules share are here too. docs/reference/analysis.md gives the evidence for each cause.
 """
 
 import math
