@@ -89,7 +89,7 @@ _STATES_WITHOUT_HISTORY: Final = frozenset((SETTLED, RELEASED))
 """In these, the state machine has no attempts of the message. RELEASED means that only totals remain."""
 
 _TEMPLATE: Final = ""
-"""The kind of an event that only carries a time and a log position, for `difference` to fill in."""
+"""The kind of an event that only carries a time and a log position, for `changes` to fill in."""
 
 
 class Event(NamedTuple):

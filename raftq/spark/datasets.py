@@ -109,7 +109,7 @@ class Dataset:
         return self.shuffled(tasks).map_tasks(partial(_reduce_values, function))
 
     def shuffled(self, tasks: int) -> "Dataset":
-        """Divide the keys among tasks (see `routing`), and sort them. The order does not depend on timing."""
+        """Divide the keys among tasks (see `routed`), and sort them. The order does not depend on timing."""
         rows = self._computed()
         if isinstance(rows, list):
             return Dataset(sorted(rows, key=itemgetter(0)))

@@ -1,7 +1,7 @@
 """Connects a running task with its worker: an abort goes in, and reports of progress come out.
 
 The task's thread and the worker's share a `JobControl`. A handler process has one of its own for
-each job, which `relay` keeps in step with the worker's.
+each job, which `job_relay` keeps in step with the worker's.
 """
 
 import asyncio

@@ -176,7 +176,7 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
     limit = _limit(tables, MAX_QUEUES, FORMER_MAX_QUEUES)
     if len(tables.queues) >= limit or tables.next_queue > MAX_ID:
         raise _full("queues", limit, MAX_QUEUES)
-    # `shares` enforces the creator's own limits.
+    # `accounts` enforces the creator's own limits.
     accounts.check_queue_quota(tables, command.creator, free=limit - len(tables.queues))
     _check_capacity(tables, command.creator, command.config, partitions)
     _check_config_bytes(tables, command.creator, len(plain_cbor.encode(command.config)))

@@ -170,7 +170,7 @@ class StandbyPartitions:
             stream=fields["generation"],
             position=fields["position"],
         )
-        if call.group.log.is_critical:  # Rule 3 in `room.py`.
+        if call.group.log.is_critical:  # Rule 3.
             raise standby_full(self._context.config.name)
         await call.write(move_commands.encode_move(command), fields["data"], reserve=True)
         return {"log_time": call.group.raft.log_time()}

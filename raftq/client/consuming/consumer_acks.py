@@ -482,7 +482,7 @@ async def _wait_briefly(acks: list[asyncio.Task[None]]) -> None:
 
 
 def postpone_cancellation() -> None:
-    """Cancel the current task, which has just caught its cancellation, again when it next waits (rule 5).
+    """Cancel the current task, which has just caught its cancellation, again when it next waits (rule 5 of `AutoAck`).
 
     Nothing happens if the task has by then left the `asyncio.timeout` that cancelled it.
     """

@@ -22,7 +22,7 @@ Rules:
    before `_next` moves past them. Otherwise that thread could commit a position after unread messages.
 5. When the reader passes removed offsets, its `end` moves to where the log ended when they were listed.
    Otherwise it would miss a key that was overwritten while it read, because the new value is beyond `end`.
-   A catch-up (`catch_up.py`) fetches that added part, or a slow reader would never reach its `end`.
+   A catch-up (`CatchUp`) fetches that added part, or a slow reader would never reach its `end`.
 6. A jump (`base/jumps.py`) is passed silently from its start, and raised like a gap from inside. A reader there has
    taken messages that the queue has lost, and what it has built from them is wrong.
 """

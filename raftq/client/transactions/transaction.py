@@ -14,7 +14,7 @@ Rules:
 4. A cancelled transaction requeues the messages that it received. If its commit is under way, either that
    comes first and the requeue does nothing, or the requeue comes first and aborts the commit.
 5. A call that is still suspended when the block ends raises. It would otherwise succeed without being committed.
-6. A message that is settled in any way before the commit aborts it (`claims.py`).
+6. A message that is settled in any way before the commit aborts it.
 """
 
 import asyncio

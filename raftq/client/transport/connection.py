@@ -17,7 +17,7 @@ Rules:
 5. A request is given up for a retry only if nothing explains the wait (`ResponseWait`).
 6. Other threads can borrow an idle connection (`borrowed_connection.py`). Every use on the event loop first
    takes it back with `recall`.
-7. A request that finds no free stream is held back (`stream_quotas.py`), and counts as written.
+7. A request that finds no free stream is held back, and counts as written.
 8. An aborted connection is reset, because its requests are repeated on another. An original that TCP delivered
    afterwards could undo the program's next call, as an `unsubscribe` would a `subscribe`.
 """

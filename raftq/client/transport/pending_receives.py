@@ -122,7 +122,7 @@ class Displaced(Exception):
 
 
 class SentReceives:
-    """The receives of one session that await their responses. Long polls are limited by `credit.py` instead."""
+    """The receives of one session that await their responses. Long polls are limited by their credit instead."""
 
     def __init__(self, last_number: Callable[[], int], blocked_acks: tuple[WaitQueue, ...]) -> None:
         self._last_number = last_number

@@ -1,4 +1,4 @@
-"""Sends the changes of one connection so that none can arrive after the client has given it up (`arrival.py`).
+"""Sends the changes of one connection so that none can arrive after the client has given it up.
 
 Rules:
 

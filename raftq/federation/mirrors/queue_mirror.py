@@ -226,7 +226,7 @@ class Mirror:
         self._stored: dict[int, int] = {}
         """By partition, the source offset up to which the target has acknowledged."""
         self._starting: set[int] = set()
-        """The partitions whose initial backlog may have gaps (`first_pass.py`); of a log, until a first copy."""
+        """The partitions whose initial backlog may have gaps; of a log, until a first copy."""
         self._opened: tuple[QueueInfo, ...] = ()
         """The source's and the target's queue, once a session has been opened."""
         self._continuities: dict[int, Continuity] = {}

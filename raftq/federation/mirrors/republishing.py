@@ -254,7 +254,7 @@ class RepublishingCopy:
         return self
 
     async def watch_source(self, on_step_back: Callable[[int], None], known: CopiedMessage | None = None) -> None:
-        """Check, now and while copying, that the source has not lost what was copied (`continuity.py`).
+        """Check, now and while copying, that the source has not lost what was copied.
 
         `known` is the last message that an earlier copier has written, in case the target has dropped its copy.
         """

@@ -71,7 +71,7 @@ class SqsQueue:
 
     @cached_property
     def is_marked(self) -> bool:
-        """Whether the gateway encrypts new messages itself; see `sse`."""
+        """Whether the gateway encrypts new messages itself."""
         return wants_marked_bodies(self.config)
 
     @property

@@ -204,7 +204,7 @@ def read(data: Any, *hints: TypeHint, is_extended: bool = False) -> Any:
 
 
 def read_translated(data: Any, *hints: TypeHint, is_extended: bool, accepts_defaults: bool) -> Any:
-    """Like `read`, for JSON in which `translating.py` may have put the markers of `markers.py`."""
+    """Like `read`, for JSON in which `translating.py` may have put markers."""
     state = _ReadState(is_extended=is_extended, accepts_defaults=accepts_defaults, has_directions=True)
     return _one_of(_readers(hints), data, state)
 
@@ -459,7 +459,7 @@ def _model(cls: type) -> _Function:
 
 
 def _follow_directions(data: Any, state: _ReadState) -> Any:
-    """Replace the markers of `markers.py` in a model's JSON by values, because pydantic does not know them."""
+    """Replace the markers in a model's JSON by values, because pydantic does not know them."""
     if isinstance(data, ChosenUnionMember):
         return _chosen(data, state)
     if isinstance(data, ParsedKey):

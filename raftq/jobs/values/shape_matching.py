@@ -57,7 +57,7 @@ class ShapeMatcher:
     def best_members(self, data: Any, ref: Ref, *, is_in_model: bool) -> list[Ref]:
         """The members of a union that a reader may choose, in their order.
 
-        `reading` prefers one that converts the JSON. pydantic's choice depends on its version and its
+        `from_json` prefers one that converts the JSON. pydantic's choice depends on its version and its
         settings, so it is predicted only among enums.
         """
         members = self._shape.alternatives(ref)

@@ -52,7 +52,7 @@ UNREAD: Final = "unread"
 UNKNOWN: Final = "unknown"
 """The leaf for an annotation that cannot be evaluated."""
 MODEL_BYTES: Final = "bytes in a model"
-"""pydantic writes bytes as their text, and `writing` as base64."""
+"""pydantic writes bytes as their text, and raftq as base64."""
 
 LEAF_CLASSES: Final[dict[str, type]] = {
     cls.__name__: cls for cls in (bool, int, float, str, datetime, *WRITTEN_AS_TEXT, PurePath)

@@ -185,7 +185,7 @@ class CopyGuard:
         """The handshakes of the members that had no objection."""
         self._copies: dict[str, str] = {}
         self.is_unused_rival = False
-        """The node stopped as an empty cluster founded by mistake (`rival.py`); it may restart at once."""
+        """The node stopped as an empty cluster founded by mistake; it may restart at once."""
 
     def lineage(self, node: str, *, is_probe: bool = False) -> DirectoryLineage | None:
         """What this node adds to its handshake with `node`."""

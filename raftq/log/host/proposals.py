@@ -75,7 +75,7 @@ Propose = Callable[[bytes, Done], None]
 
 
 class PreparedResponse(Protocol):
-    """An encoded response that was computed before the commit (`predicted.py`).
+    """An encoded response that was computed before the commit (`Predictor`).
 
     Preparing it has had no effect on its request.
     """
@@ -114,7 +114,7 @@ class _Once:
 class EarlyAcks:
     """Completes one group's proposals whose acknowledgement level is TAKEN or SYNCED.
 
-    `pending.py` also tracks them like any other, which covers a lost leadership and a commit that comes first.
+    `Proposals` also tracks them like any other, which covers a lost leadership and a commit that comes first.
     """
 
     def __init__(self) -> None:
@@ -160,7 +160,7 @@ class CoalescedProposals(Protocol):
 
     Each ordinary proposal costs the leader an object, callbacks and a pass through every layer. Small
     ones that arrive close together share that cost. The set grows until the next entry is built. The
-    server implements the interface for publishes, and `pending.py` calls it.
+    server implements the interface for publishes, and `Proposals` calls it.
     """
 
     since: Micros
@@ -407,7 +407,7 @@ class Proposal:
 
     It fails if it is not appended by `give_up_at` (monotonic clock). The commands in `rest` follow it
     in the same entry, and the proposer gets only the first command's reply. `when` is the
-    acknowledgement level (`acks.py`).
+    acknowledgement level.
     """
 
     __slots__ = ("body", "done", "give_up_at", "header", "rest", "size", "when")

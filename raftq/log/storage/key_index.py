@@ -256,7 +256,7 @@ class RunFiles:
         return [run for run in runs if run is not None]
 
     def write(self, run: KeyRun, rows: Sequence[bytes]) -> None:
-        """Store a new run without syncing it (rule 4). If the write fails, the run stays in memory."""
+        """Store a new run without syncing it (rule 4 of `KeyRun`). If the write fails, the run stays in memory."""
         data = run.encode(rows)
         try:
             with closing(self.disk.open(self.path(run), create=True)) as file:

@@ -293,7 +293,7 @@ def _failed_unsettled(
 
 
 def _is_blameless(step: Step, books: PartitionBooks, account: Account, flight: Flight, change: MessageChange) -> bool:
-    """Whether rule 4 applies."""
+    """Whether rule 4 of `failed_messages` applies."""
     bounds = (change.start, change.stop)
     if step.kind == layout.DROP:
         return bool(step.command.forward)

@@ -337,7 +337,7 @@ class FailingJobs:
         self._choose = choose
         self._redrives = not choose.randrange(_REDRIVES_ONE_IN)
         self._dead: dict[int, object] = {}
-        """The unique mark (see `marked.py`) of each confirmed dead letter, by offset."""
+        """The unique mark of each confirmed dead letter, by offset."""
 
     async def take_turn(self, client: AsyncClient) -> None:
         """Send a batch and handle it. Then list the dead letters, or redrive one."""

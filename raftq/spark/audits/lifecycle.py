@@ -73,7 +73,7 @@ class AccountSummary:
     disagreements: FindingTally = field(default_factory=FindingTally)
     """Where the state differed from the books then."""
     verdicts: list[Verdicts] = field(default_factory=list)
-    """They are checked once all intervals are joined (`stored_matches`)."""
+    """They are checked once all intervals are joined (`check_log`)."""
     bookkeeper: Bookkeeper | None = None
     """It is kept while the replay runs, and afterwards if there are disagreements. It is never saved."""
     keeps_books: bool = False

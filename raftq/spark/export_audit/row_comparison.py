@@ -228,7 +228,7 @@ def _compare_rows(
         rows, offsets, positions = rows.filter(has_message), offsets[has_message], positions[has_message]
     originals = messages.take(positions)
     found = {"compared": offsets}
-    if "kind" in rows.column_names:  # A message's kind can change, so `verdict` judges it.
+    if "kind" in rows.column_names:  # A message's kind can change, so `partition_verdict` judges it.
         found["disowned"] = offsets[np.asarray(pc.is_in(rows["kind"], _DISOWNED))]
         rows = rows.drop_columns("kind")
     for name in rows.column_names:

@@ -284,7 +284,7 @@ def redeliver(state: QueueGroupState, _: Meta, command: Redeliver) -> Result[Cho
 
     Rules:
     1. A dead letter is redriven. Any other finished message comes as a new one, if a log retains it and a new
-       subscription with the present filter would get it (`reopening`).
+       subscription with the present filter would get it.
     2. A message in flight is marked, and comes again when its delivery ends (`state.in_flight`). So each message that
        the command accepts has a delivery that begins after it.
     3. The messages fit the queue's size limits together, or none is changed.

@@ -99,7 +99,7 @@ def receivable(partition: Partition, subscription: Subscription, now: int, effec
 
 
 class _WithinLimitSource(CheckedSource):
-    """A view of a ready queue that dead-letters the next messages if they are at the limit (rule 1)."""
+    """A view of a ready queue that dead-letters the next messages if they are at the limit (rule 1 of `receivable`)."""
 
     __slots__ = ()
 
@@ -119,7 +119,7 @@ class _WithinLimitSource(CheckedSource):
 
 
 def set_missing_target(state: QueueGroupState, meta: Meta, command: SetMissingTarget) -> Result[Configured]:
-    """Record whether the dead-letter queue exists, which only the metadata knows (rule 2)."""
+    """Record whether the dead-letter queue exists, which only the metadata knows (rule 2 of `receivable`)."""
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
         return Applied(no_partition(command.queue, command.partition))

@@ -288,7 +288,7 @@ def _take_scattered(
         return None
     is_full = subscription.in_flight_messages >= MAX_IN_FLIGHT_MESSAGES
     if is_full or state.shared.unfinished_tick or subscription.is_joining:
-        return None  # This would bypass the rules of `overdue`.
+        return None  # This would bypass the rules of `checked_sources`.
     if has_gathered_expiries(state.level, partition, now):
         return None
     found = ready_queue.take_new(partition.sizes, messages=count, message_bytes=message_bytes)

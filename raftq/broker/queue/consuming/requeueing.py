@@ -333,7 +333,7 @@ def _skip(held: FoundDelivery, span: MessageSpan, error: str, now: int) -> list[
 def _requeue_overtaken(
     state: QueueGroupState, meta: Meta, held: FoundDelivery, taken: list[MessageSpan], ending: AttemptEnd
 ) -> list[Effect]:
-    """Requeue spans of a delivery from before a seek. No failure counts, and no delay applies (`overtaken`)."""
+    """Requeue spans of a delivery from before a seek. No failure counts, and no delay applies."""
     partition = held.partition
     subscription = held.subscription
     dead_lettered: list[DeadLettered] = []

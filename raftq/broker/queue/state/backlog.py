@@ -157,7 +157,7 @@ class Backlog:
         return min(map(Subscription.lowest_needed, self._subscriptions.values()))
 
     def forget_laggards(self) -> None:
-        """Drop the cached `Laggards`. Call this when a subscription is added or removed; see rule 2 in `laggards`."""
+        """Drop the cached `Laggards`. Call this when a subscription is added or removed; see its rule 2."""
         self._laggards = None
 
     def _known_laggards(self) -> Laggards:

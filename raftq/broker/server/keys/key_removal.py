@@ -370,7 +370,7 @@ class _KeySearch:
             if start < settled_from:
                 step = yield from self._in_index(start, settled_from, deadline)
             else:
-                step = lookup.scan(self.key, self.key_hash, start, stop)  # Rule 5.
+                step = lookup.scan(self.key, self.key_hash, start, stop)  # Rule 5 of `DeleteKeyOperation`.
             offsets += step.offsets
             start = step.stop
             compacted_below = max(compacted_below, step.compacted_below)

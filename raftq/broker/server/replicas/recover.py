@@ -21,7 +21,7 @@ A recovery keeps the newest verified snapshot, the unbroken log after it, and ev
 3. List the new id in the manifest (`replica_manifest.py`). From feature level 10 its row has a floor, to which the
    group jumps before it serves (`floors.py`).
 4. For a whole cluster, store the new cluster id and the new replica of group 0, the metadata group, in the
-   file `node`. A survivor that rejoins becomes a replacement instead (`rejoin.py`).
+   file `node`. A survivor that rejoins becomes a replacement instead.
 5. Remove `recover`.
 
 The node then starts. Group 0, if recovered, elects its only voter. The reconciler offers each other

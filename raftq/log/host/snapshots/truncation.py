@@ -72,7 +72,7 @@ class TruncationGain(NamedTuple):
     gain: int
     """The bytes that are freed, less the cost of the copies. It can be negative."""
     rows: int
-    """The index rows that count toward rule 2: unsettled batches, and entries that no audit can use."""
+    """The index rows that count toward rule 2 of `choose_passing_point`: unsettled batches, and entries that no audit can use."""
 
 
 def worthwhile_bytes(tuning: Tuning) -> int:
@@ -86,7 +86,7 @@ def choose_passing_point(weights: Sequence[TruncationGain], tuning: Tuning, *, h
 
     One old dead letter would otherwise keep every later entry on disk and in memory. But each replica has to
     copy such messages to files beside the log (its *kept files*), so passing them is not always worthwhile.
-    The leader (`truncation.py`) calls `weigh_passing`, which measures the log in parts of at most one file, and
+    The leader calls `weigh_passing`, which measures the log in parts of at most one file, and
     `choose_passing_point`, which takes the furthest of three points (decision 0033):
 
     1. The point at which the freed bytes exceed the cost of the copies by most, if by `worthwhile_bytes`.
@@ -162,7 +162,7 @@ def weigh_passing(
             gain += part_bytes - batch_bytes
             rows += last - first + 1
         if last > old_for_some:
-            gain = 0  # Every audit still wants these entries, so rule 1 does not take them.
+            gain = 0  # Every audit still wants these entries, so rule 1 of `choose_passing_point` does not take them.
         weights.append(TruncationGain(last=last, gain=gain, rows=rows))
         yield 1
     return weights
@@ -191,7 +191,7 @@ class PlannedCommand(NamedTuple):
 
 
 class _DueBound(NamedTuple):
-    """A bound that rule 1 ties to an entry. The heap orders them by that entry."""
+    """A bound that rule 1 of `TruncationPlan` ties to an entry. The heap orders them by that entry."""
 
     first_entry: Index
     bound: TruncationBound

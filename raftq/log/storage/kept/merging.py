@@ -299,7 +299,7 @@ def erase(store: KeptStore, find_live: FindLive) -> Generator[int, None, str]:
         usage = yield from meter.usage(file)
         if usage.has_unsplittable:
             blocker = "a kept batch cannot be split until its group has erasure"
-        has_newly_dead = usage.dead_messages != store.residue(file.number).dead_messages  # Rule 2.
+        has_newly_dead = usage.dead_messages != store.residue(file.number).dead_messages  # Rule 7.
         if not usage.whole_size:
             dead.append(file.number)
         elif has_newly_dead or file.number in store.damaged:
