@@ -83,6 +83,7 @@ async def _resolve(cluster: str | None, servers: ServerOptions) -> _MirrorSide:
     registry = Registry(servers.url, {"timeout": servers.timeout}, cluster_logins())
     async with registry.home:
         record = await registry.registered(cluster)
+    registry.check_transport(cluster, record.url)
     options = registry.options_for(cluster, record.url)
     return _MirrorSide({"url": record.url, **{k: v for k, v in options.items() if v is not None}}, record.id)
 

@@ -116,11 +116,12 @@ class FederationAdministration:
         Raises:
             ConnectionFailed: The cluster is unreachable.
             ClusterMismatch: The name belongs to another cluster.
-            InvalidArgument: The name is malformed, or the cluster has another name already.
+            InvalidArgument: The name is malformed, the cluster has another name already, or only the home has TLS.
         """
         if not isinstance(name, str) or not re.match(NAME_PATTERN, name):
             raise InvalidArgument("a cluster name is 1 to 63 of A-Z a-z 0-9 . _ -, such as eu-west")
         registry, public = self._registry, parse_url(url).public_url
+        registry.check_transport(name, url)
         options = registry.options_for(name, url)
         client = ClusterClient(public, **options)
         try:

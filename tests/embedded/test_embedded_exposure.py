@@ -9,6 +9,7 @@ import socket
 import pytest
 from typer.testing import CliRunner
 
+from raftq import FederatedClient
 from raftq.base.env import network
 from raftq.base.security.allow_open import is_open_allowed
 from raftq.broker.server.access.access_policy import MARKER
@@ -182,6 +183,21 @@ def test_a_gateway_needs_users_and_https_or_the_switch(tmp_path, tls):
         asyncio.run(start(client_options=login, tls_cert=tls["tls_cert"], tls_key=tls["tls_key"]))
         asyncio.run(start(client_options=login, public_url="https://queues.example"))
         asyncio.run(start(client_options=login, allow_open=True))
+
+
+def test_a_client_of_a_tls_federation_reaches_a_plain_member_only_with_the_switch(tmp_path, tls, monkeypatch):
+    monkeypatch.delenv("RAFTQ_ALLOW_OPEN", raising=False)
+    refusal = r"'east'.*plain text.*raftq federation add east raftqs://.*RAFTQ_ALLOW_OPEN=1"
+    with Node(data=tmp_path / "home", **tls) as home, Node(data=tmp_path / "east") as east:
+        with FederatedClient(home.url, tls_ca=tls["tls_ca"]) as client:
+            with pytest.raises(InvalidArgument, match=refusal):
+                client.add_cluster("east", east.url)
+            monkeypatch.setenv("RAFTQ_ALLOW_OPEN", "1")
+            client.add_cluster("east", east.url)
+            client.create_queue("q")
+        monkeypatch.delenv("RAFTQ_ALLOW_OPEN")
+        with FederatedClient(home.url, tls_ca=tls["tls_ca"]) as client, pytest.raises(InvalidArgument, match=refusal):
+            client.send("q", b"secret")
 
 
 def test_a_shared_node_refuses_other_security_settings(tmp_path, tls):

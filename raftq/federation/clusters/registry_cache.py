@@ -32,6 +32,7 @@ from raftq.base.placement.federation_layout import (
     unknown_cluster,
 )
 from raftq.base.redaction import printable
+from raftq.base.security.allow_open import ALLOW_OPEN_VARIABLE, is_open_allowed
 from raftq.base.task_groups import cancel_all, shielded, together
 from raftq.base.text.shell_commands import raftq_command
 from raftq.base.wire import operations as ops
@@ -292,6 +293,20 @@ class Registry:
             options |= _login_options(servers.with_login())
         return options
 
+    def check_transport(self, name: str, url: str) -> None:
+        """Refuse plain text to a member if the client has asked for TLS, which it could not see otherwise.
+
+        Raises: InvalidArgument.
+        """
+        servers = parse_url(url)
+        if parse_url(self._url).tls and not servers.tls and not is_open_allowed(None):
+            secure_url = servers.public_url.replace("raftq://", "raftqs://")
+            raise InvalidArgument(
+                f"the home cluster has TLS, but cluster {name!r} would get logins and messages in plain text; "
+                f"give it TLS, and run `{raftq_command('federation add', name, secure_url)}`. "
+                f"On a network that you trust, set {ALLOW_OPEN_VARIABLE}=1 for every client"
+            )
+
     def remember_login(self, name: str, options: Mapping[str, Any]) -> None:
         self._overrides.setdefault(name, {}).update({each: options[each] for each in _LOGIN})
 
@@ -304,6 +319,7 @@ class Registry:
         self.check_open()
         record = self.cluster(name)
         if name not in self._members:
+            self.check_transport(name, record.url)
             options = self.options_for(name, record.url)
             self._members[name] = MemberClient(record, self._kind, self._wrap_settler, options, self.member_at)
             self._members[name].keep_open = self.keep_open
