@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, Self
 
 from raftq.base.ids import METADATA_GROUP, Index, QueueId
+from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.broker.metadata import MetadataMachine, queue_history
 from raftq.broker.metadata.table_rows import Group, PastMove, Queue
 from raftq.errors import Busy, ClusterMismatch, Corrupted, QueueNotFound
@@ -53,6 +54,11 @@ class Catalog(NamedTuple):
     """By queue id, the log time of its creation, or 0 if that is unknown."""
     deleted_at: Mapping[int, int] = {}
     """By the id of each deleted queue, the log time of its deletion."""
+
+    @property
+    def is_secured(self) -> bool:
+        """Whether the cluster has users. Only then do its nodes create the system queues."""
+        return any(queue.name in SYSTEM_QUEUES for queue in self.queues.values())
 
     @property
     def moved(self) -> frozenset[tuple[int, int]]:

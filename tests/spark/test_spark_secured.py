@@ -50,10 +50,11 @@ def test_a_replay_from_a_secured_cluster_into_an_open_one_takes_the_switch(spark
 
     from raftq.cli.main import app
     from raftq.spark.cluster_connection import Connection
+    from raftq.spark.pipeline.export import export
     from raftq.spark.pipeline.replay import replay
 
     monkeypatch.delenv("RAFTQ_ALLOW_OPEN", raising=False)
-    backups = tmp_path / "backups"
+    backups, archive, exported = tmp_path / "backups", tmp_path / "archive", tmp_path / "export"
     with (
         Cluster(1, data=tmp_path / "secured", groups=1, admin_password="secret") as secured,
         Cluster(1, data=tmp_path / "open", groups=1) as opened,
@@ -65,7 +66,11 @@ def test_a_replay_from_a_secured_cluster_into_an_open_one_takes_the_switch(spark
         result = CliRunner().invoke(app, ["backup", "create", str(backups), "--url", secured.url], env=login)
         assert result.exit_code == 0, result.output
         live = Connection.resolve(secured.url, user="admin", password="secret")
-        for source, consumers in (live, None), (live, 1), (backups, None):
+        result = CliRunner().invoke(app, ["archive", str(archive), "--url", secured.url], env=login)
+        assert result.exit_code == 0, result.output
+        export(archive, exported, queues=["orders"], spark=spark)
+        files = [(each, None) for each in (backups, tmp_path / "secured" / "n1", archive, exported)]
+        for source, consumers in (live, None), (live, 1), *files:
             with pytest.raises(InvalidArgument, match="--allow-open"):
                 replay(source, opened.url, queues=["orders"], consumers=consumers, spark=spark)
         with opened.client() as client:

@@ -286,6 +286,7 @@ def _prepare(
     A recreated queue replaces its predecessor only if that has no files and the user has not `named` any queue.
     """
     manifest = _continued_manifest(root, is_physical=not recording.is_filtered)
+    manifest.is_secured |= recording.is_secured
     clusters = {_cluster_of(each.id) for each in manifest.queues.values()}
     for name, queue in recording.queues.items():
         new = export_files.ExportedQueue(queue.id, queue.partitions, queue.config)

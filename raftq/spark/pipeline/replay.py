@@ -138,7 +138,7 @@ def replay(
         timing: Pace by "log_time" (when the source appended a message) or "timestamp".
         verify: Read the target back, compare, and check that consumers can get the messages; see `verified`.
         allow_gaps: Continue if offsets are missing inside the source, or a log archive has a gap.
-        allow_open: Also replay a secured cluster or its backup into an open one. The default is RAFTQ_ALLOW_OPEN.
+        allow_open: Also replay a secured cluster or its files into an open one. The default is RAFTQ_ALLOW_OPEN.
         into_source: Also publish to the queues that the source was recorded from, which repeats their messages.
         tasks: The most Spark tasks to use; by default one for each executor core.
         spark: The session to run on. Without one, a session is started and stopped.

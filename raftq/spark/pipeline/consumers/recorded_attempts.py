@@ -23,7 +23,6 @@ from pyspark.sql import functions as sql
 from raftq.base.endings import CANCELLED
 from raftq.base.text.quantities import counted
 from raftq.errors import InvalidArgument
-from raftq.federation.copy_checks import is_secured
 from raftq.spark.analysis.history import History, read_history
 from raftq.spark.cluster_connection import Connection
 from raftq.spark.logs.node_source import open_nodes
@@ -80,7 +79,7 @@ def open_logs(source: Source, queues: Sequence[str], *, allow_gaps: bool, span: 
         with ExitStack() as log_leases:
             nodes = open_nodes(connection, log_leases)
             recording = log_recordings.recording_of(nodes, queues, str(connection))
-            yield replace(recording, allow_gaps=allow_gaps, is_secured=connection.call(is_secured))
+            yield replace(recording, allow_gaps=allow_gaps)
         return
     recording = open_recording(source, queues, allow_gaps=allow_gaps, span=span)
     if not recording.has_deliveries:

@@ -131,6 +131,8 @@ class ExportManifest(msgspec.Struct):
     format: int = _FORMAT
     is_physical: bool = False
     """Whether the files also have what consumers were not given, and the column `kind`."""
+    is_secured: bool = False
+    """Whether a run has read a cluster with users. Releases before 0.10.0 did not record that."""
 
 
 class _UnfilteredManifest(msgspec.Struct):
@@ -366,7 +368,7 @@ def open_export(root: Location, wanted: Sequence[str], *, allow_gaps: bool) -> R
             unfiltered=queue.unfiltered,
         )
         splits += exported_partitions(root, name, queue)
-    recording = Recording(str(root), queues, splits, has_deliveries=False)
+    recording = Recording(str(root), queues, splits, has_deliveries=False, is_secured=manifest.is_secured)
     for split in () if allow_gaps else splits:
         position = split.held.start
         absent = recording.absent_in(split.key)

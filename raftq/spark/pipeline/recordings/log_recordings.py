@@ -338,7 +338,7 @@ def recording_of(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) 
     kept = list(distinct_kept(source.planned))
     splits = [_with_kept(split, kept) for split in group_splits(source, names, queues)]
     namesakes = [text for text, _deleted_at in earlier_namesakes(catalog, names, ALL_TIME)]
-    return Recording(where, queues, splits, gaps=namesakes)
+    return Recording(where, queues, splits, gaps=namesakes, is_secured=catalog.is_secured)
 
 
 def open_log_archive(
@@ -381,7 +381,9 @@ def open_log_archive(
     unbounded = _interval_splits(source, names) if by_interval else group_splits(source, names, queues)
     splits = [split._replace(span=span) for split in unbounded]
     lacking = [*(gap.text for gap in gaps), *map(str, damage), *_describe_namesakes(logs.catalog, names, span)]
-    return Recording(logs.name, queues, splits, is_ordered=not by_interval, gaps=lacking)
+    return Recording(
+        logs.name, queues, splits, is_ordered=not by_interval, gaps=lacking, is_secured=logs.catalog.is_secured
+    )
 
 
 def _describe_namesakes(catalog: Catalog, names: Mapping[int, str], span: TimeSpan) -> Iterator[str]:

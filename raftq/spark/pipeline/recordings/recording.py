@@ -194,7 +194,7 @@ class Recording:
     has_deliveries: bool = True
     """Whether its source also records what consumers did, as a log does and a copy of messages does not."""
     is_secured: bool = False
-    """Whether it is known to be from a cluster with users, as a live cluster or a backup tells."""
+    """Whether it is known to be from a cluster with users."""
     is_filtered: bool = False
     """Whether a read leaves out what consumers were not given; see `filtered`."""
     starts_retained: bool = False
