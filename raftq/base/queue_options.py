@@ -19,12 +19,17 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, Literal, NamedTuple
 
+from xxhash import xxh3_64_intdigest
+
 from raftq.base import levels, limits
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import FILTERS_LABEL, SQS_LABEL_PREFIX, OwnLabels
 
 LABEL_PREFIX: Final = "label:"
 FILTERS_KEY: Final = LABEL_PREFIX + FILTERS_LABEL
+FILTERS_BYTES: Final = 192
+"""In Base64 this is the longest value that a label may have."""
+_FILTER_BITS_PER_NAME: Final = 7
 COUNT_MAX: Final = 1 << 50
 """Largest max_messages and max_bytes: sums of them stay within 64 bits."""
 
@@ -406,6 +411,21 @@ def filter_bits(config: Mapping[str, Any]) -> int:
         return int.from_bytes(b64decode(config.get(FILTERS_KEY, "")))
     except ValueError:
         return 0  # A user has written something else under this name.
+
+
+def filter_bits_of_name(subscription: str) -> int:
+    """The bits that a name sets in `FILTERS_LABEL`. They are stored, so the size and the hash must not change."""
+    bits = 0
+    for seed in range(_FILTER_BITS_PER_NAME):
+        position = xxh3_64_intdigest(subscription.encode(), seed) % (8 * FILTERS_BYTES)
+        bits |= 1 << position
+    return bits
+
+
+def may_have_had_filter(config: Mapping[str, Any], subscription: str) -> bool:
+    """Return whether a queue with this stored configuration may have had a filter under this name."""
+    missing_bits = filter_bits_of_name(subscription) & ~filter_bits(config)
+    return not missing_bits
 
 
 def exported_options(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -14,13 +14,23 @@ from msgspec.structs import replace
 
 from raftq.base import levels
 from raftq.base.limits import MAX_CREDENTIALS, MAX_CREDENTIALS_PER_USER, MAX_GRANTS, MAX_USERS
+from raftq.base.queue_options import FILTERS_KEY, may_have_had_filter
 from raftq.base.security.account_rows import AccessKeyRow, Account, PolicyRow, QuotaRow, TokenRow
-from raftq.base.security.permissions import ADMIN, Grant, check_user_name, covers, make_grants, names_subscription
+from raftq.base.security.permissions import (
+    ADMIN,
+    Grant,
+    check_user_name,
+    covers,
+    make_grants,
+    names_subscription,
+    split_pattern,
+)
 from raftq.base.security.scram import is_session_token
 from raftq.base.security.user_limits import exceeds_share, share_used_up
 from raftq.broker.metadata import commands
 from raftq.broker.metadata.commands import MAX_GROUPS
 from raftq.broker.metadata.replies import Unfinished
+from raftq.broker.metadata.table_rows import Queue
 from raftq.broker.metadata.tables import Tables
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotFound
 
@@ -189,6 +199,29 @@ def revoke(tables: Tables, command: commands.RevokePermissions) -> None:
         _check_other_admin(tables, account)
     _put(tables, replace(account, grants=kept))
     _drop_policy_grants(tables, account.name, lambda held: not is_kept(held))
+
+
+def end_filtered_grants(tables: Tables, queue: Queue) -> None:
+    """Revoke the grants that confine users to the filtered subscriptions of a queue that is being removed.
+
+    A new queue of that name would not know the filters, so such a user could subscribe there to every message.
+    A standby's grants follow those of its primary.
+    """
+    if not levels.FILTERED_GRANTS.at(tables.level) or FILTERS_KEY not in queue.config:
+        return
+    if queue.queue in tables.standbys and not tables.standbys[queue.queue].move:
+        return
+    for account in list(tables.accounts.values()):
+        kept = tuple(held for held in account.grants if not _confines_to_filter(account, Grant(*held), queue))
+        _put(tables, replace(account, grants=kept))
+
+
+def _confines_to_filter(account: Account, held: Grant, queue: Queue) -> bool:
+    queue_name, subscription = split_pattern(held.queues)
+    if held.permission != "receive" or queue_name != queue.name or subscription is None:
+        return False
+    chooses_filter = account.user.may("receive", queue.name) or account.user.may("manage", queue.name, subscription)
+    return not chooses_filter and may_have_had_filter(queue.config, subscription)
 
 
 def change_policy(tables: Tables, command: commands.ChangePolicy) -> None:

@@ -486,6 +486,7 @@ def _record_report(tables: Tables, queue: Queue, partition: PartitionNumber) -> 
     if not queue.adding and all(version == queue.version for version in queue.reported):
         if queue.state == "deleting":
             end_forwarding(tables, queue)
+            accounts.end_filtered_grants(tables, queue)
             tables.remove_queue(queue)
             return _deleted_reply(tables, queue.queue)
         if queue.state == "sealing":

@@ -285,3 +285,17 @@ def test_a_subscriber_does_not_bring_back_a_subscription_that_had_a_filter(world
     for allowed in (f"owner-{node}", f"reader-{node}"):
         world.call(lambda it: it.subscribe(name, "billing"), allowed)
         world.call(lambda admin: admin.unsubscribe(name, "billing"))
+
+
+def test_a_grant_on_a_filtered_subscription_ends_with_its_queue(world):
+    name = "orders-recreated"
+    world.login().create(name)
+    world.add_user("partner", receive=f"{name}~partner")
+    world.add_user("service", receive=f"{name}~service")
+    world.call(lambda admin: admin.subscribe(name, "partner", filter={"to": "a"}))
+    world.call(lambda admin: admin.subscribe(name, "service"))
+    world.call(lambda admin: admin.delete_queue(name))
+    world.login().create(name)
+    with pytest.raises(AccessDenied):
+        world.call(lambda it: it.subscribe(name, "partner"), "partner")
+    world.call(lambda it: it.subscribe(name, "service"), "service")

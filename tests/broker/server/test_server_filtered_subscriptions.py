@@ -7,7 +7,7 @@ from support.recovery_world import Disaster
 from support.server_world import ServerCluster
 from support.waiting import until_async
 
-from raftq.base.queue_options import FILTERS_KEY
+from raftq.base.queue_options import FILTERS_KEY, may_have_had_filter
 from raftq.base.reserved_names import OwnLabels
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.producing import admit, filter_admission, filtering
@@ -238,7 +238,7 @@ def test_the_label_is_hidden_and_survives_changes_of_the_queue(world):
         await client.update_queue("q", labels=OwnLabels({"raftq:filters": "é"}))
         with pytest.raises(InvalidArgument, match="room for 63 labels"):
             await client.update_queue("q", labels=OwnLabels({str(number): "" for number in range(64)}))
-        assert filter_checks.label_has_name((await client.get_queue("q")).config, "billing")
+        assert may_have_had_filter((await client.get_queue("q")).config, "billing")
 
     world.carry_out(scenario)
 
@@ -247,7 +247,7 @@ def test_the_label_misses_no_name_and_mistakes_few():
     config = {}
     for number in range(100):
         config = filter_checks.label_with_name(config, f"s{number}")
-    found = [filter_checks.label_has_name(config, f"s{number}") for number in range(5_000)]
+    found = [may_have_had_filter(config, f"s{number}") for number in range(5_000)]
     assert all(found[:100])
     assert sum(found[100:]) < 15
 
@@ -449,7 +449,7 @@ def test_a_mirror_does_not_keep_updating_a_target_with_filters_of_its_own(world)
         await create_topic(client)
         source = filter_checks.label_with_name({}, "shipping")
         target = await follow(client, await client.current_queue("q"), source)
-        assert filter_checks.label_has_name(target.config, "shipping")
+        assert may_have_had_filter(target.config, "shipping")
         client.update_queue = lambda *_, **changes: pytest.fail(f"it changes {changes}")
         for config in source, {}:
             assert await follow(client, target, config) is target

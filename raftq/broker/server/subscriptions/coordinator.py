@@ -33,7 +33,7 @@ from typing import Final
 
 from raftq.base.filters.revisions import newest
 from raftq.base.ids import GroupId, PartitionNumber, QueueId
-from raftq.base.queue_options import SubscriptionSpec
+from raftq.base.queue_options import SubscriptionSpec, may_have_had_filter
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS, NotLeader, WireError
 from raftq.base.wire.refusals import backlog_refusal, missing_subscription
@@ -262,7 +262,7 @@ class _SubscriptionChange:
             check_not_federated(self._call.metadata, cluster, self._queue)
             self._check_room()
         was_filtered = any(report.get("was_filtered") for report in reports)
-        was_filtered |= filter_checks.label_has_name(self._latest_queue().config, self.spec.name)
+        was_filtered |= may_have_had_filter(self._latest_queue().config, self.spec.name)
         if was_filtered and self._fields.get("is_implicit"):  # Rule 4.
             raise InvalidArgument(
                 f"the subscription {self.spec.name!r} of queue {self._queue.name!r} has ended or never "
@@ -297,7 +297,7 @@ class _SubscriptionChange:
         # Without the lock, all but one of several updates would fail on the queue's version.
         async with self._label_locks.hold(self._queue.queue):
             queue = self._latest_queue()
-            if filter_checks.label_has_name(queue.config, self.spec.name):
+            if may_have_had_filter(queue.config, self.spec.name):
                 return
 
             def is_applied() -> bool:

@@ -14,20 +14,21 @@ The value is stored, so the size and the hash must not change.
 import json
 from base64 import b64encode
 from collections.abc import Mapping
-from typing import Any, Final
-
-from xxhash import xxh3_64_intdigest
+from typing import Any
 
 from raftq.base.filters import describe_filter, encode_filter
 from raftq.base.filters.revisions import has_had
-from raftq.base.queue_options import FILTERS_KEY, LABEL_PREFIX, SubscriptionSpec, filter_bits
+from raftq.base.queue_options import (
+    FILTERS_BYTES,
+    FILTERS_KEY,
+    LABEL_PREFIX,
+    SubscriptionSpec,
+    filter_bits,
+    filter_bits_of_name,
+)
 from raftq.broker.metadata import MetadataMachine, Queue
 from raftq.broker.queue.config import MAX_LABELS, QueueConfig
 from raftq.errors import InvalidArgument
-
-_BYTES: Final = 192
-"""In Base64 this is the longest value that a label may have."""
-_BITS_PER_NAME: Final = 7
 
 
 def canonical_filter(text: str) -> str:
@@ -81,15 +82,9 @@ def unfiltered_error(queue: str, subscription: str) -> InvalidArgument:
     )
 
 
-def label_has_name(config: Mapping[str, Any], subscription: str) -> bool:
-    """Return whether a queue with this stored configuration may have had a filter under this name."""
-    missing_bits = _bits_of_name(subscription) & ~filter_bits(config)
-    return not missing_bits
-
-
 def label_with_name(config: dict[str, Any], subscription: str) -> dict[str, Any]:
     """Return the configuration with one more name. Raises: InvalidArgument."""
-    return _with_bits(config, _bits_of_name(subscription))
+    return _with_bits(config, filter_bits_of_name(subscription))
 
 
 def label_with_names_of(config: dict[str, Any], present: Mapping[str, Any]) -> dict[str, Any]:
@@ -100,15 +95,7 @@ def label_with_names_of(config: dict[str, Any], present: Mapping[str, Any]) -> d
 
 def _with_bits(config: dict[str, Any], bits: int) -> dict[str, Any]:
     bits |= filter_bits(config)
-    changed = config | {FILTERS_KEY: b64encode(bits.to_bytes(_BYTES)).decode()}
+    changed = config | {FILTERS_KEY: b64encode(bits.to_bytes(FILTERS_BYTES)).decode()}
     if sum(key.startswith(LABEL_PREFIX) for key in changed) > MAX_LABELS:
         raise InvalidArgument(f"a queue with filters has room for {MAX_LABELS - 1} labels; remove one")
     return QueueConfig.from_map(changed).to_map()  # This puts the keys in their stored order.
-
-
-def _bits_of_name(subscription: str) -> int:
-    bits = 0
-    for seed in range(_BITS_PER_NAME):
-        position = xxh3_64_intdigest(subscription.encode(), seed) % (8 * _BYTES)
-        bits |= 1 << position
-    return bits
