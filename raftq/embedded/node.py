@@ -153,7 +153,8 @@ class Node(Lifecycle[BlockingNode]):
 
     A node in its own process keeps serving while your program shuts down: Ctrl-C does not reach it, and after
     SIGTERM it waits up to 10 seconds for your program to exit. Only the user who started a shared node can use
-    its socket `node.sock`. If that is root, anyone who can enter the data directory can.
+    its socket `node.sock`. If that is root, any local user can share the node, but only the data directory's owner
+    can make it leave its cluster.
 
     Args:
         name: The node's name, unique in its cluster.
