@@ -205,7 +205,7 @@ def end_filtered_grants(tables: Tables, queue: Queue) -> None:
     """Revoke the grants that confine users to the filtered subscriptions of a queue that is being removed.
 
     A new queue of that name would not know the filters, so such a user could subscribe there to every message.
-    A standby's grants follow those of its primary.
+    A standby queue is exempt: it is also deleted to be copied again, and a failover would then lack the grants.
     """
     if not levels.FILTERED_GRANTS.at(tables.level) or FILTERS_KEY not in queue.config:
         return

@@ -287,15 +287,17 @@ def test_a_subscriber_does_not_bring_back_a_subscription_that_had_a_filter(world
         world.call(lambda admin: admin.unsubscribe(name, "billing"))
 
 
-def test_a_grant_on_a_filtered_subscription_ends_with_its_queue(world):
-    name = "orders-recreated"
-    world.login().create(name)
-    world.add_user("partner", receive=f"{name}~partner")
-    world.add_user("service", receive=f"{name}~service")
-    world.call(lambda admin: admin.subscribe(name, "partner", filter={"to": "a"}))
-    world.call(lambda admin: admin.subscribe(name, "service"))
-    world.call(lambda admin: admin.delete_queue(name))
-    world.login().create(name)
-    with pytest.raises(AccessDenied):
-        world.call(lambda it: it.subscribe(name, "partner"), "partner")
-    world.call(lambda it: it.subscribe(name, "service"), "service")
+@pytest.mark.parametrize("level", [9, 10])
+def test_a_grant_on_a_filtered_subscription_ends_with_its_queue(level):
+    with SecuredWorld("n1", groups=1, max_feature_level=level) as world:
+        world.login().create("orders")
+        world.add_user("partner", receive="orders~partner")
+        world.add_user("service", receive="orders~service")
+        world.add_user("owner", receive="orders~partner", manage="orders~partner")
+        world.call(lambda admin: admin.subscribe("orders", "partner", filter={"to": "a"}))
+        world.call(lambda admin: admin.subscribe("orders", "service"))
+        world.call(lambda admin: admin.delete_queue("orders"))
+        world.login().create("orders")
+        assert is_allowed(world.call, lambda it: it.subscribe("orders", "partner"), "partner") is (level == 9)
+        world.call(lambda it: it.subscribe("orders", "service"), "service")
+        world.call(lambda it: it.subscribe("orders", "partner"), "owner")
