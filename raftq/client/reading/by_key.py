@@ -40,7 +40,7 @@ from raftq.client.transport.routing import Router
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError, QueueNotFound, RaftqError
 
 _FEW_PAGES: Final = 8
-"""In a full response with fewer pages, each has over 100 KiB, so a request for each costs little (rule 3 of `KeyPages`)."""
+"""In a full response with fewer pages, each has over 100 KiB, so a request for each costs little (`KeyPages`)."""
 
 _Result = TypeVar("_Result")
 

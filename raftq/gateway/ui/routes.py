@@ -92,7 +92,7 @@ from raftq.jobs.calls.job_actions import ACTS_ON
 
 PAGE_BYTES_MAX: Final = 12 * MIB
 LARGE_PAGE_BYTES_MAX: Final = 128 * MIB
-"""What the page of rule 2 of `PageMemory` can take: the messages that it shows, and the copies of the batch that it decodes."""
+"""For rule 2 of `PageMemory`: the messages that the page shows, and the copies of the batch that it decodes."""
 _HISTORY_BYTES_MAX: Final = 20 * MIB
 """The most that is read of one job's results or one flow's journal. The largest message fits."""
 _WAIT_SECONDS: Final = 15.0

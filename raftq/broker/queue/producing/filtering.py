@@ -227,7 +227,7 @@ def may_have_foreign(state: QueueGroupState, partition: Partition, header: Heade
 def admitted_foreign_steps(
     partition: Partition, header: Header, body: Buffer, *, queue_name: str | None, most: int
 ) -> int:
-    """Return the cost of discarding the batch's foreign messages, or 0 if its stamp is to stay plain (rule 1 of `discard_foreign`)."""
+    """Return the cost of discarding the batch's foreign messages, or 0 for a plain stamp (`discard_foreign`)."""
     try:
         batch = Batch(body, header)
         header_bytes = sum(batch.column("header_length") or ())

@@ -72,7 +72,7 @@ class TruncationGain(NamedTuple):
     gain: int
     """The bytes that are freed, less the cost of the copies. It can be negative."""
     rows: int
-    """The index rows that count toward rule 2 of `choose_passing_point`: unsettled batches, and entries that no audit can use."""
+    """Index rows for rule 2 of `choose_passing_point`: unsettled batches, and entries that no audit can use."""
 
 
 def worthwhile_bytes(tuning: Tuning) -> int:
