@@ -12,8 +12,7 @@ from compat_processes import WAIT_SECONDS
 from compat_site import DAY, numbered, settle, take
 
 import raftq
-from raftq.log.host.tuning import Tuning
-from raftq.log.storage.disk_space import Sizes
+from raftq.log.host.tuning import Sizes, Tuning
 
 SEGMENT_BYTES = 65_536
 SNAPSHOT_ENTRIES = 50

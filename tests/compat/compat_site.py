@@ -11,9 +11,13 @@ from typer.testing import CliRunner
 import raftq
 import raftq.contrib.kombu
 from raftq.cli.main import app
-from raftq.client.thread_bridge import Bridge
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
+
+try:
+    from raftq.client.thread_bridge import Bridge
+except ImportError:  # The last release runs this file too.
+    from raftq.client.blocking.bridge import Bridge
 
 PASSWORD = "released-password"
 DAY = 86_400

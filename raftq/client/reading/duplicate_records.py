@@ -117,7 +117,7 @@ class DuplicateRecords:
         self.unexplained = ListedOffsets()
         self.folded = ListedOffsets()
         self.needed = ListedOffsets()
-        """The messages that some subscription needs. `fetch_needed` or `read_needed` fills this."""
+        """The messages that some subscription needs. `fetch_needed` fills this."""
         self.pages: list[ops.Unsettled] = []
         """The pages of `fetch` or `read`."""
         self.known_until = start
@@ -171,14 +171,6 @@ class DuplicateRecords:
         while position < stop:
             page = await page_at(position)
             position = self.needed.add_page(page["ranges"], stop)
-
-    def read_needed(self, page_at: Callable[[int], ops.Unsettled], stop: int) -> None:
-        """After `read`, do what `fetch_needed` does."""
-        if not self.has_folded:
-            return
-        position = self._start
-        while position < stop:
-            position = self.needed.add_page(page_at(position)["ranges"], stop)
 
     def duplicates_within(self, start: int, stop: int) -> set[int]:
         """Return the offsets from `start` to just before `stop` that count as duplicates."""
