@@ -137,7 +137,7 @@ def archive(
     raftq archive /archives/raftq --keep-for 30d --dry-run
     ```
     """
-    store = open_destination(destination, as_json=as_json)
+    store = open_destination(destination)
     try:
         keep_seconds = None if keep_for is None else parse_keep_for(keep_for)
     except InvalidArgument as error:

@@ -26,7 +26,6 @@ from raftq.cli.framework.output import (
     print_result,
     print_text,
     print_warning,
-    printing_client_warnings,
 )
 from raftq.cli.framework.progress_bars import ProgressBar
 from raftq.cli.framework.shared_options import (
@@ -97,20 +96,19 @@ StrictOption = Annotated[
 ]
 
 
-def open_destination(destination: str, *, as_json: bool) -> DirectoryStore | S3Store:
-    """Open the store at `destination`, and print any warnings about its settings.
+def open_destination(destination: str) -> DirectoryStore | S3Store:
+    """Open the store at `destination`.
 
     Raises: typer.BadParameter if the destination or its settings are invalid.
     """
     try:
-        with printing_client_warnings(as_json=as_json):
-            return open_store(destination)
+        return open_store(destination)
     except InvalidArgument as error:
         raise typer.BadParameter(str(error)) from None
 
 
-def _repository(destination: str, *, as_json: bool) -> BackupRepository:
-    return BackupRepository(open_destination(destination, as_json=as_json))
+def _repository(destination: str) -> BackupRepository:
+    return BackupRepository(open_destination(destination))
 
 
 @contextmanager
@@ -191,7 +189,7 @@ def create(
     raftq backup create s3://backups/raftq --passphrase-file /etc/raftq/backup-passphrase
     ```
     """
-    repository = _repository(destination, as_json=as_json)
+    repository = _repository(destination)
     passphrase = new_passphrase(passphrase_file, as_json=as_json)
 
     async def work(client: AsyncClient) -> Manifest:
@@ -226,7 +224,7 @@ def list_backups(destination: Destination, as_json: JsonOption = False) -> None:
     raftq backup list /backups/raftq --json | jq .queues
     ```
     """
-    repository = _repository(destination, as_json=as_json)
+    repository = _repository(destination)
     found = []
     names = repository.backups()
     for name in names:
@@ -264,7 +262,7 @@ def verify(
     raftq backup verify /backups/raftq
     ```
     """
-    repository = _repository(destination, as_json=as_json)
+    repository = _repository(destination)
     passphrase = possible_passphrases(passphrase_file)
     manifest = repository.manifest(backup)
     with ProgressBar() as bar:
@@ -295,7 +293,7 @@ def prune(
     raftq backup verify /backups/raftq && raftq backup prune /backups/raftq --keep 7
     ```
     """
-    repository = _repository(destination, as_json=as_json)
+    repository = _repository(destination)
     with _locking(repository, as_json=as_json):
         result = pruning.prune(repository, keep, real_outside(), dry_run=dry_run)
     text = (
@@ -344,7 +342,7 @@ def restore(
     ```
     """
     names = _restored_names(queue or [], new_names)
-    repository = _repository(destination, as_json=as_json)
+    repository = _repository(destination)
     passphrase = possible_passphrases(passphrase_file)
     with suppress(Corrupted):  # An unknown backup is refused without waiting for a cluster.
         repository.manifest(backup)

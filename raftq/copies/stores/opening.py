@@ -1,16 +1,13 @@
 """Opens the directory or S3 bucket that a user names as the destination of a backup, log archive or export."""
 
-import logging
 import os
 from pathlib import Path
 
 from raftq.base.text.parsing import parse_path
 from raftq.copies.stores.directory_store import DirectoryStore
-from raftq.copies.stores.s3_settings import doubt_about_aws, ignored_encryption, read_settings
+from raftq.copies.stores.s3_settings import check_aws_is_meant, read_settings
 from raftq.copies.stores.s3_store import S3Store
 from raftq.errors import InvalidArgument
-
-_log = logging.getLogger("raftq.client")
 
 
 def is_s3(destination: object) -> bool:
@@ -22,13 +19,9 @@ def open_s3(url: str) -> S3Store:
 
     Raises: InvalidArgument, AuthenticationFailed, NotInstalled.
     """
-    for variable, mode in ignored_encryption(os.environ).items():
-        _log.warning(
-            "%s is ignored, so the bucket decides on encryption; set AWS_SERVER_SIDE_ENCRYPTION=%s", variable, mode
-        )
     settings = read_settings(url, os.environ)
-    if not settings.endpoint and (doubt := doubt_about_aws(os.environ)):
-        _log.warning("s3:// leads to %s, but %s", settings.server, doubt)
+    if not settings.endpoint:
+        check_aws_is_meant(os.environ)
     return S3Store(settings)
 
 

@@ -348,29 +348,27 @@ def read_settings(url: str, variables: Mapping[str, str]) -> S3Settings:
     )
 
 
-def ignored_encryption(variables: Mapping[str, str]) -> dict[str, str]:
-    """Each variable that is set but has no effect, with the `AWS_SERVER_SIDE_ENCRYPTION` that it needs."""
-    if variables.get("AWS_SERVER_SIDE_ENCRYPTION", "").strip():
-        return {}
-    needs = {"AWS_SSE_KMS_KEY_ID": "aws:kms", "AWS_SSE_CUSTOMER_KEY_BASE64": "sse-c"}
-    return {name: mode for name, mode in needs.items() if variables.get(name, "").strip()}
-
-
-def doubt_about_aws(variables: Mapping[str, str]) -> str | None:
-    """Return why the AWS CLI, given these variables, might not use AWS's own servers as raftq will; or None."""
+def check_aws_is_meant(variables: Mapping[str, str]) -> None:
+    """Raise InvalidArgument if a profile may name another server. The data would go to AWS by mistake."""
     given = _given(variables)
-    is_named = "AWS_PROFILE" in given
+    if is_on(given, _IGNORE_ENDPOINT):
+        return
     profile = Profile.named_in(given)
     try:
         settings = profile.variables() | given
-    except AuthenticationFailed:
-        return f"{profile} does not exist; add it, or unset the variable" if is_named else None
-    except InvalidArgument as error:
-        return str(error) if is_named else None
-    if _PROFILE_ENDPOINT not in settings or is_on(settings, _IGNORE_ENDPOINT):
-        return None
-    advice = "AWS_PROFILE=default" if _KEYS[0] in given else "AWS_ENDPOINT_URL"
-    return f"the profile {profile.name!r} has an endpoint_url; set {advice} to use that"
+    except (AuthenticationFailed, InvalidArgument) as error:
+        if "AWS_PROFILE" not in given:
+            return
+        problem = str(error) if isinstance(error, InvalidArgument) else f"{profile} does not exist"
+        raise InvalidArgument(
+            f"{problem}, so the S3 server is unknown; set AWS_ENDPOINT_URL, or unset the profile's variable for AWS"
+        ) from None
+    if _PROFILE_ENDPOINT in settings and not is_on(settings, _IGNORE_ENDPOINT):
+        advice = "AWS_PROFILE=default" if _KEYS[0] in given else "AWS_ENDPOINT_URL"
+        raise InvalidArgument(
+            f"the profile {profile.name!r} has an endpoint_url; set {advice} to use that, "
+            f"or {_IGNORE_ENDPOINT}=true for AWS"
+        )
 
 
 def _given(variables: Mapping[str, str]) -> dict[str, str]:
@@ -390,12 +388,11 @@ def _honours_conditions(endpoint: str) -> bool:
 
 
 def _encryption(variables: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
-    if "AWS_SERVER_SIDE_ENCRYPTION" not in variables:
+    kind = _header_value(variables, "AWS_SERVER_SIDE_ENCRYPTION")
+    kms_key = _header_value(variables, "AWS_SSE_KMS_KEY_ID")
+    if not (kind or kms_key):
         return ()
-    headers = {
-        _ENCRYPTION: _header_value(variables, "AWS_SERVER_SIDE_ENCRYPTION"),
-        f"{_ENCRYPTION}-aws-kms-key-id": _header_value(variables, "AWS_SSE_KMS_KEY_ID"),
-    }
+    headers = {_ENCRYPTION: kind or "aws:kms", f"{_ENCRYPTION}-aws-kms-key-id": kms_key}
     if "AWS_SSE_BUCKET_KEY_ENABLED" in variables:  # False overrides the bucket's default too.
         is_enabled = is_on(variables, "AWS_SSE_BUCKET_KEY_ENABLED")
         headers[f"{_ENCRYPTION}-bucket-key-enabled"] = "true" if is_enabled else "false"
@@ -403,9 +400,13 @@ def _encryption(variables: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
 
 
 def _customer_key(variables: Mapping[str, str]) -> str:
-    if variables.get("AWS_SERVER_SIDE_ENCRYPTION") != "sse-c":
-        return ""
+    kind = variables.get("AWS_SERVER_SIDE_ENCRYPTION")
     key = variables.get("AWS_SSE_CUSTOMER_KEY_BASE64", "")
+    if key and not kind:
+        # The key cannot imply its kind: with it, S3 refuses to read what was written without it.
+        raise InvalidArgument("AWS_SSE_CUSTOMER_KEY_BASE64 needs AWS_SERVER_SIDE_ENCRYPTION=sse-c; or unset the key")
+    if kind != "sse-c":
+        return ""
     if not re.fullmatch(r"[A-Za-z0-9+/]{43}=", key):
         raise InvalidArgument("AWS_SSE_CUSTOMER_KEY_BASE64 must be 32 bytes in base64")
     return key
@@ -503,7 +504,7 @@ def _settings_beside_keys(variables: Mapping[str, str]) -> dict[str, str]:
     """Return the profile's usable settings, as variables, when keys replace its credentials.
 
     Keys need no profile, and a container often inherits `AWS_PROFILE` without the files behind it.
-    So an unreadable profile is left to `doubt_about_aws`.
+    So an unreadable profile is left to `check_aws_is_meant`.
     """
     try:
         settings = Profile.named_in(variables).variables()

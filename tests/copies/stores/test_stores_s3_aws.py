@@ -159,13 +159,15 @@ def test_keys_reach_a_bucket_in_the_default_region_despite_a_profile(mock, profi
         open_store("s3://b").names("f")
 
 
-def test_a_key_without_a_kind_of_encryption_gets_a_warning(mock, monkeypatch, caplog):
+def test_a_key_without_a_kind_of_encryption_is_not_ignored(mock, monkeypatch):
     monkeypatch.setenv("AWS_SSE_KMS_KEY_ID", "alias/backups")
-    open_store("s3://b")
-    monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms")
-    open_store("s3://b")
-    [warning] = caplog.messages
-    assert warning.startswith("AWS_SSE_KMS_KEY_ID is ignored")
+    open_store("s3://b").write("f/a", b"1")
+    [written] = mock.headers
+    assert written["x-amz-server-side-encryption"] == "aws:kms"
+    assert written["x-amz-server-side-encryption-aws-kms-key-id"] == "alias/backups"
+    monkeypatch.setenv("AWS_SSE_CUSTOMER_KEY_BASE64", "A" * 43 + "=")
+    with pytest.raises(InvalidArgument, match="AWS_SERVER_SIDE_ENCRYPTION=sse-c"):
+        open_store("s3://b")
 
 
 @pytest.mark.parametrize("section", ["", "services=own\n[services own]\ns3=\n  "])

@@ -8,7 +8,7 @@ import pytest
 from support import seaweed
 
 from raftq.copies.stores.opening import open_store
-from raftq.copies.stores.s3_settings import doubt_about_aws, read_settings
+from raftq.copies.stores.s3_settings import read_settings
 from raftq.errors import InvalidArgument
 
 pytest.importorskip("botocore", reason="needs the extra s3")
@@ -112,12 +112,14 @@ def test_keys_need_only_the_usable_settings_of_a_profile(config, text):
     assert (settings.endpoint, settings.profile) == (SERVER, None)
 
 
-def test_the_role_of_the_machine_stays_on_aws_with_a_warning(config):
+def test_the_role_of_the_machine_is_refused_beside_a_profile_with_a_server(config, monkeypatch):
     config.write_text(f"[profile own]\nendpoint_url={SERVER}\nregion=auto")
-    variables = os.environ | {"AWS_PROFILE": "own", "RAFTQ_S3_USE_ROLE": "1"}
-    del variables["AWS_ACCESS_KEY_ID"], variables["AWS_SECRET_ACCESS_KEY"]
-    assert read_settings("s3://bucket", variables).server == "AWS in us-east-1"
-    assert "'own' has an endpoint_url; set AWS_ENDPOINT_URL" in doubt_about_aws(variables)
+    monkeypatch.setenv("AWS_PROFILE", "own")
+    monkeypatch.setenv("RAFTQ_S3_USE_ROLE", "1")
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    with pytest.raises(InvalidArgument, match="'own' has an endpoint_url; set AWS_ENDPOINT_URL"):
+        open_store("s3://bucket")
 
 
 def test_a_malformed_endpoint_is_refused_unless_a_variable_names_the_server(config):
@@ -129,7 +131,7 @@ def test_a_malformed_endpoint_is_refused_unless_a_variable_names_the_server(conf
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "warning"),
+    ("name", "text", "refusal"),
     [
         ("missing", "", "'missing' does not exist"),
         ("", OTHER_SECTIONS, "set AWS_PROFILE=default"),
@@ -141,9 +143,11 @@ def test_a_malformed_endpoint_is_refused_unless_a_variable_names_the_server(conf
     ],
     ids=["missing", "unnamed", "named", "on-aws", "malformed", "named-malformed", "no-section"],
 )
-def test_choosing_aws_where_botocore_would_not_gets_a_warning(config, monkeypatch, caplog, name, text, warning):
+def test_aws_is_not_chosen_where_botocore_would_not_choose_it(config, monkeypatch, name, text, refusal):
     config.write_text(text)
     monkeypatch.setenv("AWS_PROFILE", name)
+    if refusal:
+        with pytest.raises(InvalidArgument, match=refusal):
+            open_store("s3://bucket")
+        monkeypatch.setenv("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS", "true")
     open_store("s3://bucket")
-    assert len(caplog.messages) == bool(warning)
-    assert warning in caplog.text
