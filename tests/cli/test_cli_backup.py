@@ -86,6 +86,17 @@ def test_a_backup_that_lacks_a_queue_is_not_called_intact(tmp_path, run, complet
     assert "lacks the messages of standby" in result.stderr
 
 
+@pytest.mark.parametrize("flags", [(), ("--dry-run",)])
+def test_prune_keeps_the_last_good_backup(tmp_path, run, flags):
+    repository = BackupRepository(DirectoryStore(tmp_path))
+    for cut_at, users, stored in (5, b"old", b"old"), (6, b"new", b"bad"):
+        saved = Manifest("c", cut_at, False, {}, sha256(users).hexdigest(), [])
+        repository.store.write(f"objects/{saved.users}", stored)
+        repository.commit(saved)
+    result = run("backup", "prune", tmp_path, "--keep", 1, *flags)
+    assert (result.exit_code, "is damaged" in result.stderr, len(repository.backups())) == (1, True, 2)
+
+
 def test_a_list_that_leaves_out_a_damaged_backup_fails(tmp_path, run):
     DirectoryStore(tmp_path).write("backups/20300101T000000.000000Z", b"damaged")
     result = run("backup", "list", tmp_path)
@@ -133,6 +144,8 @@ def test_sigterm_removes_the_lock(tmp_path, run, monkeypatch, command):
 
     monkeypatch.setattr(create, "create", creating)
     monkeypatch.setattr(manifest, "prune", pruning)
+    monkeypatch.setattr(BackupRepository, "manifest", lambda *_: None)
+    monkeypatch.setattr(backup.verifying, "verify", lambda *_, **__: None)
     assert run("backup", *command, tmp_path).exit_code == 143
     assert list((tmp_path / "locks").iterdir()) == []
     assert signal.getsignal(signal.SIGTERM) == before

@@ -285,15 +285,18 @@ def prune(
 ) -> None:
     """Delete older backups, and whatever interrupted ones have left behind.
 
+    It first verifies the newest backup, and deletes nothing if that is damaged.
     It also keeps the newest complete copy of each queue that the kept backups list as incomplete.
     It works in a store that is full.
 
     ```
     raftq backup prune /backups/raftq --keep 7 --dry-run
-    raftq backup verify /backups/raftq && raftq backup prune /backups/raftq --keep 7
+    raftq backup prune /backups/raftq --keep 7
     ```
     """
     repository = _repository(destination)
+    with ProgressBar() as bar:  # Only reading shows damage inside a file, and an older backup may be the last good one.
+        verifying.verify(repository, repository.manifest(), progress=_shown(bar))
     with _locking(repository, as_json=as_json):
         result = pruning.prune(repository, keep, real_outside(), dry_run=dry_run)
     text = (
