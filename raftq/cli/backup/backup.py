@@ -181,7 +181,8 @@ def create(
     It warns of the files that `raftq backup verify` has marked as damaged, and copies the needed ones again.
 
     Standby queues and unfinished restores are incomplete: a backup lacks their messages. If all queues
-    are, or with --strict any, it makes no backup and exits with 1.
+    are, or with --strict any, it makes no backup and exits with 1. If a stuck move keeps a queue out,
+    it backs up the others and exits with 1.
 
     ```
     raftq backup create /backups/raftq

@@ -276,7 +276,8 @@ async def create(
     """Back up the client's cluster. With `is_full`, nothing of an earlier backup is reused.
 
     A `passphrase` encrypts the users. `needs` says how many queues must be complete; with fewer, no
-    backup is made. Afterwards, `repository.marked` has the files that were known to be damaged.
+    backup is made. Unless it is "none", a backup that misses a live queue is made, and then raises QueueNotFound.
+    Afterwards, `repository.marked` has the files that were known to be damaged.
 
     Raises: RaftqError, OSError.
     """
@@ -391,6 +392,8 @@ class _BackupRun:
         self._first_new_queue: int | None = None
         """Queues with this id or a higher one were created after the backup began."""
         self._cuts_during_forwarding = 0
+        self._missed: list[str] = []
+        """The incomplete queues that are live here. A standby queue's messages, or a restoring one's, are elsewhere."""
 
     def _backup_lease(self, *, is_running: bool, cut_at: int = 0) -> ops.Call[ops.Empty]:
         return ops.BACKUP_LEASE(run=self._number, is_running=is_running, cut_at=cut_at)
@@ -420,6 +423,12 @@ class _BackupRun:
                 lock.abandon()  # Leave it to expire, because the write may still arrive.
                 raise
             cut_at = manifest.cut_at
+            if self._missed and needs != "none":  # Only now, so that one stuck queue does not cost the others theirs.
+                raise QueueNotFound(
+                    f"backup {manifest.name} was made, but it lacks the messages of {', '.join(self._missed)}: a move, "
+                    "or a forced delete that forwards to them, has not finished. Finish it (see `raftq queue moves`) "
+                    "and back up again"
+                )
             return manifest
         finally:
             locking.cancel()
@@ -437,7 +446,9 @@ class _BackupRun:
             try:
                 with renewing(cut.renew):
                     catalog, time = await cut.take(before, self._hold)
-                    return await self._finish(cut, self._without_unsettled(cut, catalog), time)
+                    manifest = await self._finish(cut, self._without_unsettled(cut, catalog), time)
+                    self._missed = [name for name in manifest.incomplete if name not in catalog["incomplete"]]
+                    return manifest
             except (SessionExpired, QueueNotFound) as error:
                 problem = str(error)
             finally:

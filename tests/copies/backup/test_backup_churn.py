@@ -16,7 +16,7 @@ from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.create import create
 from raftq.copies.backup.cut import ConsistentCut
 from raftq.copies.standby.standby_mirror import StandbyMirror
-from raftq.errors import QueueExists
+from raftq.errors import QueueExists, QueueNotFound
 
 
 async def churn(client, caller, **options):
@@ -101,7 +101,9 @@ def test_a_queue_that_is_stuck_in_a_move_is_left_out():
         move = (await call(east, ops.BEGIN_EXPORT(name="stuck", id=queue.id, note="away")))["move"]
         side = {"group": move["parts"][0]["source"], "move": move["move"], "queue": queue.id}
         await call(east, ops.FENCE_PARTITION(partition=0, **side))
-        manifest = await create(east, repository, needs="one")
+        with pytest.raises(QueueNotFound, match="was made, but it lacks the messages of stuck"):
+            await create(east, repository, needs="one")
+        manifest = repository.manifest()
         assert ([each.name for each in manifest.queues], manifest.incomplete) == (["q"], ["stuck"])
         async with following(east, west) as mirror:
             await asyncio.sleep(east.timeout + 10)
@@ -171,7 +173,9 @@ def test_a_delete_that_cannot_forward_makes_only_its_target_incomplete():
             await client.send(name, b"m")
         delete = asyncio.create_task(client.delete_queue("q", force=True))
         await asyncio.sleep(1)
-        manifest = await create(client, repository, needs="one")
+        with pytest.raises(QueueNotFound, match="was made, but it lacks the messages of dead"):
+            await create(client, repository, needs="one")
+        manifest = repository.manifest()
         await asyncio.gather(delete, return_exceptions=True)
         assert manifest.incomplete == ["dead"]
         assert [each.name for each in manifest.queues] == ["other", "dead"]
