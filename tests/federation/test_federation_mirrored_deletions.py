@@ -12,6 +12,7 @@ from support.standby_world import Sites, roll_back
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.broker.queue.commands.recovery_commands import encode_jump
 from raftq.client.reading import queue_reads
+from raftq.errors import AccessDenied
 from raftq.federation.member_client import ClusterClient
 from raftq.federation.mirrors.queue_mirror import Mirror
 
@@ -103,6 +104,25 @@ def test_a_superseded_message_keeps_its_dead_letter_on_the_target(world):
         await asyncio.sleep(5)
         await sync(client)
         assert (await client.describe_queue("copy")).subscriptions["default"].dead == 1
+
+    world.play(scenario)
+
+
+def test_a_deletion_that_the_target_denies_stops_the_mirror(world, monkeypatch):
+    async def deny(*_, **__):
+        raise AccessDenied("no manage")
+
+    async def scenario(client):
+        await client.create_queue("log", partitions=1, **LOG)
+        await client.send("log", b"1", key=b"a")
+        await sync(client)
+        await client.delete_key("log", b"a")
+        with monkeypatch.context() as patch:
+            patch.setattr(client, "delete_key", deny)
+            with pytest.raises(AccessDenied):
+                await sync(client)
+        await sync(client)
+        assert await contents(client, "copy") == []
 
     world.play(scenario)
 

@@ -25,7 +25,6 @@ from raftq.base.ids import PartitionNumber
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.reading.absent_offsets import NO_OFFSETS, AbsentOffsets, OffsetSet, united
-from raftq.errors import AccessDenied
 from raftq.federation.member_client import log
 from raftq.federation.mirrors.republishing import RepublishingCopy, Side
 
@@ -95,29 +94,21 @@ class KeyDeletions:
             return
         self._from = await self._source.current_queue(self._from.name)  # Its `keep_last` may have changed.
         if not self._to.config.get("index_keys"):
-            self._refuse("has no index_keys")
+            self._is_refused = True
+            log.warning(
+                "queue %r has removed messages by key, but its copy keeps them: the queue %r has no index_keys",
+                self._from.name,
+                self._to.name,
+            )
             return
         left: list[int] = []
-        try:
-            for key, copies in (await self._find(new)).items():
-                if await self._is_deleted(key, copies.source_offsets):
-                    await self._target.delete_key(self._to.name, key, before=copies.target_end)
-                else:
-                    left += copies.source_offsets
-        except AccessDenied:
-            self._refuse("grants this mirror no manage")
-            return
+        for key, copies in (await self._find(new)).items():
+            if await self._is_deleted(key, copies.source_offsets):
+                await self._target.delete_key(self._to.name, key, before=copies.target_end)
+            else:
+                left += copies.source_offsets
         # The messages that have superseded those may yet be deleted before they are copied.
         self._done = _without(listed.removed, united((offset, offset + 1) for offset in sorted(left)))
-
-    def _refuse(self, problem: str) -> None:
-        self._is_refused = True
-        log.warning(
-            "queue %r has removed messages by key, but its copy keeps them: the queue %r %s",
-            self._from.name,
-            self._to.name,
-            problem,
-        )
 
     async def _find(self, wanted: OffsetSet) -> dict[bytes, _RemovedCopies]:
         """The target's retained copies of these source offsets, by key.
