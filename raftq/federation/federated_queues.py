@@ -57,7 +57,7 @@ from raftq.federation.clusters.cluster_health import least_utilized
 from raftq.federation.clusters.registry_cache import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.stale_records import clusters_with_messages, drop_if_expired, expiry_mark
 from raftq.federation.clusters.tenancy import create_copy, create_part
-from raftq.federation.member_client import MemberClient, log
+from raftq.federation.member_client import MemberClient
 from raftq.federation.part_subscriptions import PartSubscriptions, check_unfiltered, copy_subscriptions, refuse_filter
 from raftq.federation.sending import moving_error
 
@@ -247,7 +247,8 @@ class QueueAdministration:
             **options: As for `AsyncClient.create_queue`. Partitions and limits are per cluster.
 
         Raises:
-            InvalidArgument: A cluster is unknown or draining.
+            InvalidArgument: A cluster is unknown or draining, or `clusters` must say whether to adopt a member's
+                queue of this name, which has messages.
             ConnectionFailed: A cluster is unreachable.
             QueueExists: The queue exists with other clusters or options. With `exist_ok`, only
                 if the queues to adopt differ from each other, or a given option differs in kind.
@@ -270,7 +271,7 @@ class QueueAdministration:
                     raise
         if clusters is None and (neighbor := options.get("colocate_with")):
             clusters = (await registry.fetch(neighbor)).layout.writable
-        clusters = sorted(requested or await self._place(name, clusters))
+        clusters = sorted(clusters or await self._place(name))
         for record in await together(map(registry.registered, clusters)):
             if record.draining:
                 raise InvalidArgument(f"cluster {record.name!r} is draining; choose another")
@@ -305,27 +306,29 @@ class QueueAdministration:
                     await member.delete_queue(name)
         return await self._confirm(known, requested, prefer, options, exist_ok)
 
-    async def _place(self, name: str, wanted: Sequence[str] | None) -> Sequence[str]:
-        """Return the clusters for a new queue, and warn if others have messages under its name.
+    async def _place(self, name: str) -> list[str]:
+        """Choose the cluster for a new queue.
 
-        Those may be a member's own, or a mirror's, so they are no reason to refuse.
+        Raises InvalidArgument if others have messages under its name. A restored registry may have forgotten their
+        queue, and consumers of a second, empty one would never get them.
         """
         registry = self._registry
         # In sequence, the search and the choice would each wait for a cluster that is down.
         searching = asyncio.create_task(clusters_with_messages(registry, name))
         try:
-            chosen = wanted or [await least_utilized(registry)]
+            chosen = await least_utilized(registry)
             holders = await searching
         finally:
             await cancel_all([searching])
-        if others := [cluster for cluster in holders if cluster not in chosen]:
-            log.warning(
-                "the new queue %r leaves out the messages under that name on %s; if the registry has lost "
-                "their queue, as in a restore, consume them through that cluster's URL",
-                name,
-                ", ".join(others),
-            )
-        return chosen
+        if set(holders) <= {chosen}:
+            return [chosen]
+        with suppress(QueueNotFound):  # Another client may have created it meanwhile, which the caller handles.
+            await registry.fetch(name)
+            return [chosen]
+        raise InvalidArgument(
+            f"the federation has no queue {name!r}, but a queue of that name has messages on {', '.join(holders)}; "
+            "name those clusters to adopt it, or others to leave it alone"
+        )
 
     async def _check_adoptable(self, by_cluster: Mapping[str, QueueSummary]) -> None:
         for cluster, queue in by_cluster.items():

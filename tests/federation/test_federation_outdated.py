@@ -84,7 +84,22 @@ def test_a_queue_that_a_restored_home_cluster_has_forgotten_is_adopted_from_its_
     simulate(scenario)
 
 
-def test_a_new_queue_leaves_a_members_own_queue_of_its_name_alone_and_warns(caplog):
+def test_a_queue_that_a_restored_home_cluster_has_forgotten_is_not_created_again():
+    async def scenario(world, client):
+        disk = copy_of_disk(world, "h0")
+        await client.create_queue("q", clusters=["a", "b"])
+        await client.send_many("q", numbered(20), keys=numbered(20))
+        await restart(world, "h0", disk)
+        async with world.client() as admin:
+            with pytest.raises(InvalidArgument, match="has messages on a, b"):
+                await admin.create_queue("q")
+            await admin.create_queue("q", clusters=["a", "b"])
+            await assert_works(admin, 20)
+
+    simulate(scenario)
+
+
+def test_a_new_queue_leaves_a_members_own_queue_of_its_name_alone():
     async def scenario(world, client):
         await client.create_queue("neighbor", clusters=["a"])
         async with world.direct("b") as b:
@@ -95,7 +110,6 @@ def test_a_new_queue_leaves_a_members_own_queue_of_its_name_alone_and_warns(capl
             assert [each.body for each in await b.receive("q")] == [b"own"]
 
     simulate(scenario)
-    assert "the new queue 'q' leaves out the messages under that name on b;" in caplog.text
 
 
 def test_a_part_that_cannot_be_followed_is_not_given_up_while_it_has_messages():
