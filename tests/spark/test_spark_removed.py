@@ -146,9 +146,12 @@ def test_a_log_that_only_grows_is_divided_by_offsets(world):
         tasks = await tasks_of(world, client, minPartitions="12")
         shares = [[row["offset"] async for row in task()] for task in tasks]
         assert shares == [[offset] for offset in range(12)]
+        lenient = await tasks_of(world, client, minPartitions="12", failOnDataLoss="false")
         await overwrite(world, client, [b"0"])
+        with pytest.raises(OffsetOutOfRange, match="load it again"):
+            await anext(tasks[0]())
         with pytest.warns(UserWarning, match="load it again"):
-            assert [row async for row in tasks[0]()] == []
+            assert [row async for row in lenient[0]()] == []
 
     world.play(scenario, PipelineClient)
 

@@ -365,8 +365,13 @@ class _LiveSourceBase:
                     async with aclosing(self._read_range(client, each)) as batches:
                         async for rows in batches:
                             yield rows
-                    if each.is_cut_pass:
-                        await _warn_of_removals(client, each)
+                    if each.is_cut_pass and await _has_removed(client, each, each.offsets):
+                        self._data_loss(
+                            OffsetOutOfRange(
+                                f"queue {each.queue.name!r} began to remove messages after this DataFrame was planned, "
+                                "so it may lack a key that was overwritten during the query; load it again"
+                            )
+                        )
 
     async def _read_range(self, client: PipelineClient, task: LiveOffsetRange) -> AsyncGenerator[pa.RecordBatch]:
         planned, end = task.offsets, task.offsets.stop
@@ -555,15 +560,6 @@ async def _has_removed(client: PipelineClient, task: LiveOffsetRange, offsets: r
         return False
     jumps = await client.jumps(task.queue, task.partition)
     return any(jumps.messages_between(*each) for each in removed.ranges)
-
-
-async def _warn_of_removals(client: PipelineClient, task: LiveOffsetRange) -> None:
-    if await _has_removed(client, task, task.offsets):
-        warnings.warn(
-            f"queue {task.queue.name!r} began to remove messages after this DataFrame was planned, "
-            "so it may lack a key that was overwritten during the query; load it again",
-            stacklevel=1,
-        )
 
 
 def _tasks_for(whole: LiveOffsetRange, pieces: list[LiveOffsetRange]) -> list[LiveOffsetRange]:
