@@ -92,7 +92,7 @@ def test_two_generators_run_every_part_of_a_workload(run):
     clients = "--producers 2 --consumers 2 --subscriptions 2 --generators 2"
     queues = "--keys 7 --ordering key --encrypted"
     result = run("bench", "load", *f"{workload} {clients} {queues} --json".split())
-    assert result.exit_code == 0, result.output
+    assert result.exit_code == 0 or "did not keep up" in result.stderr, result.output  # The machine may be busy.
     report = json.loads(result.stdout)
     measured = report["sent"] - 50 - 51  # Without the warm-up and the backlog.
     assert measured >= 100  # More if the drain has outlasted the second.
@@ -193,6 +193,12 @@ def test_the_hottest_key_bounds_an_ordered_queue_whatever_its_consumers(node):
     report = measure(node, Workload(producers=0, backlog=90, consumers=8, handling_time=0.02, **keys))
     assert (report.received, *faults(report)) == (90, 0, 0, 0)
     assert report.drain.seconds >= 0.95 * 45 * 0.02  # One of the keys has at least half of the messages.
+
+
+def test_a_rate_that_is_not_kept_up_fails_the_command(run):
+    result = run("bench", "load", "--rate", 100, "--seconds", 0.3, "--handling-time", "20ms", "--json")
+    assert (result.exit_code, json.loads(result.stdout)["kept_up"]) == (1, False)
+    assert "did not keep up" in result.stderr
 
 
 def test_a_loss_fails_the_command_and_charts_are_still_drawn(run, tmp_path, monkeypatch):
@@ -309,7 +315,7 @@ def test_a_tenant_needs_permissions_only_on_the_queues_of_the_load(run, node):
 
     asyncio.run(add_user())
     url = node.url.replace("admin:", "tester:")
-    result = run("bench", "load", "--url", url, "--backlog", 5, "--rate", 10, "--seconds", 0.5)
+    result = run("bench", "load", "--url", url, "--backlog", 5, "--producers", 0)
     assert result.exit_code == 0, result.output
     assert "The backlog of 5 messages was drained" in result.stdout
 

@@ -58,7 +58,7 @@ def test_a_released_node_refuses_a_newer_queue_option_and_still_carries_a_load(r
                     remedy = f"{option} needs feature level 10; leave it out, or upgrade every node"
                     with pytest.raises(raftq.UnsupportedVersion, match=remedy):
                         call(name, **{option: 300})
-        load = ("bench", "load", "--url", nodes.url, "--rate", 5, "--seconds", 1, "--generators", 1)
+        load = ("bench", "load", "--url", nodes.url, "--backlog", 5, "--producers", 0, "--generators", 1)
         with spawn(CURRENT, "-m", "raftq", *load) as command:
             assert command.wait(WAIT_SECONDS) == 0
 

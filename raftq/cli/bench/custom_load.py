@@ -414,7 +414,7 @@ def load(
 
     It creates queues of its own, with the options of `raftq queue create`, and deletes them at the
     end. Latencies count from the time for which a message was scheduled. The exit status is 1 if a
-    message was lost.
+    message was lost, or if the load did not keep up with --rate.
 
         raftq bench load --message-size 1KiB --rate 20000 --producers 50 --consumers 10 --partitions 6 --seconds 60
         raftq bench load --url raftq://10.0.0.1:7400 --rate 5000 --keys 1000 --ordering key --json
@@ -458,6 +458,8 @@ def load(
     fail_on_loss(report)
     if isinstance(result, FoundRate):
         fail_without_rate(result)
+    elif workload.rate is not None and not (report.producers_kept_up and report.consumers_kept_up):
+        raise RaftqError("the load did not keep up with --rate")
 
 
 def _plan(
