@@ -13,7 +13,8 @@ Rules:
 2. Damage is noted, and reading goes on, so that one bad file does not hide the rest of the archive.
 3. A chain cannot show that its own end is missing. Only the head, a draft or the user's digest can.
 4. A lost record keeps its number. If the archiver reused it, the loss would leave no trace.
-5. Damage or a restatement discards the anchor, because the records beyond it could have changed anything.
+5. Damage discards the anchor, because the records beyond it could have changed anything. So does a restatement,
+   unless it repeats exactly what the records before it add up to, as it can once a lost one is put back.
 
 A store can change under its user: a volume is mounted or rolled back, or an archiver commits or prunes. A
 writer calls `is_unchanged` so as not to write into another archive. A reader calls `later_prunes` so as not
@@ -328,7 +329,9 @@ class _ChainReader:
         if record.restates:
             chain.needs_restatement = False
             chain.lacks_steps = False  # `recorded` again has the changes of all records.
-            chain.anchor = None
+            repeated = recorded.restatement()
+            if list(record.steps[: len(repeated)]) != repeated:  # Rule 5.
+                chain.anchor = None
         for error in recorded.advance_to(record, stored.digest):
             self._report(RecordDamage(f"{stored.name} contradicts earlier records: {error}"))
         self._date_damage(max(record.written_at, record.listing.listed_at, *record.untils.values()))

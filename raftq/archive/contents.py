@@ -162,6 +162,7 @@ class ArchiveContents(Struct):
         """Make `record` the newest of the chain, and include it. Returns the errors of refused steps."""
         self.number = record.number
         self.digest = digest
+        pruned_until = {group: log.pruned_until for group, log in self.logs.items()}
         if record.restates:
             self.logs = {}
             self.queues = {}
@@ -169,7 +170,11 @@ class ArchiveContents(Struct):
         self.replaced_drafts = [
             draft_name(record.number, record.previous, count) for count in range(1, record.drafts + 1)
         ]
-        return self.include(record)
+        refused = self.include(record)
+        # No step restates these times. Without them, a forger could hide how recent the pruned entries were.
+        for group, log in self.logs.items():
+            log.pruned_until = max(log.pruned_until, pruned_until.get(group, Micros(0)))
+        return refused
 
     def include(self, record: ArchiveRecord) -> list[Corrupted]:
         """Take over a draft's or record's steps and times, but leave `number` and `digest` as they are.

@@ -24,6 +24,7 @@ from raftq import AsyncClient
 from raftq.archive import archiver as ownership
 from raftq.archive import pruning
 from raftq.archive import record_format as formats
+from raftq.archive.chain import verify_chain
 from raftq.archive.group_writer import IntervalSizes
 from raftq.archive.journal import JournalPace
 from raftq.archive.record_format import (
@@ -35,6 +36,7 @@ from raftq.archive.record_format import (
     IntervalsPruned,
     LogBreak,
 )
+from raftq.archive.repository import ArchiveRepository
 from raftq.archive.source import Archive
 from raftq.broker.server.replicas.relocation import relocated
 from raftq.errors import AccessDenied, Busy, ConnectionFailed, Corrupted, InvalidArgument
@@ -227,6 +229,38 @@ def test_extends_never_accepts_damage_that_is_newer_than_the_digest(world, store
     assert archive(world, store).warnings == []
     assert audit(store, since=since, extends=digest).verdict == "failed"
     assert audit(store, since=since, extends=audit(store).digest).verdict == "passed"
+
+
+@pytest.mark.parametrize("lost", [2, -1])
+def test_a_digest_passes_again_once_a_lost_record_is_put_back(world, store, lost):
+    runs(world, store, 3)
+    digest, name = audit(store).digest, f"chain/{store.names('chain')[lost]}"
+    data = store.files.pop(name)
+    runs(world, store, 2)
+    assert audit(store, extends=digest).verdict == "failed"
+    store.files[name] = data
+    assert audit(store, extends=digest).verdict == "passed"
+
+
+def test_a_restatement_that_changes_the_archive_does_not_extend_it(world, store):
+    runs(world, store, 2)
+    digest, stored = audit(store).digest, contents(store)
+    last = formats.record_name(stored.number)
+    record = formats.decode(last, store.files[last], ArchiveRecord)
+    forged = replace(record, number=stored.number + 1, previous=digest, restates=True, drafts=0)
+    for steps, is_accepted in (stored.restatement(), True), (stored.restatement()[1:], False):
+        store.files[formats.record_name(forged.number)] = formats.encode(replace(forged, steps=tuple(steps)))
+        assert (verify_chain(ArchiveRepository(store), digest).anchor is not None) == is_accepted
+
+
+def test_a_restatement_does_not_hide_how_recent_a_prune_was(world, store):
+    runs(world, store, 2)
+    stored = contents(store)
+    stored.prune({1: stored.logs[1].current.number + 1})
+    pruned_until = stored.logs[1].pruned_until
+    first = formats.decode("", store.files[formats.record_name(1)], ArchiveRecord)
+    stored.advance_to(replace(first, restates=True, steps=tuple(stored.restatement())), "")
+    assert stored.logs[1].pruned_until == pruned_until > 0
 
 
 def test_a_lost_restatement_is_restated_again(world, store):
