@@ -1,7 +1,6 @@
 """The error of a failed attempt: the texts that mark some kinds, its encrypted form, and how failures are counted.
 
-The marks, the form, and the texts with which workers report a crash or an unknown task are stored, so none may
-change. The error of an encrypted message is
+The marks and the form are stored, so neither may change. The error of an encrypted message is
 
     [CLASS ": "] "[encrypted:" base64 of the sealed text "]" [the mark of a job that is given up]
 
@@ -27,18 +26,6 @@ SEALED_BYTES_MAX: Final = (MAX_REASON_BYTES - CLASS_NAME_MAX - len(f": [encrypte
 """A sealed text of this size fits a nack, with the longest class and the mark. One that is cut cannot be read."""
 
 _ENCRYPTED: Final = re.compile(r"(?:(\w+): )?\[encrypted:((?:[\w-]{4})*(?:[\w-]{2}==|[\w-]{3}=)?)\]", re.ASCII)
-
-UNKNOWN_TASK: Final = NO_HANDLER_ERROR_PREFIX
-"""Begins the error of a job that waits for a worker that knows its task. Waiting uses up no attempt."""
-HANDLER_DIED: Final = "the handler's process "
-"""Begins the error of an attempt whose process ended while its worker lived on."""
-WORKER_DIED: Final = "its worker died during its last attempt"
-"""The error with which the next worker rejects a job, without running it, when crashes have used up its attempts."""
-
-_OWN_ERROR: Final = re.compile(
-    rf"(?:TimeoutError: |ProcessDied: )?(?:{OVERDUE}[0-9.e+-]+ s|{WORKER_DIED}"
-    rf"|{HANDLER_DIED}(?:exited with status \d+|was killed by (?:SIG[A-Z0-9]+|signal \d+)))"
-)
 
 
 def cut_to(text: str, size: int) -> str:
@@ -132,8 +119,3 @@ def failures_before_death(delivery_count: int, attempts: Sequence[EndedDelivery]
         failures += is_failure(attempt)
         previous = attempt.outcome
     return failures
-
-
-def is_worker_error(error: str) -> bool:
-    """Whether this is one of raftq's texts for a crash or a timeout, which have nothing of the message."""
-    return _OWN_ERROR.fullmatch(without_given_up(error)) is not None

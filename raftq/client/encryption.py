@@ -33,7 +33,7 @@ from hashlib import sha256
 from importlib import import_module
 from typing import Any, Final, Protocol
 
-from raftq.base import failure_texts
+from raftq.base import failure_texts, worker_errors
 from raftq.base.batch import decode_headers, encode_headers
 from raftq.base.connection_variables import KEY_BYTES
 from raftq.base.env import Entropy
@@ -382,7 +382,7 @@ def opened_error(error: str, open_sealed: Open) -> str:
 
 def _sealed_error(error: str, seal: Seal) -> str:
     text = failure_texts.without_given_up(error)
-    if not text or failure_texts.is_worker_error(text) or failure_texts.EncryptedError.parse(text):
+    if not text or worker_errors.is_worker_error(text) or failure_texts.EncryptedError.parse(text):
         return str(error)
     name = error.class_name if isinstance(error, ExceptionText) else text
     sealed = seal(failure_texts.cut_to(text, _ERROR_BYTES_MAX).encode())
@@ -398,7 +398,7 @@ def _leading_class(text: str) -> str:
     name = match[1]
     # The class of an error in a handler process may not be loaded in this one.
     is_conventional = name.isalpha() and name.endswith(("Error", "Exception"))
-    is_known = is_conventional or text.startswith(failure_texts.UNKNOWN_TASK) or _is_exception_class(name)
+    is_known = is_conventional or text.startswith(worker_errors.UNKNOWN_TASK) or _is_exception_class(name)
     return name if is_known else ""
 
 

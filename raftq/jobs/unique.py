@@ -36,7 +36,6 @@ from msgspec.structs import replace
 from raftq import MessageStatus, QueueSummary, Receipt
 from raftq.base.call_errors import after_effect
 from raftq.base.env import ambient
-from raftq.base.failure_texts import UNKNOWN_TASK
 from raftq.base.limits import SECOND
 from raftq.base.reserved_names import (
     UNIQUE_NAMES_HEADER,
@@ -45,6 +44,7 @@ from raftq.base.reserved_names import (
     UNIQUE_TYPES_HEADER,
 )
 from raftq.base.task_groups import together
+from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.client.internal.control_requests import BaseClient
 from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.stored_messages import StoredBodies

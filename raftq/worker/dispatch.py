@@ -15,11 +15,12 @@ from typing import Any, Final, Protocol, runtime_checkable
 
 from raftq import Consumer
 from raftq.base.env import ambient
-from raftq.base.failure_texts import OVERDUE, WORKER_DIED
+from raftq.base.failure_texts import OVERDUE
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import cancel_all
 from raftq.base.text.display import escape
 from raftq.base.text.parsing import duration_us
+from raftq.base.worker_errors import WORKER_DIED
 from raftq.client import tracing
 from raftq.client.internal.external_deliveries import MessageScheduler
 from raftq.client.internal.message_copies import BaseMessage, NackOptions, check_nack

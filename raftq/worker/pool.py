@@ -29,8 +29,8 @@ from typing import Any, Final, Protocol
 
 from raftq.base.backoff import Backoff
 from raftq.base.env.service_output import count_dropped_by_child
-from raftq.base.failure_texts import HANDLER_DIED
 from raftq.base.text.display import escape
+from raftq.base.worker_errors import HANDLER_DIED
 from raftq.client.internal.external_deliveries import DeliveryWatch
 from raftq.client.internal.message_copies import BaseMessage
 from raftq.errors import InvalidArgument, StaleReceipt, UnsupportedVersion

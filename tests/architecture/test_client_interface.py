@@ -10,7 +10,7 @@ import raftq
 ROOT = Path(raftq.__file__).parent
 USERS = ("jobs", "worker", "gateway", "contrib")
 CLIENTS = ("client", "federation")
-NAMES_MAX = {"client": 81, "federation": 15}
+NAMES_MAX = {"client": 89, "federation": 15}
 TRACING_NAMES_MAX = 9
 
 OFFERED = set((Path(__file__).parents[1] / "compat" / "offered_paths.txt").read_text().split())
@@ -81,5 +81,5 @@ def test_the_client_keeps_no_module_that_only_its_users_need():
     imported |= {f"{node.module}.{alias.name}" for node in imports for alias in node.names}
     modules = {".".join(path.relative_to(ROOT.parent).with_suffix("").parts) for path in paths}
     unused = {module for module in modules - imported if not module.endswith("__init__")}
-    # One is an offered path, and the other is for Spark's connectors.
-    assert unused == {"raftq.client.scaling", "raftq.client.partitions", "raftq.client.receipts"}
+    # They have the blocking client, an offered path, what Spark's connectors use, and the path in old pickles.
+    assert unused == {f"raftq.client.{name}" for name in ("blocking", "scaling", "partitions", "receipts")}

@@ -24,15 +24,15 @@ from raftq.gateway.settings import Settings
 from raftq.gateway.sqs.endpoint import OPERATIONS
 from raftq.jobs.calls.format import Call
 
-REPORTS = (
-    "raftq.spark.analysis.analysis_report.AnalysisReport",
-    "raftq.spark.pipeline.export.ExportReport",
-    "raftq.spark.pipeline.export.QueueExport",
-    "raftq.spark.pipeline.replay_report.ReplayReport",
-    "raftq.spark.pipeline.mirror_audit.MirrorReport",
-    "raftq.spark.audit_report.AuditReport",
-)
-"""What the Spark jobs return, and their commands print with --json."""
+REPORTS = {
+    "raftq.spark.analysis.report.AnalysisReport": "raftq.spark.analysis.analysis_report.AnalysisReport",
+    "raftq.spark.pipeline.export.ExportReport": "raftq.spark.pipeline.export.ExportReport",
+    "raftq.spark.pipeline.export.QueueExport": "raftq.spark.pipeline.export.QueueExport",
+    "raftq.spark.pipeline.measurements.ReplayReport": "raftq.spark.pipeline.replay_report.ReplayReport",
+    "raftq.spark.pipeline.mirror_audit.MirrorReport": "raftq.spark.pipeline.mirror_audit.MirrorReport",
+    "raftq.spark.report.AuditReport": "raftq.spark.audit_report.AuditReport",
+}
+"""What the Spark jobs return, and their commands print with --json: by its name in a surface, the class's path."""
 
 
 def _reference(*, spark):
@@ -42,7 +42,7 @@ def _reference(*, spark):
     for path in (*paths, *REPORTS):
         if path.startswith("raftq.spark") != spark:
             continue
-        subject = pkgutil.resolve_name(path)
+        subject = pkgutil.resolve_name(REPORTS.get(path, path))
         found = dict(describe(path, subject, constructed=bool(hook["called_function"](subject))))
         if inspect.isclass(subject):
             shown = {f"{path}.{name}" for name, _ in hook["members"](subject)}

@@ -10,7 +10,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 from bench.days.fleet import EPOCH, Fleet
 from bench.days.plans import DAY, INCIDENTS, MAIN_QUEUE, Incident, Job, QueuePlan, plan
 from bench.days.score import mark, play
-from raftq.base.failure_texts import UNKNOWN_TASK
+from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.spark.analysis.aggregates import Stretch
 from raftq.spark.analysis.analysis_report import make_report
 

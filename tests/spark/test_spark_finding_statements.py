@@ -8,7 +8,7 @@ pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from spark_queue_model import SLO, aggregate_rows, attempt, during, rows_of, run_fleet
 
-from raftq.base.failure_texts import WORKER_DIED
+from raftq.base.worker_errors import WORKER_DIED
 from raftq.spark.analysis.aggregates import Stretch
 from raftq.spark.analysis.analysis_report import make_report
 from raftq.spark.analysis.causes import episode_evidence

@@ -46,6 +46,7 @@ from raftq.copies.backup.next_steps import Credential, NextStep, after_restore
 from raftq.copies.backup.placement import RestorePlacement
 from raftq.copies.backup.repository import BackupRepository, Manifest, SavedQueue
 from raftq.copies.backup.restore_losses import DamageReport, RestoreLosses, SurveyedQueues, survey_queues
+from raftq.copies.backup.restore_users import UserRestore
 from raftq.copies.backup.saved_source import STREAM_BITS, SavedSource, has_other_loss, keeps_expiries
 from raftq.copies.backup.unfinished import restore_notes
 from raftq.errors import (
@@ -225,9 +226,7 @@ async def restore(
     elif is_whole and new_cluster:
         await cluster.call(ops.RAISE_FLOOR())  # For the queues that were created after the backup.
     present = {each.name or "" for each in await client.list_users()} if is_secured else set()
-    accounts = restore_users.UserRestore(
-        cluster, saved_users, present, _queue_counts(manifest), may_create=restores_users
-    )
+    accounts = UserRestore(cluster, saved_users, present, _queue_counts(manifest), may_create=restores_users)
     await accounts.resume(now)
     await run.create(targets, accounts if is_secured and manifest.is_secured else None)
     new_names = {each.saved.name: each.name for each in targets}
@@ -382,7 +381,7 @@ class _RestoreRun:
             return False
         return all(each > min(own) for each in other_ids)
 
-    async def finish_users(self, accounts: restore_users.UserRestore) -> None:
+    async def finish_users(self, accounts: UserRestore) -> None:
         """Restore the users, unless `fill` has, and put them into the result."""
         await accounts.complete()
         self.result.users = sorted(accounts.created)
@@ -450,7 +449,7 @@ class _RestoreRun:
             "or restore only other queues"
         )
 
-    async def create(self, targets: list[_RestoredQueue], accounts: restore_users.UserRestore | None) -> None:
+    async def create(self, targets: list[_RestoredQueue], accounts: UserRestore | None) -> None:
         """Create the queues, and with `accounts` their creators.
 
         Imports begin as early as they can: nothing can be colocated with a queue in an import.
@@ -472,7 +471,7 @@ class _RestoreRun:
             for reason, names in without_creator.items()
         ]
 
-    async def _create_as_creator(self, target: _RestoredQueue, accounts: restore_users.UserRestore) -> str | None:
+    async def _create_as_creator(self, target: _RestoredQueue, accounts: UserRestore) -> str | None:
         """Create the queue in the name of its creator, if it had one. Returns why that is impossible."""
         creator = target.saved.creator
         # A copy beside its original must not use up the quota of the live application.
@@ -505,7 +504,7 @@ class _RestoreRun:
                     self._placement.add(saved, queue, ties=name != saved.name or not has_copy)
 
     async def fill(
-        self, targets: list[_RestoredQueue], accounts: restore_users.UserRestore, *, keeps_dead_letter_queue: bool
+        self, targets: list[_RestoredQueue], accounts: UserRestore, *, keeps_dead_letter_queue: bool
     ) -> None:
         names = {each.saved.name: each.name for each in targets}
         await copy_schedules(self._cluster.client, self._manifest.schedules or [], names)

@@ -9,10 +9,11 @@ from typing import Final, NamedTuple
 
 from raftq import Attempt, DeadLetter
 from raftq.base.endings import FORMER_DEAD_LETTERS
-from raftq.base.failure_texts import UNKNOWN_TASK, failures_before_death, is_failure, is_given_up
+from raftq.base.failure_texts import failures_before_death, is_failure, is_given_up
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import MAX_QUEUE_NAME, MAX_REASON_BYTES, MAX_SHOWN_NESTING, SECOND
 from raftq.base.reserved_names import DEAD_HEADER_PREFIX
+from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.message_walk import MessageHolder, MessageStateRange, WalkedMessage
 from raftq.jobs.calls.format import Call, argument_names, call_id_at

@@ -10,9 +10,9 @@ from typing import Final
 
 from raftq import BlockingMessage
 from raftq.base.env import ambient
-from raftq.base.failure_texts import UNKNOWN_TASK
 from raftq.base.limits import SECOND
 from raftq.base.text.display import escape
+from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.client.internal.message_copies import BaseMessage, NackOptions
 from raftq.jobs.calls.format import EXPIRES, Call, MalformedTask, decode, is_tick
 from raftq.jobs.core.task_options import TaskOptions

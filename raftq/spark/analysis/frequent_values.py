@@ -15,8 +15,8 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from raftq.base.failure_texts import WORKER_DIED
 from raftq.base.limits import SECOND
+from raftq.base.worker_errors import WORKER_DIED
 from raftq.spark.analysis import aggregates, array_columns, totals
 from raftq.spark.analysis.aggregates import Crasher, ErrorGroup, KeyLoad, Stretch
 from raftq.spark.analysis.array_columns import integers, with_columns

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftq.base.endings import KEY_DELETED, OVERFLOW, PURGED, RETENTION, SUPERSEDED, TTL_EXPIRED
-from raftq.base.failure_texts import UNKNOWN_TASK
+from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.jobs.calls.log_names import holds_flows
 from raftq.spark.analysis import number_formats
 from raftq.spark.analysis.aggregates import FAILED_MINUTE_SECONDS, Details, LimitsChange, Stretch, Totals, hull

@@ -26,7 +26,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from raftq.base.endings import CANCELLED, COUNTED_AS_ACKED, OVERFLOW, TTL_EXPIRED, WITHDRAWALS
-from raftq.base.failure_texts import HANDLER_DIED, OVERDUE
+from raftq.base.failure_texts import OVERDUE
+from raftq.base.worker_errors import HANDLER_DIED
 from raftq.jobs.calls.log_names import holds_flows
 from raftq.spark.analysis import array_columns
 from raftq.spark.analysis.array_columns import coalesce, is_among, micros, only_where

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 from support.secured_world import SecuredWorld
 
-from raftq.base import failure_texts
+from raftq.base import failure_texts, worker_errors
 from raftq.base.limits import MAX_REASON_BYTES
 from raftq.base.reserved_names import DEAD_ERROR_HEADER
 from raftq.client.encryption import ScopedKeys
@@ -94,10 +94,10 @@ def shown_errors(world, name, **options):
                 (f"{CARD}: a first word is no class", False, "[encrypted]"),
                 (f"Declined: {CARD}", False, "Declined: [encrypted]"),
                 (f"NotLoadedError: {CARD}", False, "NotLoadedError: [encrypted]"),
-                (failure_texts.UNKNOWN_TASK + CARD, False, "UnknownTask: [encrypted]"),
+                (worker_errors.UNKNOWN_TASK + CARD, False, "UnknownTask: [encrypted]"),
                 (as_given_up(CARD), False, as_given_up("[encrypted]")),
-                (failure_texts.HANDLER_DIED + CARD, False, "[encrypted]"),
-                (failure_texts.WORKER_DIED, True, failure_texts.WORKER_DIED),
+                (worker_errors.HANDLER_DIED + CARD, False, "[encrypted]"),
+                (worker_errors.WORKER_DIED, True, worker_errors.WORKER_DIED),
                 (f"{failure_texts.OVERDUE}0.5 s", False, f"{failure_texts.OVERDUE}0.5 s"),
                 ("", False, ""),
             ]
@@ -174,7 +174,7 @@ def test_a_diagnosis_counts_encrypted_errors_by_their_class(world):
     ("text", "for_senders"),
     [
         (f"ValueError: {CARD}", ""),
-        (failure_texts.UNKNOWN_TASK + CARD, failure_texts.UNKNOWN_TASK),
+        (worker_errors.UNKNOWN_TASK + CARD, worker_errors.UNKNOWN_TASK),
         (as_given_up(CARD), as_given_up("")),
     ],
 )

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Final
 
-from raftq.base.failure_texts import UNKNOWN_TASK
+from raftq.base.worker_errors import UNKNOWN_TASK
 from raftq.spark.analysis import number_formats
 from raftq.spark.analysis.aggregates import Bucket, CloseUp, Crasher, Endings, Hold, endings_of
 from raftq.spark.analysis.causes import capacity_causes
