@@ -34,7 +34,8 @@ READING = {
     "since until": "The same bounds, written as for [a read of logs](#reading-logs).",
     "maxOffsetsPerTrigger": "The most messages in a micro-batch, shared among the partitions by backlog.",
     "minPartitions": "Use at least this many tasks, instead of one for each partition. A partition with `keep_last` "
-    "or deleted keys is divided by key among at most 8 tasks, each of which fetches all of it.",
+    "or deleted keys is divided by key among at most 8 tasks, each of which fetches all of it. "
+    "A first removal after the planning counts as a data loss.",
     "failOnDataLoss": "`true` (the default) fails if requested messages are gone. `false` warns, and reads the rest.",
     "cursor": "A stream commits a cursor of this name, to show its lag.",
     "view skipDuplicates": "`view=physical` or `skipDuplicates=false` reads [the physical log](#the-physical-log).",
