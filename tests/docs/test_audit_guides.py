@@ -74,7 +74,7 @@ def shop(tmp_path_factory):
 
 @pytest.fixture
 def shared_spark(spark, monkeypatch):
-    for name in ("analysis.analyze._own_session", "run.session", "tasks.session", "session.session"):
+    for name in ("analysis.analyze._own_session", "run.session", "task_runner.session", "session.session"):
         monkeypatch.setattr(f"raftq.spark.{name}", lambda *_, **__: nullcontext(spark))
     monkeypatch.setattr(spark.sparkContext, "setLogLevel", lambda _: None)
 
