@@ -6,6 +6,11 @@ Jobs, keys, clients, queues and users come and go, beside a few messages that st
 new names, and leaves as much live data as it found, so whatever keeps growing is a leak.
 
 Expiry times and caps are shortened so that a run reaches them, or a bounded table would look like a leak.
+
+A run measures each node's files, and all objects that the nodes, the clients, a worker and their tasks and timers
+refer to. Module globals are not measured. What grows for 32 rounds must level off by round 128, or the violation
+names its path, like `service._router._queues`. No table is exempt: if a new one has a cap or an expiry that a run
+does not reach, shorten it here.
 """
 
 import asyncio

@@ -2,6 +2,30 @@
 
 A run is a random sequence of episodes. Each has one theme, such as a rollback, and mixes the other events in.
 In the end every standby is promoted, and a backup is restored.
+
+A run reports the first violation of each rule:
+
+- `wrong standby`: A promoted queue has exactly the unfinished bodies and the states that the primary's had at one
+  moment. That is no earlier than its lag last showed.
+- `wrong restore`: A restored queue has those of the moment of its backup. With `accept_loss`, exactly the listed
+  messages are missing.
+- `only copy deleted`, `only copy overwritten`: A standby stays as it is while it has unfinished messages that the
+  primary has lost.
+- `silent stop`, `needless stop`, `standby outlives queue`: A standby catches up within 40 s, or its mirror states a
+  problem. That needs a primary that went back.
+- `full standby stuck`, `no copy`: A full standby catches up once the primary has drained, and stays promotable.
+  Otherwise only a standby that has never been complete may refuse a promotion.
+- `needless refusal`, `needless loss`: A restore refuses or loses something only if a damaged file has the body of an
+  unfinished message.
+- `not resent`, `resent twice`: After a resend, the promoted queues have delivered each message exactly once, unless
+  it is a dead letter in its own queue.
+- `hold survives`, `split transaction`: A copy has no mirror's hold, and allows the transactions that the primary did.
+
+Clients make one call at a time, and no fault coincides with a call, so the record is exact. Users, upgrades, dead
+letters outside the failback, and damage in manifests and states are not covered.
+
+Only the last episode has logs, subscriptions and several partitions, so those meet no damage, no full standby, and no
+mirror that has copied a lost time.
 """
 
 import asyncio

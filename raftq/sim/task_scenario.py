@@ -2,6 +2,24 @@
 
 A run is a random sequence of episodes, during which users enqueue, stop, retry and look at jobs. In the end the
 tasks are repaired, every dead job is retried, and every job must end.
+
+Two services share a prefix. Half of the seeds have a dead-letter queue, even seeds have plain (`def`) tasks, and
+every third seed encrypts its queues. A seed draws three of these episodes:
+
+- Faults: Workers crash, stop, freeze or are cut off, and nodes restart, mostly just after a task has ended.
+- Deploy: Another version renumbers an enum, adds and removes a task, and inserts and removes a parameter. Both
+  versions send and work for a while.
+- Absence: Only the other service has a worker, and a job with a dedup id expires.
+- Takeover: A long job's worker freezes, and wakes beside its successor.
+- Repeated crashes: A long job's worker is killed twice, and quick jobs follow.
+- Aimed crashes: A long job is aborted just after its worker has crashed. Then all workers crash just after a flow has
+  begun.
+- Overrun: A job exceeds a time limit that an operator has given its queue, while another with its key waits.
+- Gap: Everything stands still for 14 hours or three days.
+- Restore: The cluster is lost after a backup, and new jobs take the positions of lost ones.
+
+A seed in which no job has succeeded fails. Not covered are handler processes, soft time limits, batches, priorities,
+size limits, users, SQS, federations and workers of older releases.
 """
 
 import asyncio

@@ -9,6 +9,8 @@ Rules
 2. A refused write is never stored, neither before nor after the refusal.
 3. A conflict or a key read shows the partition as it was at one instant during the call. A read
    may also leave out what is trimmed later in the call.
+
+Hash collisions between keys are not simulated.
 """
 
 from collections import defaultdict

@@ -11,6 +11,9 @@ Rules
 3. During a partial network partition, nodes have `PARTIAL_CUT_SECONDS` after each change to route around it.
 4. A call that needs memory from a small budget for buffers may also wait while a slow or stalled client
    holds that memory, and during any fault, because a request that waits for the fault keeps its memory.
+
+A node belongs to no majority for 30 s after its disk has stalled or the network was slow, and for 3 s after a
+restart. There is none while a backup or a standby has frozen a group for more than 0.1 s.
 """
 
 import itertools

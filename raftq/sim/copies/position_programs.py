@@ -5,6 +5,22 @@ database of their own, or in a cursor. They make one call at a time, so the reco
 
 The queues have several partitions and subscriptions, and most are logs. The checks know nothing of jumps or queue
 ids. They go by the bodies, which are unique.
+
+The violations, and their rules:
+
+- `wrong queue`, `wrong delivery`, `not delivered`: A request reaches the queue that it names. A subscription gets
+  exactly the surviving messages that it has not finished.
+- `position reused`, `wrong cancellation`, `stale write`: A lost receipt, version or `expected_offset` matches
+  nothing.
+- `position refused`, `wrong status`, `wrong key read`: A surviving one reaches its own message.
+- `reader skips`, `wrong cursor`, `needless error`: A reader gets every surviving message once, and no error in the
+  surviving history.
+- `loss not raised once`: A reader that has read a lost message gets exactly one error.
+- `token goes back`: The fencing tokens of a partition only rise.
+
+A reader may also get that error if it has passed a jump that a second restore then loses. The clocks are right, and
+partitions neither move nor are added. `QueueModel` does not follow a jump, so no run uses it in a cluster that has
+one.
 """
 
 import asyncio

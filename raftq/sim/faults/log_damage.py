@@ -4,6 +4,11 @@ A unit is one checksummed write to a log segment. Only interior units are corrup
 so it survives any power loss. The caller makes sure that another copy remains.
 
 Damage at the tail counts as lost durable state. A stopped replica's newest segment is truncated, or zeroed to its end.
+
+The cut takes at least one write whose loss must be noticed: the last of an idle or closed log, or one that was synced
+a second before the log's last sync. The fault finds that write in the segments, and never reads the `durable-` file.
+The replica must start as `amnesiac`, never vote or lead, and be replaced. A replica whose files no fault has damaged
+must not be `amnesiac`.
 """
 
 import random

@@ -6,6 +6,16 @@ A test sets exact conditions, and reads the calls' durations and the elections f
     assert result.is_clean and max(result.seconds("send")) < 5 and result.elections <= 2
 
 `run_backups` checks in the same way that backups and standbys finish in time.
+
+Nodes and clients have default settings, except for a client's `timeout`. A run demands:
+
+- Each call succeeds within four times what it needs, plus 2 s. What it needs is the time that its round trips,
+  commits and bytes take if it always meets the slowest node. The time of two elections after the onset, or after a
+  kill, does not count.
+- No message is redelivered or dead-lettered.
+- A group has at most two elections and two leadership transfers, and two more of each after a kill.
+- After 30 fast seconds, a send gets past a killed leader in 0.5 s, and past a frozen or cut-off leader or a stalled
+  disk in 1.25 s.
 """
 
 import asyncio

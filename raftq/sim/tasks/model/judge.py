@@ -1,6 +1,24 @@
 """Applies all rules of the model to the history of a finished run.
 
 The rule for encryption is here too: no node stores a job's argument, result or error in the clear.
+
+It reports the first violation of each rule:
+
+- Runs: A task gets its call's values, and starts neither early nor late beside a free slot, nor without its
+  transaction's commit. Only a fault or a retry repeats a success or exceeds the attempts. Every job ends.
+- Keys and ids: A key's jobs and attempts run in turn, and no fault lets two overlap in one worker. A dedup id has one
+  job until it lapses, or that job is cancelled or expires. A `unique` call is followed by a run, and a waiting job
+  absorbs it.
+- States: `Job.result` and the tools agree, and so does `Job.status` once the job has ended. A success is final and
+  has its task's result. A death has a cause, an error and its `on_failure`. An id finds no other job.
+- Stops: A waiting job can be cancelled. Nothing runs after a confirmed stop, and a pending abort stands, also after a
+  crash.
+- Progress: A run resumes at the last report, also in a copy. A superseded run stops, and overwrites nothing.
+- Schedules: A tick has one job, also while a deploy moves its schedule to another queue. A new schedule runs no
+  earlier tick, and a starting worker runs the latest missed one.
+- Secrets: With encryption, no file of a node has a job's argument, result or error in the clear.
+- Flows: Steps run in order, with the previous results, and each member is enqueued once. A death has a cause and one
+  `on_failure`, and a retry mends it. No step begins after an abort.
 """
 
 from typing import Final
