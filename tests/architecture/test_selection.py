@@ -128,7 +128,7 @@ def test_long(seeds): pass
 
 def test_the_page_on_releasing_lists_the_steps_of_the_release_check():
     script = (ROOT / "tools/release-check").read_text()
-    page = (ROOT / "docs/developing/releasing.md").read_text()
+    page = (ROOT / "docs/developing/compatibility.md").read_text().partition("# The release check")[2]
     [default_steps] = re.findall(r"then steps=\((.*)\)", script)
     listed_steps = re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)
     assert listed_steps == default_steps.split()

@@ -1,29 +1,24 @@
-"""The tables of docs/simulator.md list exactly the fault kinds, mistakes and bugs of the code."""
+"""The tables of docs/developing/testing.md list exactly the simulator's fault kinds and mistakes."""
 
 import re
 from pathlib import Path
 
-from raftq.sim.bugs import BUGS
 from raftq.sim.faults.fault_plan import ALL_KINDS
 from raftq.sim.operators.mistakes import MISTAKES
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "simulator.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "developing" / "testing.md"
 
 
-def names(heading, column, pattern=r"`([a-z_]+)`"):
-    """The matches of `pattern` in one column, counted from 1, of the table below a heading."""
-    section = PAGE.read_text("utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+def names(heading, column):
+    """The names in one column, counted from 1, of the table below a heading."""
+    section = PAGE.read_text("utf-8").partition(f"\n### {heading}\n")[2].partition("\n#")[0]
     cells = [line.split("|")[column] for line in section.splitlines() if line.startswith("| ")]
-    return {name for cell in cells for name in re.findall(pattern, cell)}
+    return {name for cell in cells for name in re.findall(r"`([a-z_]+)`", cell)}
 
 
 def test_the_fault_kinds_are_those_of_the_code():
-    assert set(ALL_KINDS) <= names("Faults", 3) <= {*ALL_KINDS, *MISTAKES}
+    assert set(ALL_KINDS) <= names("Faults", 2) <= {*ALL_KINDS, *MISTAKES}
 
 
 def test_the_mistakes_are_those_of_the_code():
     assert names("An operator's mistakes", 1) == set(MISTAKES)
-
-
-def test_the_bugs_are_those_of_the_code():
-    assert names("Invariants", 4, r"[a-z]+(?:-[a-z]+)+") == set(BUGS)

@@ -20,7 +20,7 @@ UNRELATED_FAILURES = (
 
 
 def test_each_promise_has_a_bug():
-    assert [promise.text for promise in TABLE.unproved(read_page())] == [], "see docs/developing/guarantees.md"
+    assert [promise.text for promise in TABLE.unproved(read_page())] == [], "see CONTRIBUTING.md"
 
 
 def test_each_quote_is_in_one_statement():

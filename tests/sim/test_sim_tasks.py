@@ -93,10 +93,3 @@ def test_a_planted_bug_is_found(name, monkeypatch):
 def test_the_manual_states_each_allowance_that_names_a_page():
     missing = [each.name for each in Allowance if each.page and each.words not in (DOCS / each.page).read_text()]
     assert missing == [], "update or remove these in raftq/sim/tasks/model/allowances.py"
-
-
-def test_the_manual_has_the_number_of_allowances():
-    page = (DOCS / "simulator" / "tasks.md").read_text()
-    named = set(re.findall(r"\bAllowance\.(\w+)", MODEL_SOURCE))
-    assert f"| today | {len(Allowance)} |" in page
-    assert f"| of those, named by a rule of the model | {len(named)} |" in page

@@ -1,4 +1,4 @@
-"""The entries in tests/guarantees/bugs. docs/developing/guarantees.md describes their fields."""
+"""The entries in tests/guarantees/bugs. CONTRIBUTING.md describes their fields."""
 
 import tomllib
 from typing import NamedTuple
