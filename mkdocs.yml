@@ -100,6 +100,6 @@ nav:
       - Architecture: ARCHITECTURE.md
       - Wire protocol: PROTOCOL.md
       - Storage format: STORAGE_FORMAT.md
-      - Tests and tools: developing/testing.md
+      - Testing: developing/testing.md
       - Compatibility and releases: developing/compatibility.md
       - Design decisions: decisions/README.md
