@@ -215,6 +215,11 @@ def test_dedup_ids_are_those_of_release_0_5_0():
     assert scoped == "5bca86eb0c9c0bffa7e2214b5c6b11a9"
 
 
+def test_a_space_in_a_name_shares_no_dedup_id_with_another_task():
+    short = scoped_dedup_id(b"mail 17", queue_name="mail", task_name="send")
+    assert short != scoped_dedup_id(b"17", queue_name="mail", task_name="send mail")
+
+
 def test_testing_records_calls_and_runs_them_on_demand(jobs):
     order = []
 

@@ -214,7 +214,9 @@ def level_of(priority: int, levels: int) -> int:
 
 def scoped_dedup_id(dedup_id: bytes, *, queue_name: str, task_name: str) -> str:
     """Hash a dedup id with its queue and task, so that two tasks can both use an order's number."""
-    scope = f"{queue_name} {task_name} ".encode()
+    # With a space in the name, the id "7" of the task "send mail" would equal the id "mail 7" of the task "send".
+    one_word = task_name.replace(" ", "\0")
+    scope = f"{queue_name} {one_word} ".encode()
     return hashlib.sha256(scope + dedup_id).hexdigest()[:32]
 
 
