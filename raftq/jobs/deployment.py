@@ -102,7 +102,8 @@ class JobsDeployment(Deployment):
         task = self.tasks.get(call.task)
         if task is None:
             return self._unknown(queue_name, call.task)
-        return incompatibility_of(task, self.tasks.judge(call)) or _undescribed(task, call)
+        verdict = self.tasks.judge(call)
+        return incompatibility_of(task, verdict) or _undescribed(task, verdict.call)
 
     def unreadable_result(self, record: bytes, *, is_encrypted: bool) -> UnreadableResult | None:
         if b'"is_typed":true' not in record:  # Most results are plain, and need no decoding.

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from uuid import UUID
 
 import pytest
@@ -96,6 +96,7 @@ FORMS = [
     ("/wA=", b"\xff\x00"),
     ("large", Size.LARGE),
     ({"price": "1.5"}, Line(Decimal("1.5"))),
+    ("a/b", PurePosixPath("a/b")),
 ]
 
 
@@ -116,12 +117,23 @@ def test_typed_arguments_and_mistakes_on_a_queue_with_keys(tmp_path):
                 return repr(value)
 
             options = {"keep_result": True, "delivery_limit": 1}
-            jobs.task(name=kind.__name__, key="{value}", **options)(show)
+            jobs.task(name=kind.__name__, **options)(show)
+
+        @jobs.task(name="keyed", key="day-{day:%d}", keep_result=True)
+        def keyed(day: date) -> int:
+            return day.day
+
+        @jobs.task(name="plain", keep_result=True)
+        def plain(text: str | bytes, number: int, days: list[date], missing: date | None) -> str:
+            return repr([text, number, days, missing])
 
         calls = {
-            "unlisted": {"task": "date", "args": ["2030-01-31"]},
-            "invalid": {"task": "date", "args": ["soon"], "typed_arguments": [0]},
-            "failing": {"task": "fail", "args": ["2030-01-31"], "typed_arguments": [0]},
+            "listed": {"task": "date", "args": ["2030-01-31"], "typed_arguments": [0]},
+            "plain": {"task": "plain", "args": ["abcd", "7"], "kwargs": {"days": ["2030-01-31"], "missing": None}},
+            "day-31": {"task": "keyed", "args": ["2030-01-31"]},
+            "other-key": {"task": "keyed", "args": ["2030-01-31"]},
+            "invalid": {"task": "date", "args": ["soon"]},
+            "failing": {"task": "fail", "args": ["2030-01-31"]},
             "unknown": {"task": "misspelled"},
             "malformed": {"task": "date", "args": 1},
         }
@@ -129,7 +141,7 @@ def test_typed_arguments_and_mistakes_on_a_queue_with_keys(tmp_path):
             kind = type(value)
             declare(kind)
             name = kind.__name__
-            calls[name] = {"task": name, "args": [form], "typed_arguments": [0]}
+            calls[name] = {"task": name, "args": [form]}
         jobs.worker(burst=True).run()
         sqs = site.sqs(site.gateway())
         results = sqs.create_queue(QueueName="app-raftq-results~shop")["QueueUrl"]
@@ -145,7 +157,10 @@ def test_typed_arguments_and_mistakes_on_a_queue_with_keys(tmp_path):
         while messages := receive(sqs, results):
             for message in messages:
                 records[message["Attributes"]["MessageGroupId"]] = json.loads(message["Body"])
-    assert records.pop("unlisted")["value"] == "'2030-01-31'"
+    assert records.pop("listed")["value"] == repr(date(2030, 1, 31))
+    assert records.pop("plain")["value"] == repr(["abcd", "7", [date(2030, 1, 31)], None])
+    assert records.pop("day-31")["value"] == 31
+    assert "MessageGroupId" in records.pop("other-key")["error"]
     assert "does not fit" in records.pop("invalid")["error"]
     values = {name: record["value"] or record["error"] for name, record in records.items()}
     assert values == {type(value).__name__: repr(value) for _, value in FORMS}

@@ -36,6 +36,7 @@ _OPTIONAL_FIELDS: Final = (
     "types",
     "argument_names",
     "other_parameters",
+    "is_foreign",
 )
 
 
@@ -95,6 +96,8 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     If a decorator hides which of them the `args` reach, there are no `argument_names`.
     Earlier releases list only those that are not in `argument_names`.
     """
+    is_foreign: bool | None = None
+    """Whether another program than raftq has written the call, as one in another language does. `decode` sets it."""
 
     @property
     def is_extended(self) -> bool:
@@ -111,7 +114,14 @@ class _EncodedArguments(msgspec.Struct):
     kwargs: dict[str, Any]
 
 
+class _SenderMark(msgspec.Struct):
+    """The field that `encode` writes in every call and every release, even as null, and other programs do not."""
+
+    run_after: Any = msgspec.UNSET
+
+
 _DECODER: Final = msgspec.json.Decoder(Call)
+_MARK_DECODER: Final = msgspec.json.Decoder(_SenderMark)
 _ARGUMENTS_DECODER: Final = msgspec.json.Decoder(_EncodedArguments)
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"))
 
@@ -180,9 +190,20 @@ def encode_stored(call: Call, bytes_max: int) -> bytes:
 def decode(body: bytes) -> Call:
     """Return the call in a message, with its arguments as plain JSON. Raises: MalformedTask."""
     call = _parse(body)
+    if _is_foreign(call, body):
+        call = msgspec.structs.replace(call, is_foreign=True)
     if call.typed_arguments:
         return msgspec.structs.replace(call, task=legacy.without_suffixes(call.task, is_extended=call.is_extended))
     return call
+
+
+def _is_foreign(call: Call, body: bytes) -> bool:
+    if call.other_parameters or call.flow or call.annotated_by:  # `encode_stored` may have left out the mark.
+        return False
+    try:
+        return _MARK_DECODER.decode(body).run_after is msgspec.UNSET
+    except ValueError, RecursionError:  # See `_parse`.
+        return False
 
 
 def _parse(body: bytes) -> Call:

@@ -21,7 +21,7 @@ from raftq.errors import InvalidCall
 from raftq.jobs.calls.format import Call, argument_names, other_parameters
 from raftq.jobs.core.binding import Reading, TaskParameters, binding_error, is_collector
 from raftq.jobs.core.task_options import DeclaredTask
-from raftq.jobs.core.typed_calls import InvalidValue, read_arguments
+from raftq.jobs.core.typed_calls import InvalidValue, read_arguments, with_classes_listed
 from raftq.jobs.core.typed_calls import undescribed_class as undescribed_class  # noqa: PLC0414
 from raftq.jobs.values.value_free import hiding_values, with_value_free
 
@@ -65,6 +65,8 @@ def judge_call(
 def _read(task: DeclaredTask, call: Call, annotated: Sequence[Callable[..., Any]]) -> Call:
     if problem := misfit_of_names(task, call):
         raise with_value_free(InvalidCall(problem), problem)
+    if annotated and call.is_foreign:
+        call = with_classes_listed(call, annotated)
     if annotated and (call.typed_arguments or call.hinted_arguments):
         return read_arguments(call, annotated)
     return call

@@ -4,12 +4,14 @@ A call lists the arguments that were not plain JSON, and only those are converte
 text for a `UUID` gets text. Each such argument is sent with its shape: a description of its type in the
 sender's code, by which a worker notices that a deploy has changed the type. `raftq.jobs.values` converts the
 single values.
+
+A program in another language can only write plain JSON, so the annotations alone decide what is converted in its calls.
 """
 
 import json
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain, product
 from typing import Any, NamedTuple
 
@@ -115,6 +117,17 @@ def write_arguments(call: Call, functions: _Functions, *, is_remote: bool = Fals
     return _with_values(marked, values)
 
 
+def with_classes_listed(call: Call, functions: _Functions) -> Call:
+    """List the arguments of a foreign call that its sender has not listed, and whose annotations name classes."""
+    listed = [*(call.typed_arguments or ()), *(call.hinted_arguments or ())]
+    hinted = list(call.hinted_arguments or ())
+    for slot in _by_slot(call):
+        hints = _joined(_choices(functions, call, slot))
+        if slot not in listed and local_shape(hints, is_extended=False).shape.needs_conversion():
+            hinted.append(slot)
+    return replace(call, hinted_arguments=hinted or None)
+
+
 def read_arguments(call: Call, functions: _Functions) -> Call:
     """Return the call with the values that its sender passed.
 
@@ -131,6 +144,8 @@ def read_arguments(call: Call, functions: _Functions) -> Call:
         raise with_value_free(InvalidCall(problem), problem)
     # An `on_failure` call is `annotated_by` the task that has failed.
     read_one = _read_checked if call.annotated_by is None else _read_for_on_failure
+    if call.is_foreign and not shapes:
+        read_one = partial(_read_checked, is_extended=True)
     for slot in slots:
         try:
             hints = _hints_for(shapes.get(slot), _choices(functions, call, slot))
@@ -232,12 +247,14 @@ def _hinted_shape(value: Any, choices: Sequence[_Hints], *, is_remote: bool) -> 
     return None
 
 
-def _read_checked(data: Any, shape: _ShapeJson | None, hints: Sequence[TypeHint], *, is_typed: bool) -> Any:
-    """Decode one argument. A call may have no `shape`, as when its message had no room for one."""
+def _read_checked(
+    data: Any, shape: _ShapeJson | None, hints: Sequence[TypeHint], *, is_typed: bool, is_extended: bool = False
+) -> Any:
+    """Decode one argument. Without a `shape`, as when its message had no room for one, `is_extended` is its format."""
     sent = None if shape is None else msgspec.convert(shape, Shape)
     if sent is None:
-        value = read(data, *hints)
-        check_no_field_dropped(data, write(value))
+        value = read(data, *hints, is_extended=is_extended)
+        check_no_field_dropped(data, write(value, is_extended=is_extended))
     elif is_unchanged(sent, hints):
         value = _read_unchanged(data, sent, hints)
     else:

@@ -64,6 +64,12 @@ RECORDS: Final = frozenset({"record", "model", "TypedDict"})
 OBJECTS: Final = RECORDS | {"dict"}
 ARRAYS: Final = frozenset({"list", "set", "tuple", "NamedTuple"})
 
+_CLASSES: Final = frozenset(
+    {*ENUMS, *(cls.__name__ for cls in WRITTEN_AS_TEXT), "datetime", UNREAD}
+    | {"record", "model", "RootModel", "NamedTuple", "set"}
+)
+"""The kinds that plain JSON cannot stand for."""
+
 _WHOLE_BYTES_MAX: Final = 512
 """A shape up to this size is not worth the search for what is unused."""
 _NEGLIGIBLE_SHARE: Final = 0.01
@@ -121,6 +127,17 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
         """The members of a union, or else the type itself."""
         node = self.node(ref)
         return node.parts if node.kind == "union" else [ref]
+
+    def needs_conversion(self) -> bool:
+        """Whether it names a class that JSON lacks. A union with text does not count: "abcd" is also base64."""
+        found = [self.root]
+        for ref in found:
+            node = self.node(ref)
+            if node.kind in _CLASSES:
+                return True
+            if {"str", UNTYPED}.isdisjoint(self.alternatives(ref)):
+                found += [inner for inner in node.refs if inner not in found]
+        return False
 
     def reachable(self, ref: Ref) -> list[Ref]:
         """A type and all the types inside it, each once."""
