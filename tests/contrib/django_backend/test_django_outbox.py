@@ -503,6 +503,18 @@ def test_a_tenant_of_a_fair_queue_does_not_wait_for_its_rows(with_outbox, stored
     assert stored() == ["a1", "a3"]
 
 
+def test_a_row_stays_if_its_queue_would_ignore_its_key(with_outbox, client, prefix, monkeypatch):
+    client.create_queue(f"{prefix}default", dedup_window="2h")
+    monkeypatch.setattr(RecordEncryption, "look_up", lambda *_: None)  # As in an outage.
+    with with_outbox(**keyed_by_first_letter()):
+        leave_as_after_a_crash("a1")
+        rows.update(relay_at=Now())
+        for each in pack.get_backend().outbox_relays():
+            each.relay_all()
+    assert "not ordered by key" in rows.get().error
+    assert client.describe_queue(f"{prefix}default").counts.depth == 0
+
+
 def test_a_relayed_task_keeps_its_time_and_key(with_outbox, cluster, client, prefix):
     with with_outbox(tasks={pack.module_path: {"key": b"\0\xff"}}):
         with outage():

@@ -378,7 +378,15 @@ class OutboxRelay:
         body = opened(self._cluster.options, stored)
         key = None if row.key is None else bytes(row.key)
         call = decode(body)
-        receipt = self._cluster.send(row.queue_name, call, body, key, is_repeatable=True, is_stored_work=body == stored)
+        receipt = self._cluster.send(
+            row.queue_name,
+            call,
+            body,
+            key,
+            is_repeatable=True,
+            is_stored_work=body == stored,
+            checks_key=key is not None,  # During an outage, `enqueue` could not.
+        )
         if self._results.records is not None:
             self._results.add_sent(record_of_row(row, self._cluster.options), call, receipt)
 
