@@ -1,14 +1,15 @@
-"""Settles a Celery task's message where Celery's own ack would come too late, or would lose work.
+"""Settles a Celery task's message where Celery's own ack would come too late or too early, or would lose work.
 
 Only tasks that raftq has delivered are affected.
 """
 
 from collections.abc import Callable
-from functools import wraps
+from functools import cache, partial, wraps
 from typing import Any
 
 from celery import signals
 from celery.exceptions import Reject
+from celery.worker import state
 from celery.worker.request import Request
 
 from raftq.base.redaction import printable
@@ -19,19 +20,51 @@ from raftq.contrib.kombu.logger import log
 
 
 def install() -> None:
-    signals.task_received.connect(_commit_early_ack, weak=False)
+    signals.task_received.connect(_time_early_ack, weak=False)
     Request.on_failure = _requeuing(Request.on_failure)
 
 
-def _commit_early_ack(sender: Any, request: Any, **_: Any) -> None:
+def _time_early_ack(sender: Any, request: Any, **_: Any) -> None:
+    message = request.message
+    if request.task.acks_late or not isinstance(message.channel, Channel):
+        return
+    if message.channel.is_limited(message.delivery_tag):
+        _hold_early_ack(request)
+    else:
+        _commit_early_ack(sender.pool, request)
+
+
+def _hold_early_ack(request: Any) -> None:
+    """Acknowledge a task only when it has ended. Otherwise it would not count against its queue's limit while it runs.
+
+    Celery takes the task for acknowledged from its start, so it treats failures as it does with any early ack.
+    """
+    on_accepted = request.on_accepted
+    ack_once = cache(partial(request.on_ack, log, request.connection_errors))
+
+    def accept(*arguments: Any, **options: Any) -> Any:
+        request.acknowledged = True
+        return on_accepted(*arguments, **options)
+
+    def end(step: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        try:
+            return step(*arguments, **options)
+        finally:
+            if request not in state.active_requests:  # After a soft time limit, it still runs.
+                ack_once()
+
+    request.on_accepted = accept
+    for name in ("on_success", "on_failure", "on_timeout"):
+        setattr(request, name, partial(end, getattr(request, name)))
+
+
+def _commit_early_ack(pool: Any, request: Any) -> None:
     """Have the early ack of a redelivered task committed before the task starts.
 
     Celery acks while the task already runs, so one that kills its worker would start again with each worker.
     A first delivery does not wait for the commit, unless that blocks only its own greenlet.
     """
-    message, pool = request.message, sender.pool
-    if request.task.acks_late or not isinstance(message.channel, Channel):
-        return
+    message = request.message
     if not (message.delivery_info["redelivered"] or pool.is_green):
         return
     # A pool of processes gets a task when one is free, and reports that it has accepted it only after the start.

@@ -54,9 +54,6 @@ class CeleryWorker:
     def revoke(self, task_id: str) -> None:
         self._state.revoked.add(task_id)
 
-    def acks_early(self, task_name: object) -> bool:
-        return not getattr(self._controller.app.tasks.get(str(task_name)), "acks_late", True)
-
 
 class Shutdown:
     """Tells all processes of a worker that it is stopping, through a pipe that becomes readable.

@@ -46,6 +46,8 @@ class _UnackedMessage(NamedTuple):
     counts_requeues: bool
     is_polled_reply: bool
     """Whether it was got from a temporary queue. `rpc://` requeues a task's state each time it reads it."""
+    is_limited: bool
+    """Whether its queue limits the messages in flight."""
 
 
 class Channel(base.StdChannel):
@@ -66,7 +68,6 @@ class Channel(base.StdChannel):
         self._is_delivering = False
         self._mailboxes: dict[str, str] = {}
         """The name of a Celery worker's control queue (pidbox) -> the queue that this channel uses for it."""
-        self._warned: set[tuple[str, str]] = set()
 
     @property
     def _broker(self) -> Broker:
@@ -318,23 +319,11 @@ class Channel(base.StdChannel):
         try:
             if (message := self._accept(stored, no_ack, settings)) is not None:
                 message.delivery_info["consumer_tag"] = consumer_tag
-                if settings.limits_in_flight:
-                    self._check_acks(settings.name, message.headers.get("task"))
                 self._is_delivering = True
                 callback(message)
         finally:
             self._is_delivering = False
             deliveries.passed_on(stored, {} if message is None else message.headers)
-
-    def _check_acks(self, queue: str, task: Any) -> None:
-        if (own := celery_worker.main()) and own.acks_early(task) and (queue, task) not in self._warned:
-            self._warned.add((queue, task))
-            log.warning(
-                "queue %r limits the tasks in flight, but %s is acknowledged when it starts, so "
-                "any number can run at once; set acks_late",
-                queue,
-                printable(task),
-            )
 
     def _accept(self, stored: Message, no_ack: bool, settings: QueueSettings, *, is_get: bool = False) -> Any:
         try:
@@ -350,7 +339,12 @@ class Channel(base.StdChannel):
         if (own := celery_worker.main()) and self._broker.revocations.covers(str(headers.get("id")), stored):
             own.revoke(str(headers.get("id")))
         tag = next(_ids)
-        self._unacked[tag] = _UnackedMessage(stored, settings.counts_requeues, is_get and settings.may_expire)
+        self._unacked[tag] = _UnackedMessage(
+            stored,
+            counts_requeues=settings.counts_requeues,
+            is_polled_reply=is_get and settings.may_expire,
+            is_limited=settings.limits_in_flight,
+        )
         if no_ack:
             self.basic_ack(tag)
         return base.Message(channel=self, delivery_tag=tag, **fields)
@@ -394,6 +388,11 @@ class Channel(base.StdChannel):
         for tag in (*earlier, delivery_tag):
             if unacked := self._unacked.pop(tag, None):
                 deliveries.ack(unacked.stored)
+
+    def is_limited(self, delivery_tag: int) -> bool:
+        """Return whether the message counts against a limit of its queue until it is settled."""
+        unacked = self._unacked.get(delivery_tag)
+        return unacked is not None and unacked.is_limited
 
     def ack_and_wait(self, delivery_tag: int) -> None:
         """Acknowledge, and wait for the commit through an outage, unless the worker is stopping."""

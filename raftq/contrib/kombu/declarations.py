@@ -47,7 +47,7 @@ SSL_OPTIONS: Final = ("ca_certs", "cert_reqs")
 
 _NO_ENCRYPTION: Final = "the transport does not encrypt, so use raftq.jobs for tasks with secret arguments"
 _REMEDIES: Final = {
-    "x-single-active-consumer": "run one worker with `-c 1`, or set x-max-in-flight to 1 with acks_late",
+    "x-single-active-consumer": "run one worker with `-c 1`, or set x-max-in-flight to 1",
     "virtual_host": "separate applications with the transport option queue_name_prefix",
     "on_return": "`mandatory=True` raises NotFound for an unroutable message",
     "expires_after": "declare the queue with x-expires",

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from pathlib import Path
 
 from celery import Celery
@@ -18,6 +19,15 @@ app.conf.worker_proc_alive_timeout = 60
 def note(event):
     with Path("events").open("a") as events:
         events.write(f"{event}\n")
+
+
+@app.task(name="linger", shared=False)
+def linger(fails):
+    note("start")
+    time.sleep(0.5)
+    note("end")
+    if fails:
+        raise ValueError
 
 
 @app.task(name="kill_worker", shared=False)

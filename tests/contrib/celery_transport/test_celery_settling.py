@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 from celery import Celery
-from celery_pools import POOLS, PYTHONPATH, on_pools
+from celery_pools import CONCURRENT, POOLS, PYTHONPATH, on_pools
 from kombu import pools
 from support.contrib_processes import running
 from support.waiting import until
@@ -31,8 +31,8 @@ def send(node):
 
 @pytest.fixture
 def start_worker(node, tmp_path, pool):
-    def start_worker():
-        command = ("celery", "-A", "celery_settling", "worker", "-c", 1, "--without-mingle", *POOLS[pool])
+    def start_worker(concurrency=1):
+        command = ("celery", "-A", "celery_settling", "worker", "-c", concurrency, "--without-mingle", *POOLS[pool])
         env = {"TEST_BROKER": node.url, "PYTHONPATH": PYTHONPATH}
         process = stack.enter_context(running(*command, env=env, cwd=tmp_path))
         (tmp_path / "worker").write_text(str(process.pid))
@@ -63,6 +63,17 @@ def test_a_task_with_early_acks_that_kills_its_worker_starts_at_most_twice(node,
     until(lambda: "innocent" in events())
     assert 1 <= events().count("kill_worker") <= 2
     until(lambda: not counts(node).depth)
+
+
+@on_pools(CONCURRENT, default=["prefork"])
+def test_a_limit_in_flight_holds_for_tasks_with_early_acks(node, send, start_worker, events):
+    for fails in (False, True, False):
+        send("linger", fails)
+    with node.client() as client:
+        client.update_queue("celery", max_in_flight=1)
+    start_worker(concurrency=3)
+    until(lambda: events().count("end") == 3 and not counts(node).depth)
+    assert events() == ["start", "end"] * 3
 
 
 def test_the_outage_of_another_broker_requeues_no_task(node, send, start_worker, events):

@@ -102,8 +102,7 @@ def celery_state(monkeypatch):
     """Stands in for Celery's record of its tasks, in a worker with a pool of 2."""
     state = SimpleNamespace(requests={}, reserved_requests=set(), active_requests=set())
     monkeypatch.setitem(sys.modules, "celery.worker.state", state)
-    tasks = {"early": SimpleNamespace(acks_late=False), "late": SimpleNamespace(acks_late=True)}
-    app = SimpleNamespace(tasks=tasks, conf=SimpleNamespace(event_exchange="events"))
+    app = SimpleNamespace(conf=SimpleNamespace(event_exchange="events"))
     state.worker = celery_worker.CeleryWorker(SimpleNamespace(app=app, pool=SimpleNamespace(num_processes=2)))
     return state
 
@@ -192,18 +191,3 @@ def test_one_task_may_wait_behind_those_of_an_unlimited_queue(celery_state):
         assert free(slots, own, delivery_rate=5) <= 0
 
     asyncio.run(scenario())
-
-
-def test_a_limit_in_flight_warns_once_of_a_task_that_acks_early(client, name, celery_state, monkeypatch, caplog):
-    with Connection(client.url) as connection:
-        queue, got = Queue(name, queue_arguments={"x-max-in-flight": 5}), []
-        with connection.Consumer(queue, on_message=got.append):
-            for task in ("early", "late", "early"):
-                connection.Producer().publish({}, routing_key=name, headers={"task": task})
-            with monkeypatch.context() as patch:
-                patch.setattr(celery_worker, "current", celery_state.worker)
-                while len(got) < 3:
-                    connection.drain_events(timeout=60)
-    warnings = [each for each in caplog.messages if "acks_late" in each]
-    assert len(warnings) == 1
-    assert "early is acknowledged" in warnings[0]
