@@ -72,7 +72,10 @@ class ScheduleRecord(Struct, frozen=True, array_like=True):
         """Whether a record of another queue is this schedule, before or after a move.
 
         One that does something else is another program's. Sharing a record would cost both some of their ticks.
+        A plain `Schedule` names neither an application nor a task, so nothing shows that it does the same.
         """
+        if self.application is None:
+            return False
         has_same_name = self.name == other.name and self.application == other.application
         return has_same_name and self.task == other.task and self.times == other.times
 

@@ -32,11 +32,11 @@ class Schedule:
     first 02:30 if it repeats. If the minute or hour starts with `*`, it fires whenever the local time matches.
 
     A changed or removed schedule runs until its last worker stops, and a tick that the old and the new one
-    share is delivered once. Two programs with equal schedules need different names, prefixes or users.
+    share is delivered once.
     A schedule's name and times are not encrypted.
 
     Args:
-        name: The cluster remembers the last tick by it, also if `queue` changes. A new name runs no earlier tick.
+        name: The cluster remembers the last tick by it and `queue`. A new name or queue runs no earlier tick.
         queue: The queue to send to. Its `dedup_window` must be at least `min_dedup_window`.
         cron: Five fields as in a crontab, or six with the seconds first.
         every: In place of `cron`: seconds between ticks, at least 0.1, counted from 1970 in UTC.

@@ -121,34 +121,41 @@ def test_a_running_worker_sends_the_latest_tick_after_a_long_outage():
     on_one_cluster(scenario)
 
 
+def of_shop(queue):
+    schedule = daily(queue, every=2)
+    schedule.application = "shop."
+    return schedule
+
+
 def test_a_move_to_another_queue_repeats_and_loses_no_tick():
     async def scenario(world, connect):
         await until_phase(world, 2, 1)
         began = now(world)
-        start(world, "old", daily(every=2))
+        start(world, "old", of_shop("q"))
         await asyncio.sleep(4)
-        start(world, "new", daily("r", every=2))
+        start(world, "new", of_shop("r"))
         await asyncio.sleep(20)
         for host in "old", "new":
             kill(world, host)
         await asyncio.sleep(2)
-        await run_briefly(world, daily(every=2), seconds=0.5)
-        await run_briefly(world, daily("r", every=2), seconds=0.2)
+        await run_briefly(world, of_shop("q"), seconds=0.5)
+        await run_briefly(world, of_shop("r"), seconds=0.2)
         expected = ticks(2, began, now(world))
         assert sorted(await received(connect) + await received(connect, "r")) == expected
 
     on_one_cluster(scenario)
 
 
-@pytest.mark.parametrize("difference", ["application", "times", "user"])
+@pytest.mark.parametrize("difference", ["application", "times", "user", "queue alone"])
 def test_namesakes_of_two_programs_both_get_all_ticks(difference):
     async def scenario(world, connect):
         await secure(connect)
         mine, theirs = daily(every=2), daily("r", every="1s" if difference == "times" else 2)
         users = [ADMIN, ADMIN]
-        if difference == "application":
-            mine.application, theirs.application = "shop.", "mail."
-        elif difference == "user":
+        if difference != "queue alone":
+            mine.application = "shop."
+            theirs.application = "mail." if difference == "application" else "shop."
+        if difference == "user":
             users = [await add_user(connect, f"of-{queue}", ["send"], queue) for queue in "qr"]
         await until_phase(world, 2, 0.3)
         began = now(world)
@@ -166,9 +173,9 @@ def test_namesakes_of_two_programs_both_get_all_ticks(difference):
 def test_a_user_neither_sees_nor_changes_the_records_of_other_queues():
     async def scenario(world, connect):
         await secure(connect)
-        await run_briefly(world, daily(), **ADMIN)
+        await run_briefly(world, of_shop("q"), **ADMIN)
         async with connect(**await add_user(connect, "other", ["send"], "r")) as client:
-            requests, own, foreign = ControlRequests(client), daily("r").declared, daily().declared
+            requests, own, foreign = ControlRequests(client), of_shop("r").declared, of_shop("q").declared
             assert await list_schedule_records(client) == []
             assert await find_schedule_record(requests, own) is None
             with pytest.raises(AccessDenied):
