@@ -30,7 +30,7 @@ from raftq.contrib.django.outbox.rows import (
     refusal_in,
 )
 from raftq.contrib.django.record_stores import CacheRecords, LogRecords
-from raftq.contrib.django.task_records import RecordStore
+from raftq.contrib.django.task_records import RecordStore, ready_record
 from raftq.contrib.django.task_results import ResultStore
 from raftq.errors import InvalidArgument, InvalidQueueName, RaftqError, Timeout
 from raftq.worker.soft_limits import reraising_soft_limit
@@ -205,6 +205,19 @@ class RaftqBackend(BaseTaskBackend):
                 f'results are not stored; set TASKS[{self.alias!r}]["OPTIONS"]["results"] to True, '
                 "or to the name of a cache"
             )
+        try:
+            return self._stored_result(result_id)
+        except TaskResultDoesNotExist:
+            if self.settings.results_cache:  # A cache keeps a record for `results_ttl` after its `run_after`.
+                raise
+            task_id = str(result_id)
+            waiting = fates.find_waiting(self.cluster, sorted(self.queues or ["default"]), task_id)
+            if waiting is None:
+                raise
+        record = ready_record(task_id, waiting.call, queue_name=waiting.queue_name, enqueued_at=waiting.sent_at)
+        return self.results.result_of(record, task_id)
+
+    def _stored_result(self, result_id: str) -> Any:
         if not (outboxes := self.outboxes):
             return self.results.get(result_id)
         outage = None

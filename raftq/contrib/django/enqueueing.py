@@ -8,7 +8,6 @@ method that runs them is wrapped, and the wrapper sends or logs each task whose 
 """
 
 import logging
-import uuid
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from typing import Any, Final, NamedTuple
@@ -22,6 +21,7 @@ from raftq.base.limits import SECOND
 from raftq.client.internal.own_sends import check_send
 from raftq.contrib.django.api import InvalidTask, base
 from raftq.contrib.django.backend_queues import BackendQueues
+from raftq.contrib.django.fates import new_task_id
 from raftq.contrib.django.task_records import to_seconds
 from raftq.contrib.django.task_results import RaftqTaskResult, ResultStore
 from raftq.errors import InvalidArgument, RaftqError
@@ -113,7 +113,7 @@ class OutgoingTask:
 def new_result(alias: str, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     return RaftqTaskResult(
         task=task,
-        id=uuid.uuid4().hex,
+        id=new_task_id(),
         status=base.TaskResultStatus.READY,
         enqueued_at=timezone.now(),
         started_at=None,

@@ -1,11 +1,17 @@
 """Asks the queue for the status of a Django task's message, for `get_result`.
 
-The stored record alone is not enough: no worker sees a task expire, or being cancelled.
+The stored record alone is not enough: no worker sees a task expire, or being cancelled. And a task can wait for
+longer than the result log keeps its record. Its id therefore ends with its time, which tells where its queue has it.
 """
 
+import asyncio
+import re
+import secrets
 import time
+from collections.abc import Iterable
+from contextlib import aclosing, suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -14,9 +20,12 @@ from raftq import MessageStatus
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.client.internal.call_results import UNKNOWN
 from raftq.client.internal.message_copies import BaseMessage
+from raftq.client.internal.message_walk import MessageWalker
 from raftq.client.internal.own_sends import SentBatch, receipt_at
 from raftq.contrib.django.backend_queues import BackendQueues
-from raftq.errors import RaftqError
+from raftq.errors import QueueNotFound, RaftqError, Timeout
+from raftq.jobs.calls.format import Call, decode
+from raftq.jobs.calls.job_messages import call_in
 from raftq.jobs.calls.job_queues import OwnerLookup
 
 ASK_SECONDS: Final = 2.0
@@ -24,6 +33,10 @@ ASK_SECONDS: Final = 2.0
 
 _OUTAGE_SECONDS: Final = 5.0
 """After a failed lookup, none is tried for this long. A page with many results would wait for each."""
+
+_CLOCK_ERROR_SECONDS: Final = 60
+_SEND_DELAY_SECONDS: Final = 3_600
+"""A search covers the messages that were stored up to this long after a task's `enqueue`."""
 
 FORGOTTEN: Final = MessageStatus("unknown", reason="forgotten")
 """The task has ended long ago, in a queue that was neither deleted nor replaced since."""
@@ -52,6 +65,59 @@ class TaskPosition(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_same_message(self, other: "TaskPosition") -> bool:
         return self.queue_id == other.queue_id and self.partition == other.partition and self.offset == other.offset
+
+
+class WaitingTask(NamedTuple):
+    """A task that only its queue still knows."""
+
+    call: Call
+    queue_name: str
+    sent_at: float
+
+
+def new_task_id() -> str:
+    """Return 32 hexadecimal digits, of which the last eight are the seconds since 1970."""
+    return f"{secrets.token_hex(12)}{int(time.time()) % 2**32:08x}"
+
+
+def find_waiting(cluster: BackendQueues, queue_names: Iterable[str], task_id: str) -> WaitingTask | None:
+    """Search the queues for a task that is old enough to have lost its record. Raises: RaftqError."""
+    if not re.fullmatch("[0-9a-f]{32}", task_id):
+        return None
+    enqueued_at = int(task_id[-8:], 16)
+    if time.time() - enqueued_at < cluster.options.results_ttl:
+        return None
+
+    async def search() -> WaitingTask | None:
+        user = await cluster.thread.client.whoami()
+        async with asyncio.timeout(cluster.thread.timeout):
+            for name in queue_names:
+                if user.may("receive", cluster.options.queue(name)):
+                    with suppress(QueueNotFound):
+                        if found := await _waiting_in(cluster, name, task_id, enqueued_at):
+                            return found
+        return None
+
+    try:
+        return cluster.thread.run(search())
+    except TimeoutError:
+        raise Timeout("the task has no record, and the search of its queues took too long") from None
+
+
+async def _waiting_in(cluster: BackendQueues, queue_name: str, task_id: str, enqueued_at: int) -> WaitingTask | None:
+    messages = await MessageWalker.open(cluster.thread.client, cluster.options.queue(queue_name))
+    for partition in range(messages.partitions):
+        since = await messages.retained(partition, since=enqueued_at - _CLOCK_ERROR_SECONDS)
+        too_late = await messages.retained(partition, since=enqueued_at + _SEND_DELAY_SECONDS)
+        offsets = range(since.start, too_late.start)
+        steps = messages.walk(partition, offsets, tried=None, keeps=lambda row: row.state != "dead")
+        async with aclosing(steps):
+            async for step in steps:
+                for each in step.found:
+                    call = call_in(each.message.body)
+                    if call is not None and call.id == task_id:
+                        return WaitingTask(decode(each.message.body), queue_name, each.message.timestamp)
+    return None
 
 
 def position_of(message: BaseMessage) -> TaskPosition:

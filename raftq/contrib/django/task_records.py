@@ -156,6 +156,21 @@ def record_of(result: Any, call: Call) -> TaskRecord:
     )
 
 
+def ready_record(task_id: str, call: Call, *, queue_name: str, enqueued_at: float) -> TaskRecord:
+    """Return a waiting call as a READY result. The task is not imported, because a relaying worker may not have it."""
+    return TaskRecord(
+        id=task_id,
+        task=call.task,
+        queue_name=queue_name,
+        priority=call.priority,
+        run_after=call.run_after,
+        args=call.args,
+        kwargs=call.kwargs,
+        status=str(base.TaskResultStatus.READY),
+        enqueued_at=enqueued_at,
+    )
+
+
 def merged(stored: TaskRecord | None, new: TaskRecord) -> TaskRecord:
     """Merge a new record into the stored one: the later state wins, and keeps the earlier errors and workers."""
     if stored is None:

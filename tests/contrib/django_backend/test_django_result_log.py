@@ -1,10 +1,13 @@
 """`"results": True` keeps results in the cluster."""
 
 import threading
+import time
+from datetime import timedelta
 
 import django_in_process as here
 import pytest
 from django.core import checks
+from django.utils import timezone
 from django_in_process import called, calls, working
 from support.waiting import until
 
@@ -64,6 +67,21 @@ def test_a_result_follows_its_task(configured, work, client, prefix):
         with pytest.raises(TaskResultDoesNotExist):
             work.get_result("0" * 32)
     assert client.get_queue(f"{prefix}raftq-results").options["retain_seconds"] == 7_200
+
+
+def test_a_task_that_outwaits_its_record_is_ready(configured, work, client, prefix):
+    log = f"{prefix}raftq-results"
+    with configured(results=True, results_ttl="1s"):
+        later = work.using(queue_name="mail", run_after=timezone.now() + timedelta(days=2))
+        cancelled, waiting = later.enqueue("cancelled"), later.enqueue("waiting")
+        until(lambda: not task_results._unwritten.get((prefix, waiting.id)))
+        client.cancel(f"{prefix}mail", [(0, 0)])
+        client.delete_queue(log, force=True)  # A node looks for expired records only now and then.
+        time.sleep(1)
+        found = work.get_result(waiting.id)
+        assert (found.status, found.args, found.task.queue_name) == ("READY", ["waiting"], "mail")
+        with pytest.raises(TaskResultDoesNotExist):
+            work.get_result(cancelled.id)
 
 
 def test_a_task_waits_for_its_result_to_be_stored(configured, work, client, prefix, caplog):

@@ -22,11 +22,10 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from raftq.base.text.parsing import parse_duration
-from raftq.contrib.django.api import base
 from raftq.contrib.django.backend_options import BackendOptions, outbox_obstacle
 from raftq.contrib.django.backend_queues import opened
 from raftq.contrib.django.enqueueing import OutgoingTask
-from raftq.contrib.django.task_records import TaskRecord, to_seconds
+from raftq.contrib.django.task_records import TaskRecord, ready_record, to_seconds
 from raftq.errors import MessageTooLarge
 from raftq.jobs.calls.format import MalformedTask, decode
 
@@ -286,16 +285,5 @@ def check_outbox(alias: str, options: BackendOptions, where: str) -> Iterator[An
 
 
 def record_of_row(row: Any, options: BackendOptions) -> TaskRecord:
-    """Return the row as a READY result. The task is not imported, because a relaying worker may not have it."""
     call = decode(opened(options, bytes(row.body)))
-    return TaskRecord(
-        id=row.task_id,
-        task=call.task,
-        queue_name=row.queue_name,
-        priority=call.priority,
-        run_after=call.run_after,
-        args=call.args,
-        kwargs=call.kwargs,
-        status=str(base.TaskResultStatus.READY),
-        enqueued_at=to_seconds(row.created_at),
-    )
+    return ready_record(row.task_id, call, queue_name=row.queue_name, enqueued_at=to_seconds(row.created_at))
