@@ -6,6 +6,11 @@ Jobs, keys, clients, queues and users come and go, beside a few messages that st
 new names, and leaves as much live data as it found, so whatever keeps growing is a leak.
 
 Expiry times and caps are shortened so that a run reaches them, or a bounded table would look like a leak.
+
+A run measures each node's files, and all objects that the nodes, the clients, a worker and their tasks and timers
+refer to. Module globals are not measured. What grows for 32 rounds must level off by round 128, or the violation
+names its path, like `service._router._queues`. No table is exempt: if a new one has a cap or an expiry that a run
+does not reach, shorten it here.
 """
 
 import asyncio
@@ -51,42 +56,42 @@ _JOBS: Final = 16
 _WAIT_SECONDS: Final = 3
 
 _BOUNDS: Final[dict[str, object]] = {
-    "client.consuming.flow.CREDIT_US": 3 * SECOND,
-    "client.consuming.flow._WATCH_US": 4 * SECOND,
+    "client.consuming.receive_flow.CREDIT_US": 3 * SECOND,
+    "client.consuming.receive_flow._WATCH_US": 4 * SECOND,
     "client.consuming.receive.RECEIVERS_MAX": 2,
-    "client.transport.session.FORMER_SESSIONS_MAX": 2,
-    "client.transport.session._SEEN_MAX": 4,
-    "client.transport.sweeper.KEYS_MIN": 4,
-    "federation.clusters.registry.UNUSED_SECONDS": 2.0,
+    "client.transport.group_session.FORMER_SESSIONS_MAX": 2,
+    "client.transport.group_session._SEEN_MAX": 4,
+    "client.transport.router_cache.KEYS_MIN": 4,
+    "federation.clusters.registry_cache.UNUSED_SECONDS": 2.0,
     "federation.sending._TURNS_MAX": 4,
     "base.limits.CACHED_LOG_BYTES": 4 * KIB,
     "base.limits.SESSION_EXPIRES_US": 3 * SECOND,
     "base.limits.PRODUCER_EXPIRES_US": 3 * SECOND,
     "base.limits.UNNAMED_PRODUCER_EXPIRES_US": 3 * SECOND,
-    "broker.metadata.registry_index.RECENT_CHANGES": 8,
-    "broker.presence.library.LOG_ENTRIES": 4,
-    "broker.presence.table.KEPT_US": 3 * SECOND,
+    "broker.metadata.name_indexes.RECENT_CHANGES": 8,
+    "broker.presence.syncobj_engine.LOG_ENTRIES": 4,
+    "broker.presence.status_table.KEPT_US": 3 * SECOND,
     "broker.queue.administration.cleanup.ROWS_MAX": 4,
     "broker.queue.administration.cleanup.ROWS_MIN": 2,
     "broker.queue.consuming.leases.RETRY_US": 3 * SECOND,
     "broker.queue.state.activity._UNREAD_MIN": 2,
-    "broker.queue.state.batch_matcher._CACHED_RESULTS": 4,
+    "broker.queue.state.partition_filters._CACHED_RESULTS": 4,
     "broker.queue.state.producers._WINDOW": 40,
     "broker.queue.structures.deadlines._CLEARED_MIN": 16,
-    "broker.queue.structures.table._GAPS_MIN": 2,
+    "broker.queue.structures.integer_table._GAPS_MIN": 2,
     "broker.server.access.guard._ROWS_MIN": 4,
     "broker.server.access.ownership._UNOPENED_MAX": 8,
-    "broker.server.access.recent_logins.LOGINS_MAX": 4,
-    "broker.server.access.securing._SYSTEM_QUEUE": {"retain": "log", "retain_seconds": 1, "audit_retention": 0},
+    "broker.server.access.login.LOGINS_MAX": 4,
+    "broker.server.access.access_policy._SYSTEM_QUEUE": {"retain": "log", "retain_seconds": 1, "audit_retention": 0},
     "broker.server.metadata_view.DELETED_NAMES_MAX": 4,
-    "broker.server.stats.consumers.MISSING_MAX": 6,
-    "broker.server.stats.consumers.UNCHECKED_MAX": 6,
-    "broker.server.stats.lease_clients._HOLDERS_MAX": 6,
-    "broker.server.stats.lease_clients.RECENT_US": 3 * SECOND,
+    "broker.server.stats.consumer_activity.MISSING_MAX": 6,
+    "broker.server.stats.consumer_activity.UNCHECKED_MAX": 6,
+    "broker.server.stats.consumer_activity._HOLDERS_MAX": 6,
+    "broker.server.stats.consumer_activity.RECENT_US": 3 * SECOND,
     "broker.server.stats.partition_loads._WINDOWS": 1,
-    "broker.server.stats.rates.TOTALS_MAX": 16,
-    "log.storage.keys.index.TAIL_ROWS": 32,
-    "log.storage.reading.PROVED_CHAINS": 2,
+    "broker.server.stats.message_rates.TOTALS_MAX": 16,
+    "log.storage.key_index.TAIL_ROWS": 32,
+    "log.storage.file_reads.PROVED_CHAINS": 2,
 }
 
 _WORD_BYTES: Final = 8
