@@ -121,8 +121,8 @@ def test_a_running_worker_sends_the_latest_tick_after_a_long_outage():
     on_one_cluster(scenario)
 
 
-def of_shop(queue):
-    schedule = daily(queue, every=2)
+def of_shop(queue="q", **options):
+    schedule = daily(queue, **options)
     schedule.application = "shop."
     return schedule
 
@@ -131,15 +131,15 @@ def test_a_move_to_another_queue_repeats_and_loses_no_tick():
     async def scenario(world, connect):
         await until_phase(world, 2, 1)
         began = now(world)
-        start(world, "old", of_shop("q"))
+        start(world, "old", of_shop("q", every=2))
         await asyncio.sleep(4)
-        start(world, "new", of_shop("r"))
+        start(world, "new", of_shop("r", every=2))
         await asyncio.sleep(20)
         for host in "old", "new":
             kill(world, host)
         await asyncio.sleep(2)
-        await run_briefly(world, of_shop("q"), seconds=0.5)
-        await run_briefly(world, of_shop("r"), seconds=0.2)
+        await run_briefly(world, of_shop("q", every=2), seconds=0.5)
+        await run_briefly(world, of_shop("r", every=2), seconds=0.2)
         expected = ticks(2, began, now(world))
         assert sorted(await received(connect) + await received(connect, "r")) == expected
 
@@ -215,11 +215,11 @@ def test_a_crash_in_the_middle_of_a_tick_loses_and_repeats_nothing(step, outage,
         await stand_still(world, 0, phase=DAY - 10)
         with monkeypatch.context() as patch:
             patch.setattr(*step, lambda *_: asyncio.Event().wait())
-            await run_briefly(world, daily(), seconds=12)
+            await run_briefly(world, of_shop(), seconds=12)
         async with connect() as client:
             await client.send("q", b"other", timestamp=datetime.fromtimestamp(1, UTC))
         await stand_still(world, outage)
-        await run_briefly(world, daily(queue), seconds=70)
+        await run_briefly(world, of_shop(queue), seconds=70)
         assert await received(connect) + await received(connect, "r") in ([1, midnight(world)], [midnight(world), 1])
 
     on_one_cluster(scenario)
