@@ -429,6 +429,10 @@ class Retaining(Protocol):
         """The period within which unneeded messages must leave the group's files; 0 is no deadline."""
         ...
 
+    def endings(self) -> dict[tuple[QueueId, PartitionNumber], object]:
+        """For each partition that has had messages, a value that changes whenever one of them ends."""
+        ...
+
     def erasure_command(self, within_us: int) -> bytes:
         """The header of the command that sets `erase_within_us`."""
         ...

@@ -381,6 +381,9 @@ class QueueMachine:
     def first_needed(self, queue: QueueId, partition: PartitionNumber, start: Offset, stop: Offset) -> Offset | None:
         return truncation.first_needed(self._state, (queue, partition), start, stop)
 
+    def endings(self) -> dict[tuple[QueueId, PartitionNumber], object]:
+        return truncation.endings(self._state)
+
     def kept(self) -> Iterator[PartitionRetention]:
         """Describe what storage must keep of the partitions."""
         return truncation.kept(self._state)

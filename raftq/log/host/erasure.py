@@ -29,6 +29,8 @@ Rules for the files (`Eraser`):
    otherwise lose all its history at a time.
 5. A partition that has moved away keeps the audit retention that it had then. If its queue has a shorter
    one by now, its batches here are obsolete, and all erasable. Its new group has those that audits need.
+6. The end of a message makes the active segment due like a batch would. The errors of its nacks often quote it, and
+   would otherwise stay in segments without batches, and in the snapshots from before its end.
 
 Rules for the rounds (`ErasureRounds`):
 1. A round begins four times in each period. A message that becomes erasable just after one
@@ -280,6 +282,8 @@ class Eraser:
         self._steps: Iterator[_RoundWait] | None = None
         self._waiting = _RoundWait()
         self._is_blocked_by_move = False
+        self._endings: dict[tuple[QueueId, PartitionNumber], object] = {}
+        """The machine's `endings` in the last round."""
         self._obsolete: Collection[tuple[QueueId, PartitionNumber]] = ()
 
     @property
@@ -367,6 +371,7 @@ class Eraser:
             stored_index=min(group.applied_index, group.raft.durable_index), term=group.raft.term
         ):
             yield _RoundWait()
+        self._note_endings()  # Rule 6.
         retentions = self._audit_retentions()
         self._is_blocked_by_move = self._has_move()  # Rule 3.
         while True:
@@ -379,6 +384,13 @@ class Eraser:
         yield from self._rewrite_kept_files(cutoff)  # Rule 1.
         yield from self._wait_for_disk()  # Rule 2.
         self.rounds.finish(counts=not self._is_blocked_by_move)
+
+    def _note_endings(self) -> None:
+        before = self._endings
+        self._endings = self._machine.endings()
+        changed = [key for key in before | self._endings if before.get(key) != self._endings.get(key)]
+        active_segment, _position = self._group.log.tail
+        self._group.log.aged.note_endings(active_segment, changed)
 
     def _audit_retentions(self) -> AuditRetentions:
         @cache

@@ -11,7 +11,7 @@ Rules:
 2. A file from before the log was opened is opaque: nothing records what was discarded or torn in
    it. The shortest audit retention in the group applies to it.
 3. A file without batches is never due, or the entries that erasure itself needs would keep an idle
-   group busy for ever.
+   group busy for ever. The exception is a segment in whose time a message has ended (`note_endings`).
 4. A file's age is noted when it is first seen with a batch. Its first entries cannot be read once a
    truncation ends inside it. If that made it due, the replicas would alternate in requesting the end of
    their next file, and so truncate all history.
@@ -92,6 +92,11 @@ class AgedFiles:
                 first, last = indexes
                 segments.append(StoredSegment(sequence, first, last))
         return segments
+
+    def note_endings(self, segment: int, partitions: Iterable[tuple[int, int]]) -> None:
+        """Treat the segment as if it had batches of these partitions, because some of their messages have ended."""
+        for partition in partitions:
+            self._contents.batches.ever_held.setdefault(segment, {})[partition] = None
 
     def due(self, cutoff: Micros, retentions: AuditRetentions) -> DueFiles | None:
         """Return the files that may hold a message which was erasable before the log time `cutoff`.

@@ -586,8 +586,8 @@ def test_a_discarded_tail_is_erased(world, restarts):
 
 
 def test_a_repair_from_a_peer_that_has_not_erased_is_erased_again(world):
-    send_secret(world, audit_retention=1)
-    world.run(PERIOD)
+    send_secret(world, audit_retention=2 * PERIOD)  # So that the ack's segment is not due while the leader is paused.
+    world.run(3 * PERIOD)
     assert is_only_in_kept_files(world)
     leader = world.leader(1)
     damaged = next(name for name in NAMES if name != leader)
@@ -966,3 +966,29 @@ def test_a_deletion_is_reported_although_its_request_failed_after_the_removal(si
     single.carry_out(delete_key)
     assert holders(single)
     check_reported_until_erased(single)
+
+
+@pytest.mark.parametrize("ending", ["ack", "delete_key", "purge_dead", "delete_in_flight", "delete_queue"])
+@pytest.mark.parametrize("pause", [0, 2 * PERIOD])
+def test_the_error_of_a_nack_is_erased_with_its_message(world, ending, pause):
+    send_secret(world, index_keys=True, backoff=0)
+
+    async def scenario(client):
+        messages = await client.receive("q", max_messages=1, wait=5)
+        await asyncio.sleep(pause)
+        if ending == "delete_in_flight":
+            await client.delete_key("q", SECRET["key"])
+            await asyncio.sleep(pause)
+        await client.nack(messages, reason="cannot parse MARKER", reject=ending == "purge_dead")
+        await asyncio.sleep(pause)
+        if ending == "ack":
+            await ack_secret(client)
+        elif ending == "purge_dead":
+            await client.purge_dead("q")
+        elif ending == "delete_key":
+            await client.delete_key("q", SECRET["key"])
+        elif ending == "delete_queue":
+            await client.delete_queue("q", force=True)
+
+    world.carry_out(scenario)
+    check_erased(world)

@@ -502,6 +502,9 @@ class Forgetful(Toy):
     def erasure_command(self, within_us):
         raise AssertionError("nothing is erased")
 
+    def endings(self):
+        return {}
+
     def expiring(self):
         return ()
 

@@ -65,6 +65,15 @@ def set_hold(state: QueueGroupState, _: Meta, command: SetHold) -> Result[HoldSe
     return Applied(HoldSet())
 
 
+def endings(state: QueueGroupState) -> dict[tuple[QueueId, PartitionNumber], object]:
+    """For each partition that has had messages, how many have ended in each of its subscriptions."""
+    return {
+        key: {name: each.settled + sum(each.discarded.values()) for name, each in partition.subscriptions.items()}
+        for key, partition in state.partitions.items()
+        if partition.published
+    }
+
+
 def kept(state: QueueGroupState) -> Iterator[PartitionRetention]:
     """Describe what storage must keep of each active or moving partition, and of a sample of the idle ones."""
     # A transit is the record of a partition's move. In the phase GONE it has left, and `audit_us` is its audit
