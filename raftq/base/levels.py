@@ -231,6 +231,8 @@ JUMPS: Final = Rule(10, "skipping the offsets of lost time")
 """When history goes back, a partition's offsets and delivery numbers jump above all that it can have used."""
 POLICY_GRANTS: Final = Rule(10, "grants that end with their queue", is_plural=True)
 """The metadata keeps the grants of a queue's policy apart from a user's own, and drops them with the queue."""
+QUOTA_CHANGES: Final = Rule(10, "changing a quota in one step")
+"""The metadata keeps the limits that a change leaves out, so that concurrent changes do not undo each other."""
 SESSIONS_END: Final = Rule(10, "ending a dashboard login with its password")
 """Setting a password deletes the tokens that the dashboard has created for the user's logins."""
 MEMBER_ENCRYPTION: Final = Rule(10, "asking which queues are encrypted")

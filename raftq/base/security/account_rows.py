@@ -85,6 +85,10 @@ class QuotaRow(Struct, frozen=True, array_like=True):
     sessions: int = 0
 
 
+QUOTA_LIMITS: Final = QuotaRow.__struct_fields__[1:]
+"""The names of a quota's limits."""
+
+
 class PolicyRow(Struct, frozen=True, array_like=True):
     """What the policy of the queue with this name grants on it, as pairs of user and permission."""
 

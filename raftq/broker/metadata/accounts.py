@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftq.base import levels
 from raftq.base.limits import MAX_CREDENTIALS, MAX_CREDENTIALS_PER_USER, MAX_GRANTS, MAX_USERS
-from raftq.base.security.account_rows import AccessKeyRow, Account, PolicyRow, QuotaRow, TokenRow
+from raftq.base.security.account_rows import QUOTA_LIMITS, AccessKeyRow, Account, PolicyRow, QuotaRow, TokenRow
 from raftq.base.security.permissions import ADMIN, Grant, check_user_name, covers, make_grants, names_subscription
 from raftq.base.security.scram import is_session_token
 from raftq.base.security.user_limits import exceeds_share, share_used_up
@@ -265,7 +265,7 @@ def delete_credential(tables: Tables, command: commands.DeleteCredential) -> Non
 def set_quota(tables: Tables, command: commands.SetQuota) -> None:
     subject = f"{command.kind}:{command.name}"
     rates = (command.messages_per_second, command.bytes_per_second, command.connections)
-    limits = (*rates, *command.holdings)
+    limits: tuple[int, ...] = (*rates, *command.holdings)
     if command.kind == "user":
         _account(tables, command.name)
     elif any(command.holdings):
@@ -274,6 +274,9 @@ def set_quota(tables: Tables, command: commands.SetQuota) -> None:
         )
     elif tables.queue_named(command.name) is None and subject not in tables.quotas:
         raise QueueNotFound(f"no queue is called {command.name!r}; create it first")
+    if (present := tables.quotas.get(subject)) is not None:
+        pairs = zip(QUOTA_LIMITS, limits, strict=True)
+        limits = tuple(getattr(present, name) if name in command.kept else limit for name, limit in pairs)
     if any(limits):
         tables.quotas[subject] = QuotaRow(subject, *limits)
     else:

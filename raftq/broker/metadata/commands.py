@@ -590,7 +590,7 @@ class DeleteCredential(_UserCommand, frozen=True, tag="delete_credential"):
 
 
 class SetQuota(_UserCommand, frozen=True, tag="set_quota", omit_defaults=True):
-    """Replace a quota; 0 means unlimited."""
+    """Replace a quota, but for the limits that `kept` names; 0 means unlimited."""
 
     kind: Literal["user", "queue"]
     name: Label
@@ -601,6 +601,7 @@ class SetQuota(_UserCommand, frozen=True, tag="set_quota", omit_defaults=True):
     stored_bytes: Amount = 0
     producers: Amount = 0
     sessions: Amount = 0
+    kept: tuple[Label, ...] = ()
 
     @property
     def holdings(self) -> tuple[int, int, int, int]:
@@ -608,7 +609,11 @@ class SetQuota(_UserCommand, frozen=True, tag="set_quota", omit_defaults=True):
         return self.queues, self.stored_bytes, self.producers, self.sessions
 
     def required_level(self) -> int:
-        return (levels.TENANTS if any(self.holdings) else self.needs).level
+        return max(
+            self.needs.level,
+            _level_if(any(self.holdings), levels.TENANTS),
+            _level_if(self.kept, levels.QUOTA_CHANGES),
+        )
 
 
 class _FederationCommand(Command, frozen=True):

@@ -2,20 +2,23 @@
 
 from base64 import b32encode
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from dataclasses import fields as dataclass_fields
 from typing import Any, Final, TypeVar
 
+from raftq.base import levels
 from raftq.base.env.entropy import secure_bytes
 from raftq.base.env.threads import offload
 from raftq.base.security import scram
 from raftq.base.security.permissions import PERMISSIONS, Grant, User, named_queues
 from raftq.base.text.parsing import Duration, Size, parse_choice, parse_duration, parse_size
 from raftq.base.wire import operations as ops
+from raftq.client.administration.older_clusters import call_needing
 from raftq.client.environment import SECOND_US
 from raftq.client.transport.retry import RetryDeadline
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, UnsupportedVersion
 
 _Row = TypeVar("_Row")
 
@@ -255,8 +258,6 @@ class UserAdministration:
     ) -> None:
         """Change the given limits of a user or a queue, and keep the others. None or 0 lifts a limit.
 
-        It reads the quota and then writes it, so change one quota from one place at a time.
-
         Args:
             user: The user to limit.
             queue: The queue to limit, for all users together.
@@ -284,6 +285,10 @@ class UserAdministration:
         changes = {name: _limit(name, value) for name, value in limits.items() if value is not _UNCHANGED}
         if not changes:
             raise InvalidArgument("no limit to change is given; to lift one, give it as 0")
+        request = ops.SET_QUOTA(user=user, queue=queue, keeps_others=True, **changes)
+        with suppress(UnsupportedVersion):  # At the last release's level, a quota can only be replaced whole.
+            await call_needing(levels.QUOTA_CHANGES, self._router, request, self._seconds)
+            return
         present = (each for each in await self.list_quotas() if (each.user, each.queue) == (user, queue))
         quota = asdict(next(present, Quota(user, queue))) | changes
         await self._operation(ops.SET_QUOTA(**quota))

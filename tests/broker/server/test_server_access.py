@@ -200,6 +200,16 @@ def test_a_rate_holds_across_nodes_and_the_client_waits(world, quota):
     assert 2.5 * SECOND < world.loop.now - end < 6 * SECOND
 
 
+def test_concurrent_changes_of_one_quota_both_take_effect(world):
+    async def change(admin):
+        await admin.set_quota("shop", sessions=7, producers=3)
+        await asyncio.gather(admin.set_quota("shop", connections=5), admin.set_quota("shop", queues=9, producers=None))
+        return await admin.list_quotas()
+
+    [quota] = world.call(change)
+    assert (quota.connections, quota.queues, quota.producers, quota.sessions) == (5, 9, None, 7)
+
+
 @pytest.mark.parametrize("paused_seconds", [0, 0.4, 3])
 def test_a_flood_through_one_node_leaves_the_others_a_part_of_the_rate(world, paused_seconds):
     """A node that is paused gets its peers' reports late or never, so the nodes' balances differ afterwards."""

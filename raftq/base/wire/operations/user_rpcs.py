@@ -139,10 +139,11 @@ class SetQuota(TypedDict, total=False):
     stored_bytes: Limit | None
     producers: Limit | None
     sessions: Limit | None
+    keeps_others: bool
 
 
 SET_QUOTA = Operation("set_quota", SetQuota, Empty, "admin")
-"""Replaces the quota of one user or one queue."""
+"""Replaces the quota of one user or one queue. With `keeps_others`, from level 10, absent limits stay."""
 
 
 class QuotaRow(TypedDict):

@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 
 from raftq.base import last_release, levels
 from raftq.base.security import scram
-from raftq.base.security.account_rows import TokenRow, deletable_until, superseded_tokens
+from raftq.base.security.account_rows import QUOTA_LIMITS, TokenRow, deletable_until, superseded_tokens
 from raftq.base.security.permissions import (
     ADMIN,
     ADMIN_USER,
@@ -35,7 +35,7 @@ from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.metadata_confirmation import MetadataConfirmation
 from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.server_call import ServerCall
-from raftq.errors import InvalidArgument
+from raftq.errors import InvalidArgument, UnsupportedVersion
 
 _ACCESS_KEY_ID: Final = re.compile(r"RQ[A-Z2-7]{18}")
 _PAGE_ITEMS: Final = 500
@@ -265,6 +265,9 @@ class UserOperations:
             raise InvalidArgument("a quota is for either a user or a queue")
         if not self._policy.is_secured:
             raise InvalidArgument("quotas need a secured cluster; see `raftq user --help`")
+        if fields.get("keeps_others") and not levels.QUOTA_CHANGES.at(call.metadata.level):
+            raise UnsupportedVersion(levels.QUOTA_CHANGES.requirement)  # An older leader could not read the command.
+        absent = tuple(name for name in QUOTA_LIMITS if name not in fields)
         command = commands.SetQuota(
             "user" if user else "queue",
             str(user or queue),
@@ -275,6 +278,7 @@ class UserOperations:
             stored_bytes=fields.get("stored_bytes") or 0,
             producers=fields.get("producers") or 0,
             sessions=fields.get("sessions") or 0,
+            kept=absent if fields.get("keeps_others") else (),
         )
         await self._calls.propose(command)
         return {}
