@@ -234,14 +234,18 @@ def test_only_a_copy_for_one_of_several_subscriptions_of_its_origin_is_marked():
         await take(client, "mail", reject=True)
         [letter] = await client.receive("dead", wait=5)
 
-        async def names(queue, **config):
+        async def copy_for(queue, **config):
             copies = await copies_of(
                 [letter], queue=queue, config=config, describe=client.describe_queue, clock=lambda: TIME_US
             )
-            return list(copies[letter].headers)
+            return copies[letter]
+
+        async def names(queue):
+            return list((await copy_for(queue)).headers)
 
         assert await names("q") == [RETURNED_HEADER]
-        assert await names("other") == await names("q", keep_last=1) == []
+        assert await names("other") == []
+        assert "other subscriptions would get it too" in (await copy_for("q", keep_last=1)).refusal
         await client.subscribe("q", "billing")
         await client.unsubscribe("q", "mail", force=True)
         assert await names("q") == []

@@ -151,8 +151,9 @@ async def copies_of(
        another. If the subscriptions cannot be listed, it is marked anyway, because receivers check too.
     2. A foreign message that was dead-lettered gets no copy in the queue that it came from. The subscription
        that it was meant for has had its own.
-    3. A copy with a key is not marked in a log with retention by key (`keep_last`). It can supersede a message
-       that another subscription still waits for, which would then get neither.
+    3. A copy that needs a marker is refused if it has a key, in a log with retention by key (`keep_last`). It can
+       supersede a message that another subscription still waits for, which would then get neither. Without the marker,
+       all would get an old value again.
     4. A copy is refused if its subscription has a filter that it does not match. A copy for any
        subscription is refused if it matches no filter. Sending it would lose the dead letter.
 
@@ -188,8 +189,10 @@ def _build_copies(
             continue
         headers = {name: value for name, value in letter.headers.items() if is_copied("header", name)}
         is_one_of_several = existing is None or (subscription in existing and len(existing) > 1)
-        may_supersede = letter.key and config.get("keep_last")
-        if subscription and is_one_of_several and not may_supersede:
+        if subscription and is_one_of_several and letter.key and config.get("keep_last"):
+            refusal = f"{queue} has keep_last, so its other subscriptions would get it too; send the key's value again"
+            copy = DeadLetterCopy(headers, None, subscription, refusal)
+        elif subscription and is_one_of_several:
             headers[RETURNED_HEADER] = marker_for(subscription, queue=queue, time_us=now_us)
             copy = DeadLetterCopy(headers, now_us / SECOND, subscription)
         else:
