@@ -4,8 +4,8 @@ import pytest
 
 from raftq.base.ids import GroupId
 from raftq.base.placement.replica_planner import NodeState
-from raftq.broker.metadata.table_rows import Settings
-from raftq.broker.server.controller.replica_plan import ClusterView, PlanStep, obstacle
+from raftq.broker.metadata.table_rows import Group, Replica, Settings
+from raftq.broker.server.controller.replica_plan import ClusterView, PlanStep, obstacle, plan
 
 CROWDED = ("n1", "n1.2", "n3")
 
@@ -26,3 +26,13 @@ def test_a_new_group_waits_only_for_a_node_that_would_spread_it(second, voters, 
     nodes = (second, *(NodeState(name, host=hosts[name]) for name in voters))
     view = ClusterView(nodes, {}, {}, Settings())
     assert obstacle(view, PlanStep("create", GroupId(4), (), voters)) == expected
+
+
+@pytest.mark.parametrize(("is_given_up", "expected"), [(False, []), (True, [CROWDED])])
+def test_no_new_group_gets_its_majority_on_one_host_while_another_has_failed(is_given_up, expected):
+    failed = NodeState("n2", host="b", is_up=False, has_failed=True, is_draining=is_given_up)
+    nodes = (failed, NodeState("n1", host="a"), NodeState("n1.2", host="a"), NodeState("n3", host="c"))
+    replicas = tuple(Replica(number, name, 1, "created") for number, name in enumerate(("n1", "n2", "n3"), 1))
+    groups = {number: Group(number, "active", replicas) for number in (GroupId(0), GroupId(1))}
+    view = ClusterView(nodes, groups, {}, Settings(groups=2, replication_factor=3))
+    assert [step.after for step in plan(view, balance=True) if step.action == "create"] == expected

@@ -17,6 +17,7 @@ from raftq.base.placement.replica_planner import (
     NodeState,
     Placement,
     awaited_nodes,
+    can_lose_one,
     hosts_matter,
     plan_leaders,
     plan_metadata_voters,
@@ -210,7 +211,18 @@ def _new_groups(view: ClusterView, placement: dict[GroupId, tuple[str, ...]]) ->
     factor = view.settings.replication_factor
     placed = plan_replicas(view.nodes, placement | dict.fromkeys(numbers, ()), factor, balance=False)
     # A group made with too few replicas would take partitions and protect them less than promised.
-    return [PlanStep("create", g, (), placed[g]) for g in numbers if len(placed.get(g, ())) == factor]
+    complete = [number for number in numbers if len(placed.get(number, ())) == factor]
+    return [PlanStep("create", g, (), placed[g]) for g in complete if not _needs_failed_host(view, placed[g])]
+
+
+def _needs_failed_host(view: ClusterView, names: Collection[str]) -> bool:
+    """Whether one host would have a majority of these replicas, only because another has failed."""
+    hosts = Counter(node.host for node in view.nodes if node.name in names)
+    reachable = Counter(node.host for node in view.nodes if not (node.is_draining or node.has_failed))
+    staying = Counter(node.host for node in view.nodes if not node.is_draining)
+    if can_lose_one(hosts.values(), len(names)) or can_lose_one(reachable.values(), len(names)):
+        return False
+    return can_lose_one(staying.values(), len(names))
 
 
 def _transfers(view: ClusterView) -> list[PlanStep]:
