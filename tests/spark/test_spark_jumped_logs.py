@@ -1,5 +1,7 @@
 """The audits pass on simulated logs in which partitions jump, move, and are truncated."""
 
+from unittest.mock import patch
+
 import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
@@ -14,7 +16,9 @@ from support.small_segments import SMALL
 from support.stopped_cluster import Offline
 
 from raftq.base.jumps import FIRST_FLOOR
+from raftq.broker.server.controller.partition_moves import PartitionMover
 from raftq.broker.server.replicas import floors
+from raftq.errors import Busy
 from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.run import audit
 
@@ -97,6 +101,28 @@ def test_the_audits_pass_after_a_group_was_abandoned(tmp_path):
     assert violations(report) == []
     assert 0 < max(each.stored for each in report.balance) < 100
     assert max(offset for offset, *_ in exported(tmp_path)) > FIRST_FLOOR
+
+
+def test_the_audits_pass_after_a_partition_has_returned_from_an_abandoned_target(tmp_path):
+    with Disaster(3, replication_factor=1) as world:
+        source = world.groups_of_q[0]
+        target = next(group for group in (1, 2, 3) if group != source)
+        [node] = world.hosts(target)
+        world.send()
+        with patch.object(PartitionMover, "_follow", side_effect=Busy("held")):
+            world.call(world.client.cluster.move_partition("q", 0, target, wait=False))
+            world.run(2)
+            world.lose(node)
+        world.replace(node)
+        world.call(world.client.cluster.abandon(all_lost=True))
+        world.run(8)
+        world.send()
+        first, *_ = world.call(world.client.describe_queue("q")).partitions
+        assert first.group == source
+        assert first.next_offset > FIRST_FLOOR
+        world.run(2)
+        save(world, tmp_path)
+    assert violations(audit(tmp_path, engine="in-process")) == []
 
 
 def test_a_lost_receipt_stays_missing_after_its_index_is_truncated(tmp_path):

@@ -98,7 +98,8 @@ def resolve_abandoned_moves(tables: Tables, group: GroupId) -> None:
         partition_moves.end(tables, EndMove(found.move, switch=False, reason=reason))
         row = tables.partition_moves[found.move]
         if returns_to_source(row, group):
-            row = replace(row, phase="cancelled", note=reason)
+            # The target may have served before it could report that, and its offsets must not be used again.
+            row = replace(row, phase="cancelled", note=reason, floor=tables.groups[group].floor)
             for queue, number, source, _ in row.parts:
                 if queue in tables.queues:
                     partition_moves.place(tables, queue, number, source)

@@ -324,6 +324,8 @@ class PartitionMove(Struct, frozen=True, array_like=True):
     """The groups that have yet to apply the switch or the cancellation."""
     note: str
     """The reason for a cancellation, or else the other cluster."""
+    floor: int = 0
+    """If the target was abandoned after the switch, the offset to which the source's copies jump; otherwise 0."""
 
     @property
     def is_external(self) -> bool:

@@ -71,7 +71,7 @@ _SECTION_ROWS: Final = 32
 """A row takes about 10 us to encode and the largest 100 us, so a section stays below 5 ms."""
 
 _HEAD_FIELDS: Final = 9
-_FIELDS_MIN: Final[dict[type, int]] = {Node: 6, Group: 3, Queue: 9, QuotaRow: 4, Standby: 8}
+_FIELDS_MIN: Final[dict[type, int]] = {Node: 6, Group: 3, Queue: 9, QuotaRow: 4, Standby: 8, PartitionMove: 5}
 """Fields that are always stored. Later ones must have an empty default."""
 _Key = TypeVar("_Key")
 _Row = TypeVar("_Row", bound=msgspec.Struct)

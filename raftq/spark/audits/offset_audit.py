@@ -30,6 +30,7 @@ from raftq.base.jumps import FIRST_FLOOR, NO_JUMPS, stop_after
 from raftq.broker.queue.commands import layout
 from raftq.broker.queue.commands.core import Configure
 from raftq.broker.queue.commands.decoding import decode
+from raftq.broker.queue.commands.move_commands import UNFENCE, read_move
 from raftq.broker.queue.commands.recovery_commands import JumpGroup, RestartPartition
 from raftq.errors import Corrupted
 from raftq.log.raft.entry import COMMANDS, Entry, commands
@@ -80,7 +81,11 @@ Ends = dict[tuple[int, int], int]
 def floors_in(entry: Entry) -> Iterator[LoggedFloor]:
     """The floors that an entry of a queue group names. Raises: RaftqError."""
     for header, _body in commands(entry) if entry.kind == COMMANDS else ():
-        if header and header[0] in {layout.JUMP, layout.OPEN_AT_FLOOR}:
+        if header and header[0] == layout.MOVE:
+            step = read_move(bytes(header))
+            if step.action == UNFENCE and step.floor:
+                yield LoggedFloor(entry.index, step.floor, step.key)
+        elif header and header[0] in {layout.JUMP, layout.OPEN_AT_FLOOR}:
             command = decode(bytes(header))
             if isinstance(command, JumpGroup):
                 yield LoggedFloor(entry.index, command.floor)
@@ -116,10 +121,11 @@ def extend(
         return
     expected = earlier.stop
     if span.start > expected:
+        own = (None, (series.queue, series.partition))
         between = (
             each.floor
             for each in floors
-            if each.partition is None and earlier.last_index <= each.entry <= span.first_index
+            if each.partition in own and earlier.last_index <= each.entry <= span.first_index
         )
         expected = max(expected, _after_jumps(expected, between, span.start))
     goes_back = span.start < expected

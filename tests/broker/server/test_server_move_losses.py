@@ -2,6 +2,7 @@
 
 from functools import partial
 from itertools import product
+from unittest.mock import patch
 
 import pytest
 from moving_world import STEPS, Moving
@@ -10,7 +11,8 @@ from support.server_moves import call
 from raftq.base.jumps import FIRST_FLOOR, Jumps
 from raftq.base.wire import operations as ops
 from raftq.broker.partition_copy import PartitionCopy, copy_partitions
-from raftq.errors import InvalidArgument, MoveFailed, NoQuorum, QueueNotFound
+from raftq.broker.server.controller import partition_moves
+from raftq.errors import Busy, InvalidArgument, MoveFailed, NoQuorum, QueueNotFound
 
 FIRST = [b"0", b"1"]
 """The bodies in partition 0. Partition 1, in the target, has b"2"."""
@@ -77,10 +79,22 @@ def test_abandoning_the_target_loses_the_partition_only_once_it_serves(single, s
     assert sorted(each["partition"] for each in lost) == ([0, 1] if is_lost else [1])
     (past,) = single.metadata.queue_history[single.metadata.queue_by_name("q").queue].moves
     assert past.is_switched == is_lost
-    assert next_offset(single) == (group["first_offset"] if is_lost else 2)
+    may_have_served = step in {"switched", "activated"}
+    assert next_offset(single) == (group["first_offset"] if may_have_served else 2)
     single.check_one_copy()
     single.run(6)  # Until its next look at the routes, the client skips a group that was dead.
     single.check_works(without=[b"2", *(FIRST if is_lost else [])])
+
+
+def test_a_partition_that_returns_from_an_abandoned_target_reuses_none_of_its_offsets(single):
+    single.move_until("switched")
+    with patch.object(partition_moves.NodeCalls, "propose", side_effect=Busy("the report is lost")):
+        single.held = set()
+        lost_offset = single.call(single.client.send("q", b"lost", key=single.key(0))).offset
+        single.kill(*single.hosts(single.target))
+    abandon(single, single.target)
+    assert single.release() == "cancelled"
+    assert next_offset(single) > lost_offset
 
 
 @pytest.mark.parametrize("step", STEPS)

@@ -48,7 +48,7 @@ class Move(NamedTuple):
     """STATE, LOAD and VERIFY: identifies one encoding of the state. Replicas encode it differently.
     DEPART and ACTIVATE: `totals`."""
     position: int = 0
-    """STATE: where its data belongs in that encoding. ACTIVATE: `floor`."""
+    """STATE: where its data belongs in that encoding. ACTIVATE and UNFENCE: `floor`."""
     shift: int = 0
     """LOAD and VERIFY: the target's log time less the source's."""
     destination: str = ""
@@ -65,8 +65,8 @@ class Move(NamedTuple):
 
     @property
     def floor(self) -> int:
-        """The offset to which the partition jumps as a restore or a promotion opens it; otherwise 0."""
-        return self.position if self.action == ACTIVATE else 0
+        """The offset to which the partition jumps as it opens, if its history has gone back; otherwise 0."""
+        return self.position if self.action in (ACTIVATE, UNFENCE) else 0
 
     @property
     def totals(self) -> int:

@@ -4,9 +4,11 @@ FENCE takes it out of service, and DEPART deletes it once it serves elsewhere. U
 docstring of `raftq.broker.queue.moving` has the whole protocol and the numbered rules.
 """
 
+from raftq.base import levels
+from raftq.base.jumps import stop_after
 from raftq.broker.queue.commands.move_commands import Move
 from raftq.broker.queue.effects import DEPARTED, Fenced, MessageChange, Result
-from raftq.broker.queue.moving import lost_messages
+from raftq.broker.queue.moving import loading, lost_messages
 from raftq.broker.queue.moving.guests import new_guest
 from raftq.broker.queue.replies import MoveStep, Received, no_partition
 from raftq.broker.queue.state.group import QueueGroupState
@@ -114,6 +116,11 @@ def unfence(state: QueueGroupState, meta: Meta, command: Move) -> Result[MoveSte
     """Cancel the move. If the fence has not been applied yet, it never will be."""
     transit = _fenced(state, command)
     if transit is not None:
+        if command.floor and state.has(levels.JUMPS):
+            export = loading.result(transit)
+            assert isinstance(export, DetachedPartition), "it has come from this group"
+            state.touch(transit)
+            transit.floor = stop_after(export.partition.next_offset, command.floor)
         return Applied(MoveStep(OPEN), lost_messages.install(state, meta, transit))
     partition = state.partitions.get(command.key)
     if partition is not None and partition.last_move < command.move:

@@ -195,7 +195,10 @@ class TransitRecord:
         self.replaced: ReplacedSettings | None = None
         """Set in an import from another cluster. Updates of the queue here change it."""
         self.floor = 0
-        """The end of the jump with which the replaced partition began. It opens again no lower."""
+        """The end of the jump with which the replaced partition began, or of the one that a return needs.
+
+        It opens again no lower.
+        """
         self.standby: StandbyState | None = None
         """Set in a standby queue. `move` is then its mirror's fencing token, and the phase is COPYING."""
         self.loading: Generator[None, None, DetachedPartition | RaftqError] | None = None

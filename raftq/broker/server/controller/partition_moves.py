@@ -149,7 +149,7 @@ class PartitionMover:
                 reply = MoveStep(FENCED)
                 while reply.phase == FENCED and not reply.is_loaded:
                     (reply,) = await self._apply(group, [step(move_commands.LOAD)])
-                commands.append(step(move_commands.UNFENCE))
+                commands.append(step(move_commands.UNFENCE, position=floor))
         await self._apply(group, commands)
         if is_switched and row.is_external:
             await self._record_floor(group, row)
@@ -157,14 +157,15 @@ class PartitionMover:
         _log.info("partition move followed", move=row.move, group=group.group, decision=row.phase)
 
     def _floor_for(self, group: Group, row: PartitionMove) -> int:
-        """The floor to which the move's partitions jump, if it has restored or promoted them. Raises: Busy."""
+        """The floor to which a restored, promoted or returned partition jumps; otherwise 0. Raises: Busy."""
         metadata = self._router.metadata()
         goes_back = ops.restored_backup(row.note) or promoted_by(metadata, row.parts[0].queue, row.move)
-        if row.phase != "switched" or not goes_back or not levels.JUMPS.at(metadata.level):
+        jumps = row.floor or (row.phase == "switched" and goes_back)
+        if not jumps or not levels.JUMPS.at(metadata.level):
             return 0
         if not levels.JUMPS.at(machine_of(group).level):
             raise Busy(f"group {group.group} has yet to reach the cluster's feature level")  # It would not jump.
-        return floor_at(self._context.environment.clock.wall())
+        return row.floor or floor_at(self._context.environment.clock.wall())
 
     async def _record_floor(self, group: Group, row: PartitionMove) -> None:
         """If an imported queue has jumps, make its later partitions jump too. The lost time may have had them."""

@@ -222,6 +222,9 @@ class PlacementRepair:
                 move_commands.UNFENCE if phase == FENCED else move_commands.ACTIVATE, *part, number
             )
             command = command._replace(origin=promoted_by(self._router.metadata(), part[0], number))
+            if phase == FENCED:  # The target may have served the partition in the time that the recovery has lost.
+                floor = restart_floor(self._router.metadata(), self._context.environment.clock.wall())
+                command = command._replace(position=floor)
             row = self._router.metadata().partition_move(number)
             if row is not None and row.phase == "switched" and row.parts[0].target == OUTSIDE:
                 destination = row.note or "another cluster"
