@@ -68,8 +68,10 @@ def set_hold(state: QueueGroupState, _: Meta, command: SetHold) -> Result[HoldSe
 def endings(state: QueueGroupState) -> dict[tuple[QueueId, PartitionNumber], object]:
     """For each partition that has had messages, how many have ended in each of its subscriptions."""
     return {
-        key: {name: each.settled + sum(each.discarded.values()) for name, each in partition.subscriptions.items()}
-        for key, partition in state.partitions.items()
+        (partition.queue, partition.number): {
+            name: each.settled + sum(each.discarded.values()) for name, each in partition.subscriptions.items()
+        }
+        for partition in state.partitions.values()
         if partition.published
     }
 
