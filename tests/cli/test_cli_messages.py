@@ -204,4 +204,4 @@ def test_each_line_gets_the_dedup_id_with_its_number(client, run, monkeypatch):
     monkeypatch.setattr("raftq.cli.messages.send_input.READ_BYTES", 4)
     run("send", "orders", "--dedup-id", "import", input=b"a\nb\nc\n")
     ids = [each for _, _, options in client.calls for each in options["dedup_id"]]
-    assert ids == ["import/1", "import/2", "import/3"]
+    assert [each.rpartition("/")[0] for each in ids] == ["import/1", "import/2", "import/3"]

@@ -315,6 +315,13 @@ def test_resuming_keeps_the_numbers_of_dedup_ids(queue, library):
     assert library.describe_queue(name).ready == 4
 
 
+def test_the_rest_of_a_file_is_not_taken_for_its_start(queue, library):
+    name, send = queue(dedup_window=300)
+    send(b"1\n2\n", "--dedup-id", "import")
+    assert "before" not in send(b"3\n4\n", "--dedup-id", "import").stderr
+    assert numbers(library, name) == [1, 2, 3, 4]
+
+
 def test_a_start_line_past_the_end_draws_a_warning(queue):
     _, send = queue()
     assert "past the end of the input (lines: 2)" in send(b"1\n2\n", "--start-line", 3).stderr

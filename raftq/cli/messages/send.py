@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
+from xxhash import xxh3_64_hexdigest
 
 from raftq.base.batch import encode_headers
 from raftq.base.env.clock import RealClock
@@ -58,8 +59,8 @@ OPTIONS: Final[dict[str, Any]] = {
     "dedup_id": optional(
         str,
         "",
-        "Deduplication id, for a queue with --dedup-window. Several messages get ID/1, ID/2, "
-        "..., so the command is safe to repeat.",
+        "Deduplication id, for a queue with --dedup-window. Of several messages, each gets an id from ID, its number "
+        "and its body, so the command is safe to repeat.",
         metavar="ID",
     ),
 }
@@ -207,7 +208,8 @@ class InputSender:
     """Sends the chunks of the input in order.
 
     `shared` holds the command's options, as `send_many` takes them; they override those of a line.
-    With `dedup_id`, messages get that id, followed by their ordinal if `is_numbered`.
+    With `dedup_id`, messages get that id, followed by their ordinal and a hash of their body if `is_numbered`.
+    Without the hash, other input under the same id would be dropped as duplicates.
     """
 
     def __init__(
@@ -245,7 +247,7 @@ class InputSender:
         """
         for start, stop in self._runs(chunk.messages):
             messages, numbers = chunk.messages[start:stop], chunk.numbers[start:stop]
-            shared = self._shared | self._ids(chunk.ordinal + start, len(messages))
+            shared = self._shared | self._ids(chunk.ordinal + start, messages)
             self._progress.sending = len(messages)
             if self._progress.as_json or isinstance(messages[0], JsonMessage):
                 await self._send_each(messages, numbers, **shared)
@@ -258,12 +260,14 @@ class InputSender:
         if self._progress.next_line is not None:
             self._progress.next_line = max(line, self._progress.next_line)
 
-    def _ids(self, first: int, count: int) -> dict[str, list[str]]:
+    def _ids(self, first: int, messages: Sequence[bytes | JsonMessage]) -> dict[str, list[str]]:
         if self._dedup_id is None:
             return {}
         if not self._is_numbered:
             return {"dedup_id": [self._dedup_id]}
-        return {"dedup_id": [f"{self._dedup_id}/{n}" for n in range(first, first + count)]}
+        bodies = (each if isinstance(each, bytes) else each.body for each in messages)
+        hashes = map(xxh3_64_hexdigest, bodies)
+        return {"dedup_id": [f"{self._dedup_id}/{ordinal}/{hashed}" for ordinal, hashed in enumerate(hashes, first)]}
 
     def _runs(self, messages: list[Any]) -> Iterator[tuple[int, int]]:
         """Yield the ranges of messages that can be in flight together.
