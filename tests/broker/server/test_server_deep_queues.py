@@ -26,7 +26,7 @@ def test_a_subscription_joins_beside_scattered_reminders(world, monkeypatch, opt
         monkeypatch.setattr(subscription_copies, "MAX_CURSORS", 0)
 
     async def scenario(client):
-        await client.create_queue("jobs", partitions=2, **options)
+        await client.create_queue("jobs", partitions=2 if way == "subscribe" else 1, **options)
         bodies = [b"%02d" % number for number in range(60)]
         await client.send_many("jobs", bodies, keys=bodies, delay=[10, None] * 30)
         while handled := await client.receive("jobs", max_messages=60, wait=1):

@@ -230,16 +230,14 @@ def test_concurrent_deletions_leave_one_subscription_whole(world):
     world.carry_out(scenario)
 
 
-@pytest.mark.parametrize("goal", ["subscribe", "unsubscribe"])
-def test_a_change_that_a_partition_has_no_room_to_mark_is_not_taken_for_done(world, down, monkeypatch, goal):
+def test_a_deletion_that_a_partition_has_no_room_to_mark_is_not_taken_for_done(world, down, monkeypatch):
     """The full partition is the one that lacks the subscription, and then its group goes down."""
     apply, propose = subscription_copies._apply, group_operations._apply
 
     async def scenario(client):
         await client.create_queue("q", partitions=6)
         full = (await client.describe_queue("q")).partitions[0].group
-        if goal == "unsubscribe":
-            await client.subscribe("q", "billing")
+        await client.subscribe("q", "billing")
         await asyncio.gather(
             *(
                 client._call(ops.COMMIT_CURSOR(name="q", partition=0, cursor=f"c{n}", offset=0))
@@ -249,7 +247,7 @@ def test_a_change_that_a_partition_has_no_room_to_mark_is_not_taken_for_done(wor
 
         def failing(original):
             async def call_or_fail(call, commands):
-                if (call.group.group == full) == (goal == "subscribe"):
+                if call.group.group != full:
                     raise Busy("the group is down")
                 return await original(call, commands)
 
@@ -259,26 +257,31 @@ def test_a_change_that_a_partition_has_no_room_to_mark_is_not_taken_for_done(wor
             patched.setattr(subscription_copies, "_apply", failing(apply))
             patched.setattr(group_operations, "_apply", failing(propose))
             with pytest.raises(RaftqError):
-                await getattr(client, goal)("q", "billing")
+                await client.unsubscribe("q", "billing")
         down.add(full)
         with nullcontext() if holders(world) == 6 else pytest.raises(NoQuorum):
             await client.subscribe("q", "billing")
         down.clear()
-        await getattr(client, goal)("q", "billing")
-        assert holders(world) == (6 if goal == "subscribe" else 0)
+        await client.unsubscribe("q", "billing")
+        assert holders(world) == 0
 
     world.carry_out(scenario, timeout=2)
 
 
-def test_a_queue_with_the_most_cursors_still_takes_subscriptions(world):
+@pytest.mark.parametrize("count", [1, 2])
+def test_with_the_most_cursors_only_a_single_partition_takes_a_new_subscription(world, count):
     async def scenario(client):
-        await client.create_queue("q", partitions=2)
+        await client.create_queue("q", partitions=count)
+        await client.subscribe("q", "billing", expires_after=5)
         requests = (
             ops.COMMIT_CURSOR(name="q", partition=0, cursor=f"c{number}", offset=0) for number in range(MAX_CURSORS)
         )
         await asyncio.gather(*map(client._call, requests))
+        with nullcontext() if count == 1 else pytest.raises(InvalidArgument, match="delete a cursor"):
+            await client.subscribe("q", "new")
+        assert holders(world, "new") == (count == 1)
         await client.subscribe("q", "billing", expires_after=5)
-        assert holders(world) == 2
+        assert holders(world) == count
         await asyncio.sleep(8)
         assert holders(world) == 0
 

@@ -22,9 +22,9 @@ Rules:
    confirmed copy suffices then, because it shows that the groups which do not respond have theirs too.
 6. `unsubscribe` deletes a subscription that has messages only if it is forced (`check_no_backlog`).
 
-A marker is a hidden cursor. Where groups cannot store another cursor, a subscription is created or deleted with one
-command for each partition, which is not atomic. Nothing changes while a group is down, but a group that fails
-during such a change leaves it half done until the call is repeated.
+A marker is a hidden cursor. Where groups cannot store another cursor, a subscription is completed or deleted with one
+command for each partition, which is not atomic. A new subscription of several partitions is refused then, because a
+failure would leave it in only some of them, and it would miss messages.
 """
 
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
@@ -33,6 +33,7 @@ from typing import Final
 
 from raftq.base.filters.revisions import newest
 from raftq.base.ids import GroupId, PartitionNumber, QueueId
+from raftq.base.limits import MAX_CURSORS
 from raftq.base.queue_options import SubscriptionSpec
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WIRE_ERRORS, NotLeader, WireError
@@ -223,6 +224,8 @@ class _SubscriptionChange:
                 self._note_kept_settings(step, reports)
             if step is None:
                 return
+            if step.action == "create" and len(step.copies) == len(copies) > 1:
+                self._check_can_mark(reports)
             if step.action == "create" and self.spec.filter:
                 await self._record_name()
             change = self._like_existing(reports)
@@ -246,6 +249,13 @@ class _SubscriptionChange:
         # waits for that by retrying.
         if goal in {"create", "complete"} and "joining" in states and "absent" not in states:
             raise still_joining(self._queue.queue, self.spec.name)
+
+    def _check_can_mark(self, reports: Sequence[ops.SubscriptionSurvey]) -> None:
+        if not all(report["can_mark"] for report in reports):
+            raise InvalidArgument(
+                f"queue {self._queue.name!r} has all {MAX_CURSORS} cursors in use, and creating a subscription "
+                "needs a free one for a moment; delete a cursor, and subscribe again"
+            )
 
     def _check_filter(self, step: ChangeStep | None, reports: Sequence[ops.SubscriptionSurvey]) -> None:
         """Refuse a creation that would end with another filter than its caller expects."""
