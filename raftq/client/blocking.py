@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
+from threading import current_thread
 from types import TracebackType
 from typing import Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar, Unpack, cast
 
@@ -24,6 +25,7 @@ from raftq.client.administration.cluster_admin import ClusterAdmin
 from raftq.client.api import ClientOptions, FutureReceipt, QueueConsumer, QueueProducer
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.client.consuming.consumer import Consumer
+from raftq.client.consuming.prefetch import KeyHolders
 from raftq.client.lifetime import ManagedClient, close_options, keeping
 from raftq.client.message import BaseMessage, Message, NackOptions, WrapSettler
 from raftq.client.options import MessageOptions
@@ -210,6 +212,10 @@ class BlockingConsumer(BlockingBlock[QueueConsumer[BlockingMessage]]):
     however long a handler blocks.
     """
 
+    def __init__(self, bridge: Bridge, inner: QueueConsumer[BlockingMessage]) -> None:
+        super().__init__(bridge, inner)
+        self._key_holders = KeyHolders()
+
     @property
     def prefetch(self) -> int:
         """The most unacknowledged messages; see `Consumer.prefetch`."""
@@ -227,7 +233,12 @@ class BlockingConsumer(BlockingBlock[QueueConsumer[BlockingMessage]]):
         ready = self._inner.take_ready() if bridge.is_running and not bridge.abandoned else None
         if ready and tracing.is_enabled:
             tracing.received(ready)
-        return ready or next_message(bridge, cast("MessageSource", self._inner))
+        source = cast("MessageSource", self._inner)
+        message = ready or next_message(bridge, source)
+        if message.source.target.is_by_key and (refusal := self._key_holders.refusal(message, current_thread())):
+            bridge.call(partial(source.put_back, message))
+            raise refusal
+        return message
 
     flush = blocking(Consumer.flush)
     close = blocking(Consumer.close)
