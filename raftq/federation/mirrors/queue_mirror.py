@@ -459,7 +459,7 @@ class Mirror:
             return
         if not self._allow_gaps:
             raise OffsetOutOfRange(
-                f"retention removed {counted(len(gap), 'message')} of queue {self._queue!r} before they "
+                f"retention or a trim removed {counted(len(gap), 'message')} of queue {self._queue!r} before they "
                 "were mirrored; continue with --allow-gaps"
             )
         self.stats.skipped += len(gap)

@@ -56,6 +56,7 @@ from raftq.base.limits import (
     MAX_TIMED_SPANS,
     PRODUCER_WINDOW,
 )
+from raftq.base.text.quantities import counted
 from raftq.broker.queue import feature_level
 from raftq.broker.queue.commands import move_commands
 from raftq.broker.queue.commands.core import (
@@ -774,6 +775,6 @@ def _over(count: int, partition: Partition, messages: int, message_bytes: int, s
     else:
         return None
     return QueueFull(
-        f"queue {partition.queue}, partition {partition.number} holds {held}, and {count} messages "
-        f"of {size} bytes more do not fit{cause}; consume, or raise the limit"
+        f"queue {partition.queue}, partition {partition.number} holds {held}, and has no room for "
+        f"{counted(count, 'more message')} of {counted(size, 'byte')}{cause}; consume, or raise the limit"
     )
