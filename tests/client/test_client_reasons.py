@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from fake_server import K, run
+from support.server_world import ServerCluster
 
 from raftq.errors import ConnectionFailed, NoQuorum, QueueFull, Timeout
 
@@ -51,3 +52,19 @@ def test_each_send_fails_with_its_own_cause_and_not_an_earlier_one():
                 await client.send("orders", b"4")
 
     run(scenario)
+
+
+def test_a_frozen_node_does_not_hide_that_there_is_no_leader():
+    async def scenario(client):
+        await client.create_queue("q")
+        await client.receive("q")
+        for name in "n2", "n3":
+            world.machines[name].process.pause()
+        await asyncio.sleep(3)
+        with pytest.raises(NoQuorum):
+            await client.receive("q")
+        with pytest.raises(NoQuorum):
+            await client.create_queue("other")
+
+    with ServerCluster() as world:
+        world.carry_out(scenario, timeout=2)

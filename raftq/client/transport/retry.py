@@ -8,7 +8,8 @@ Rules:
    election takes a fraction of a second.
 3. Backoff is exponential with jitter, so that clients do not retry in step.
 4. At the deadline the last error is raised if it names the cause (no quorum, no connection, busy),
-   and otherwise Timeout. Its outcome is "unknown" if any attempt may have been applied.
+   and otherwise Timeout, unless the last node that responded knew of no leader.
+   Its outcome is "unknown" if any attempt may have been applied.
    Timeout and NoQuorum also say what was slow, if anything was.
 5. No retry begins just before the deadline. Its response could not arrive, so Timeout would hide the cause,
    and make the outcome unknown.
@@ -80,7 +81,7 @@ class RetryDeadline:
     """The deadline and backoff of one call. Await `after` whenever an attempt fails."""
 
     __slots__ = (
-        "_call_until", "_expiry", "_explain", "_outside", "_seconds", "_tries",
+        "_call_until", "_expiry", "_explain", "_no_leader", "_outside", "_seconds", "_tries",
         "_whole", "before_retry", "full", "holds_messages", "is_patient", "renewal", "unknown", "until",
     )  # fmt: skip
 
@@ -96,6 +97,8 @@ class RetryDeadline:
         self._tries = 0
         self._expiry: CertificateExpired | CredentialsExpired | None = None
         """Why the last handshake was refused, if a renewal would help."""
+        self._no_leader: WireError | None = None
+        """The last response, if it said that the group has no leader. A frozen node's silence must not hide that."""
         self.until = outside.clock.monotonic() + int(seconds * SECOND_US)
         """No attempt begins after this."""
         self._call_until = self.until
@@ -166,6 +169,9 @@ class RetryDeadline:
                     raise type(error)(str(error), outcome="unknown", reason=error.reason) from error
                 raise error
         self.full = error if isinstance(error, QueueFull) else None
+        if not isinstance(error, (Timeout, ConnectionFailed)):
+            is_leaderless = isinstance(error, NotLeader) and error.leader is None
+            self._no_leader = error if is_leaderless or isinstance(error, NoQuorum) else None
         pause = self._backoff_us(error)
         self._tries += 1
         if self._outside.clock.monotonic() + pause >= self._last_start():
@@ -192,6 +198,8 @@ class RetryDeadline:
 
     def final(self, error: WireError | None) -> RaftqError:
         """Return the error for a call that ran out of time, and whose last attempt failed with `error`."""
+        if isinstance(error, Timeout):
+            error = self._no_leader or error
         return final_error(error, self._seconds, unknown=self.unknown, slow=self._explain())
 
 
