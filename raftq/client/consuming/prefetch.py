@@ -25,7 +25,7 @@ from raftq.base.batch import Batch
 from raftq.base.ids import GroupId, Offset
 from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES, MIB
 from raftq.base.text.rates import parse_rate
-from raftq.client.consuming.settle import SourceRange
+from raftq.client.consuming.settle import SourceRange, is_claimed
 from raftq.client.delivery_state import UNSETTLED
 from raftq.client.message import AnyMessage, BaseMessage, BatchSource, Target
 from raftq.client.transport.router_cache import QueueInfo
@@ -173,7 +173,7 @@ def _has_ended(holder: Holder) -> bool:
 
 def _is_being_handled(message: BaseMessage) -> bool:
     state = message.source.state
-    return state is not None and state.stage(message.offset) == UNSETTLED and message.offset not in state.claims
+    return state is not None and state.stage(message.offset) == UNSETTLED and not is_claimed(message)
 
 
 class HandlingRate:
