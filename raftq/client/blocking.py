@@ -12,13 +12,12 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
-from threading import current_thread
 from types import TracebackType
 from typing import Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar, Unpack, cast
 
 from raftq.base.batch import Headers
 from raftq.base.env.process import process_lock
-from raftq.base.env.threads import current_hub, is_patched
+from raftq.base.env.threads import calling_thread, current_hub, is_patched
 from raftq.base.text.parsing import Duration
 from raftq.client import tracing
 from raftq.client.administration.cluster_admin import ClusterAdmin
@@ -235,7 +234,7 @@ class BlockingConsumer(BlockingBlock[QueueConsumer[BlockingMessage]]):
             tracing.received(ready)
         source = cast("MessageSource", self._inner)
         message = ready or next_message(bridge, source)
-        if message.source.target.is_by_key and (refusal := self._key_holders.refusal(message, current_thread())):
+        if message.source.target.is_by_key and (refusal := self._key_holders.refusal(message, calling_thread())):
             bridge.call(partial(source.put_back, message))
             raise refusal
         return message

@@ -18,10 +18,10 @@ from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from threading import Thread
 from typing import Any, Final, Generic, NamedTuple
 
 from raftq.base.batch import Batch
+from raftq.base.env.threads import AnyThread
 from raftq.base.ids import GroupId, Offset
 from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES, MIB
 from raftq.base.text.rates import parse_rate
@@ -46,7 +46,7 @@ _BRIEF_MIN_US: Final = 20_000
 _BRIEF_FETCHES: Final = 2
 
 _DeliveryKey = tuple[int, int, bytes | None]
-Holder = asyncio.Task[Any] | Thread
+Holder = asyncio.Task[Any] | AnyThread
 
 _AHEAD_MAX: Final = 500
 
@@ -168,7 +168,7 @@ class KeyHolders:
 
 
 def _has_ended(holder: Holder) -> bool:
-    return not holder.is_alive() if isinstance(holder, Thread) else holder.done()
+    return not holder.is_alive() if isinstance(holder, AnyThread) else holder.done()
 
 
 def _is_being_handled(message: BaseMessage) -> bool:
