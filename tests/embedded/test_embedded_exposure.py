@@ -9,6 +9,7 @@ import socket
 import pytest
 from typer.testing import CliRunner
 
+from raftq import FederatedClient
 from raftq.base.env import network
 from raftq.base.security.allow_open import is_open_allowed
 from raftq.broker.server.access.access_policy import MARKER
@@ -163,7 +164,7 @@ def test_a_node_that_expected_users_in_vain_serves_nobody(tmp_path):
         assert "`allow_open`" in "".join(node.not_ready())
 
 
-def test_a_gateway_needs_users_or_the_switch(tmp_path):
+def test_a_gateway_needs_users_and_https_or_the_switch(tmp_path, tls):
     async def start(**settings):
         async with serving(Settings(url=node.url, host=OUTSIDE, port=0, **settings)) as endpoint:
             assert OUTSIDE in endpoint
@@ -175,7 +176,28 @@ def test_a_gateway_needs_users_or_the_switch(tmp_path):
         asyncio.run(start(allow_open=True))
     with Node(data=tmp_path / "data", admin_password=PASSWORD) as node, node.client() as client:
         client.whoami()
-        asyncio.run(start(client_options={"user": "admin", "password": PASSWORD}))
+        login = {"user": "admin", "password": PASSWORD}
+        for public_url in None, "http://queues.example":
+            with pytest.raises(InvalidArgument, match=r"plain HTTP.*--tls-cert.*--public-url.*--allow-open"):
+                asyncio.run(start(client_options=login, public_url=public_url))
+        asyncio.run(start(client_options=login, tls_cert=tls["tls_cert"], tls_key=tls["tls_key"]))
+        asyncio.run(start(client_options=login, public_url="https://queues.example"))
+        asyncio.run(start(client_options=login, allow_open=True))
+
+
+def test_a_client_of_a_tls_federation_reaches_a_plain_member_only_with_the_switch(tmp_path, tls, monkeypatch):
+    monkeypatch.delenv("RAFTQ_ALLOW_OPEN", raising=False)
+    refusal = r"'east'.*plain text.*raftq federation add east raftqs://.*RAFTQ_ALLOW_OPEN=1"
+    with Node(data=tmp_path / "home", **tls) as home, Node(data=tmp_path / "east") as east:
+        with FederatedClient(home.url, tls_ca=tls["tls_ca"]) as client:
+            with pytest.raises(InvalidArgument, match=refusal):
+                client.add_cluster("east", east.url)
+            monkeypatch.setenv("RAFTQ_ALLOW_OPEN", "1")
+            client.add_cluster("east", east.url)
+            client.create_queue("q")
+        monkeypatch.delenv("RAFTQ_ALLOW_OPEN")
+        with FederatedClient(home.url, tls_ca=tls["tls_ca"]) as client, pytest.raises(InvalidArgument, match=refusal):
+            client.send("q", b"secret")
 
 
 def test_a_shared_node_refuses_other_security_settings(tmp_path, tls):
