@@ -75,7 +75,7 @@ def test_send_options_are_honored_in_any_spelling(queue, library):
         {"body": "high", "Priority": "2", "dedupId": 7, "ACKS": "Leader"},
         {"body": "repeated", "Dedup-ID": "7"},
         {"body": "later", "Delay": "1h"},
-        {"body": "later", "AT": "2035-01-01T00:00Z", "ttl": "1000d"},
+        {"body": "later", "AT": "2035-01-01T00:00Z", "ttl": "3600d"},
         {"body": "expired", "TTL": "1ms", "deliverAt": 10**9},
     )
     said = send(lines, "--from-json").stderr
@@ -313,6 +313,13 @@ def test_resuming_keeps_the_numbers_of_dedup_ids(queue, library):
     assert "before" not in send(b"\n".join(lines), *options, "--start-line", 5).stderr
     assert "4 of them had been sent before" in send(b"\n".join(lines), *options).stderr
     assert library.describe_queue(name).ready == 4
+
+
+def test_the_rest_of_a_file_is_not_taken_for_its_start(queue, library):
+    name, send = queue(dedup_window=300)
+    send(b"1\n2\n", "--dedup-id", "import")
+    assert "before" not in send(b"3\n4\n", "--dedup-id", "import").stderr
+    assert numbers(library, name) == [1, 2, 3, 4]
 
 
 def test_a_start_line_past_the_end_draws_a_warning(queue):
