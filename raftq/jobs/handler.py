@@ -21,7 +21,7 @@ from raftq.client.internal.client_thread import Settlement
 from raftq.client.internal.control_requests import BaseClient
 from raftq.client.internal.death_reports import DeathReports
 from raftq.client.internal.message_copies import BaseMessage
-from raftq.errors import InvalidArgument, InvalidCall, RaftqError
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.abandoned_queues import former_queues, warn_of_abandoned_queues
 from raftq.jobs.calls.format import Call, MalformedTask, UnknownTask, decode
 from raftq.jobs.calls.job_logs import JobRef
@@ -48,7 +48,6 @@ from raftq.jobs.job import JobBackend, PreviousStep
 from raftq.jobs.on_failure import Failure, FailureSender, failure_call, failure_in
 from raftq.jobs.outcomes import JobOutcome, trace_of, without_shape
 from raftq.jobs.values.hints import ANY
-from raftq.jobs.values.value_free import hiding_values
 from raftq.jobs.worker_plan import WorkerPlan, shared_keys
 from raftq.worker.control import JobControl
 from raftq.worker.hooks import Hooks
@@ -336,8 +335,6 @@ class JobHandler(SupervisedHandler):
         if verdict.wait_reason:
             self._wait_for_newer_worker(call, message, verdict.wait_reason)
         call = verdict.accepted_call()
-        if call.is_foreign:
-            self._require_key(task, call, message)
         value = attempt.control.call(partial(_call_task, task, call))
         if value is None:
             return None
@@ -346,15 +343,6 @@ class JobHandler(SupervisedHandler):
         refuse_generator(value)
         attempt.value = value
         return None
-
-    def _require_key(self, task: TaskDefinition, call: Call, message: BlockingMessage) -> None:
-        """Reject a call that was sent without its task's key. It could run beside another job of that key."""
-        key_of_call = partial(task.key, task.options.key, call.args, call.kwargs)
-        key = hiding_values(key_of_call, is_encrypted=partial(self._is_encrypted, call, message))
-        if key is not None and key != message.key:
-            problem = f"the message lacks the key that {task.name} declares; through SQS, make that the MessageGroupId"
-            message.nack(reject=True, reason=f"InvalidCall: {problem}")
-            raise InvalidCall(problem)
 
     async def _await_value(self, attempt: _JobAttempt, message: BaseMessage, work: Awaitable[object]) -> None:
         try:

@@ -131,7 +131,6 @@ def test_typed_arguments_and_mistakes_on_a_queue_with_keys(tmp_path):
             "listed": {"task": "date", "args": ["2030-01-31"], "typed_arguments": [0]},
             "plain": {"task": "plain", "args": ["abcd", "7"], "kwargs": {"days": ["2030-01-31"], "missing": None}},
             "day-31": {"task": "keyed", "args": ["2030-01-31"]},
-            "other-key": {"task": "keyed", "args": ["2030-01-31"]},
             "invalid": {"task": "date", "args": ["soon"]},
             "failing": {"task": "fail", "args": ["2030-01-31"]},
             "unknown": {"task": "misspelled"},
@@ -160,7 +159,6 @@ def test_typed_arguments_and_mistakes_on_a_queue_with_keys(tmp_path):
     assert records.pop("listed")["value"] == repr(date(2030, 1, 31))
     assert records.pop("plain")["value"] == repr(["abcd", "7", [date(2030, 1, 31)], None])
     assert records.pop("day-31")["value"] == 31
-    assert "MessageGroupId" in records.pop("other-key")["error"]
     assert "does not fit" in records.pop("invalid")["error"]
     values = {name: record["value"] or record["error"] for name, record in records.items()}
     assert values == {type(value).__name__: repr(value) for _, value in FORMS}
