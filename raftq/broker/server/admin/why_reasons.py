@@ -529,7 +529,10 @@ def _endless_retries(state: SubscriptionSituation) -> str:
     command = queue_command("update", state.queue, *limit)
     if state.subscription != DEFAULT_SUBSCRIPTION:
         command = raftq_command("queue update-subscription", state.queue, state.subscription, options=limit)
-    return f". A message with a key is retried until it succeeds, and its key waits; `{command}` sets a limit"
+    return (
+        f". A message with a key is retried until it succeeds, and its key waits; `{command}` sets a limit, "
+        "after which later messages of its key overtake it"
+    )
 
 
 def _delayed(state: SubscriptionSituation, total: _SubscriptionTotals) -> QueueReason:
