@@ -320,9 +320,13 @@ def test_a_header_reads_back(name):
     assert checked is None or MEANINGS[name] == checked
 
 
+def names_of_kinds():
+    others = {"FORMAT_VERSION", "NO_SESSION", "OFFSET_MAX"}
+    return {kind: name for name, kind in vars(layout).items() if type(kind) is int and name not in others}
+
+
 def test_every_kind_is_shown():
-    kinds = {value for name, value in vars(layout).items() if type(value) is int}
-    assert kinds == {header[0] for header in HEADERS.values()}
+    assert names_of_kinds().keys() == {header[0] for header in HEADERS.values()}
 
 
 @named
@@ -495,7 +499,7 @@ def test_apply_answers_bytes_that_are_no_command_with_a_refusal():
 def test_the_package_docstring_lists_every_command_with_its_feature_level():
     rows = re.findall(r"^ +(\d+) ([A-Z_]+)  +(?:\[(\d+)\])?", raftq.broker.queue.__doc__, re.MULTILINE)
     listed = [(int(kind), name, int(level or 1)) for kind, name, level in rows]
-    names = {kind: name for name, kind in vars(layout).items() if isinstance(kind, int)}
+    names = names_of_kinds()
     assert names.keys() == decoding._READERS.keys()
     names[PUBLISH] = "PUBLISH"
     assert listed == [(kind, name, layout.NEEDS.get(kind, levels.BASE).level) for kind, name in sorted(names.items())]

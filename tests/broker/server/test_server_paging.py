@@ -17,7 +17,7 @@ from raftq.client.transport.routing import fetch_status
 @pytest.fixture
 def world(monkeypatch):
     for name, size in {
-        "queues.PAGE_BYTES": 1_000,
+        "queue_operations.PAGE_BYTES": 1_000,
         "describe_queue.PAGE_SUBSCRIPTIONS": 5,
         "group_description.PAGE_SUBSCRIPTIONS": 3,
         "queue_stats.PAGE_SUBSCRIPTIONS": 2,
