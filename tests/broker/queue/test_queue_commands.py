@@ -321,7 +321,7 @@ def test_a_header_reads_back(name):
 
 
 def names_of_kinds():
-    others = {"FORMAT_VERSION", "NO_SESSION", "OFFSET_MAX"}
+    others = {"FORMAT_VERSION", "NO_SESSION", "OFFSET_MAX", "_ITEMS_MAX"}
     return {kind: name for name, kind in vars(layout).items() if type(kind) is int and name not in others}
 
 

@@ -437,7 +437,7 @@ def test_describe_queue_shows_waiting_consumers_holders_and_the_next_expiry(worl
 def test_every_code_is_explained_to_operators():
     root = Path(__file__).parents[3]
     admin = root / "raftq" / "broker" / "server" / "admin"
-    source = "".join((admin / name).read_text(encoding="utf-8") for name in ("reasons.py", "retention_reasons.py"))
+    source = (admin / "why_reasons.py").read_text(encoding="utf-8")
     page = (root / "docs/operating/monitoring.md").read_text(encoding="utf-8")
     cells = re.findall(r"^\| (.+?) \|", page.partition("## A queue that does not move\n")[2], re.MULTILINE)
     codes = set(re.findall(r'Reason\(\s*"(\w+)"', source))
