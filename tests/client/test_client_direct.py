@@ -146,14 +146,15 @@ def test_a_run_of_sends_leaves_the_loop_alone(node):
 
 @pytest.mark.parametrize("node", ["plain-uvloop", "secure-asyncio"], indirect=True)
 def test_an_interrupt_at_any_line_loses_doubles_and_reorders_nothing(node):
-    traced_files = ("lone_sends.py", "direct.py", borrowed_connection.__file__, "lent_socket.py")
+    traced_files = ("direct_sends.py", borrowed_connection.__file__, "lent_socket.py")
 
     def send_interrupted(body, line):
         """Return whether the send has that many lines."""
         lines = itertools.count()
 
         def trace(frame, event, _):
-            is_traced = frame.f_code.co_filename.endswith(traced_files)
+            is_policy = frame.f_code.co_qualname.startswith("DirectSendPolicy.")
+            is_traced = is_policy or frame.f_code.co_filename.endswith(traced_files)
             if not is_traced or frame.f_code.co_name == "__del__":
                 return None
             if event == "line" and next(lines) == line:
