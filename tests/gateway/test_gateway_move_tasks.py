@@ -5,6 +5,7 @@ Workers judge the outcome: each dead letter returns once or stays, and the task'
 
 import asyncio
 import random
+import time
 from collections import Counter
 from types import SimpleNamespace
 
@@ -29,7 +30,7 @@ FIFO = {"semantics": "sqs", "ordering": "key", "dedup_window": 300}
 
 @pytest.fixture(autouse=True)
 def _simulated_clock(monkeypatch):
-    monkeypatch.setattr(move_tasks, "time", SimpleNamespace(time=now, monotonic=now))
+    monkeypatch.setattr(move_tasks, "time", SimpleNamespace(time=now, monotonic=now, time_ns=time.time_ns))
 
 
 async def bury(client, origins, *, keys=None):
