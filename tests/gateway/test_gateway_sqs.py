@@ -183,14 +183,6 @@ def test_batch_limits(sqs, url):
     assert bodies(receive(sqs, url)) == ["é" * (MIB // 2)]
 
 
-def test_a_delay_beyond_the_retention_fails_only_its_own_entry(sqs, name):
-    url = create(sqs, name, MessageRetentionPeriod=60)
-    entries = [{"Id": str(delay), "MessageBody": "ok", "DelaySeconds": delay} for delay in (61, 60, 0)]
-    response = sqs.send_message_batch(QueueUrl=url, Entries=entries)
-    assert failures(response) == {"61": "InvalidParameterValue"}
-    assert bodies(receive(sqs, url)) == ["ok"]
-
-
 def test_delays(sqs, name):
     url = create(sqs, name, DelaySeconds=900)
     started = time.monotonic()

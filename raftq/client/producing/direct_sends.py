@@ -16,7 +16,7 @@ from raftq.base.ids import PartitionNumber
 from raftq.base.wire import requests
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.options import MessageOptions, SharedOptions
-from raftq.client.producing.outgoing import OutgoingBatch, check_lifetime_of_one, envelope_of, sent_batch
+from raftq.client.producing.outgoing import OutgoingBatch, envelope_of, sent_batch, warn_if_one_never_due
 from raftq.client.producing.receipts import Receipt, receipt_of
 from raftq.client.producing.send_queue import LentSendQueue, publish_parts
 from raftq.client.transport.router_cache import QueueInfo
@@ -93,7 +93,7 @@ class DirectProducer:
         time = self._times.now_if_steady()  # None unless the wall clock alone gives the time.
         if time is None:
             return None
-        check_lifetime_of_one(self._queue, envelope, self._clock)
+        warn_if_one_never_due(self._queue, envelope, self._clock)
         batch = self._new_batch(envelope.shared)
         batch.add(body, envelope)
         batch.note_awaited(0)

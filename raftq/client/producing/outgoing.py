@@ -1,7 +1,7 @@
 """Outgoing messages: their validation and encoding, and the batch that a producer fills with them and sends.
 
-The messages of a call are encoded before the call first suspends. That is also where a send is refused if its message
-would expire before its delay ends.
+The messages of a call are encoded before the call first suspends. That is also where a send is warned of if its message
+will expire before its delay ends.
 
 Nothing that the caller can change is kept, so a reused dict or buffer cannot alter a message that is not yet
 sent. A message's size is exact: that of its body, key and encoded headers, as a queue's `max_bytes` counts it.
@@ -14,7 +14,9 @@ A column is allocated, and backfilled, only when its first value arrives.
 """
 
 import asyncio
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import repeat
 from operator import add
 from typing import Any, Final, NamedTuple
@@ -50,6 +52,8 @@ from raftq.client.options import (
 from raftq.client.producing.submit_failures import UntoldFailures
 from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import InvalidArgument, MessageTooLarge, ProtocolError, RaftqError
+
+_log: Final = logging.getLogger("raftq.client")
 
 BATCH_BYTES: Final = 256 * 1024
 """The size that only a batch of one message exceeds. Every batch has a fixed cost on each node, but
@@ -218,8 +222,8 @@ def checked_headers(headers: object) -> bytes:
     return encode_headers(headers)
 
 
-def check_lifetime(queue: QueueInfo, *, due: int, ttl_us: int, now: int) -> None:
-    """Refuse a message whose delay exceeds its lifetime, or it would be confirmed and never delivered.
+def warn_if_never_due(queue: QueueInfo, *, due: int, ttl_us: int, now: int) -> None:
+    """Log a warning, once for each queue and limit, if a message's delay exceeds its lifetime.
 
     `due` is a delay up to `DELAY_US_MAX` and a timestamp above it, or 0 for the queue's delay.
     """
@@ -228,32 +232,35 @@ def check_lifetime(queue: QueueInfo, *, due: int, ttl_us: int, now: int) -> None
     if not delay_us:
         return
     if 0 < ttl_us < delay_us:
-        raise _never_due_error(queue.name, "its ttl")
-    if 0 < (config.get("message_ttl_us") or 0) < delay_us:
-        raise _never_due_error(queue.name, "the queue's message_ttl")
+        _warn(queue.name, "its ttl")
+    elif 0 < (config.get("message_ttl_us") or 0) < delay_us:
+        _warn(queue.name, "the queue's message_ttl")
 
 
-def check_lifetime_of_one(queue: QueueInfo, envelope: Envelope, clock: Clock) -> None:
+def warn_if_one_never_due(queue: QueueInfo, envelope: Envelope, clock: Clock) -> None:
     due, ttl_us = envelope.extras.due or envelope.shared.delay_us, envelope.shared.ttl_us
-    if due or queue.config.get("delay_us"):
-        check_lifetime(queue, due=due, ttl_us=ttl_us, now=clock.wall())
+    if due or ttl_us:
+        warn_if_never_due(queue, due=due, ttl_us=ttl_us, now=clock.wall())
 
 
-def check_lifetimes(queue: QueueInfo, messages: MessageColumns, now: int) -> None:
+def warn_if_any_never_due(queue: QueueInfo, messages: MessageColumns, now: int) -> None:
     shared = messages.shared
     if messages.expire is None and messages.due is None:
-        check_lifetime(queue, due=shared.delay_us, ttl_us=shared.ttl_us, now=now)
+        warn_if_never_due(queue, due=shared.delay_us, ttl_us=shared.ttl_us, now=now)
         return
     dues = messages.due or repeat(shared.delay_us)
     ttls = messages.expire or repeat(shared.ttl_us)
     for due, ttl_us in zip(dues, ttls, strict=False):
-        check_lifetime(queue, due=due, ttl_us=ttl_us, now=now)
+        warn_if_never_due(queue, due=due, ttl_us=ttl_us, now=now)
 
 
-def _never_due_error(queue: str, limit: str) -> InvalidArgument:
-    return InvalidArgument(
-        f"a message to {queue!r} is delayed for longer than {limit}, which starts at the send, "
-        "so it would expire before it is due; shorten the delay, or raise that limit"
+@lru_cache(256)
+def _warn(queue: str, limit: str) -> None:
+    _log.warning(
+        "a message to %r is delayed for longer than %s, so it can be removed before it is due; "
+        "shorten the delay, or raise that limit",
+        queue,
+        limit,
     )
 
 

@@ -19,8 +19,8 @@ Rules:
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self, Unpack
@@ -46,11 +46,11 @@ from raftq.client.producing.outgoing import (
     MessageColumns,
     OutgoingBatch,
     as_bytes,
-    check_lifetime_of_one,
-    check_lifetimes,
     encode_many,
     envelope_of,
     full_at,
+    warn_if_any_never_due,
+    warn_if_one_never_due,
 )
 from raftq.client.producing.producer_identity import ProducerIdentity, take_name
 from raftq.client.producing.receipts import PendingReceipt, Receipt, Receipts, receipt_in
@@ -542,10 +542,9 @@ class Producer:
 
     def _add(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
         """Add a message to its partition's open batch."""
-        extras = envelope.extras
-        if extras.due or envelope.shared.delay_us or "delay_us" in self._info.config:
-            with self._current_lifetime():
-                check_lifetime_of_one(self._info, envelope, self._clock)
+        extras, shared = envelope.extras, envelope.shared
+        if extras.due or shared.delay_us or shared.ttl_us:
+            warn_if_one_never_due(self._info, envelope, self._clock)
         route = envelope.key or extras.dedup  # Duplicates must reach the same partition.
         while True:
             if route:
@@ -566,16 +565,6 @@ class Producer:
             self._seal(send_queue)
         return batch, position
 
-    @contextmanager
-    def _current_lifetime(self) -> Iterator[None]:
-        """A refusal reaches no node, so without a refresh a raised `message_ttl` would never be noticed."""
-        self._follow_metadata()
-        try:
-            yield
-        except InvalidArgument:
-            self._router.suspect_move(self.queue)
-            raise
-
     def _open_batch(self, send_queue: SendQueue, first: Envelope) -> OutgoingBatch:
         batch = self._batch(first.shared, self._limits(has_headers=bool(first.headers)))
         batch.is_shared = True
@@ -592,8 +581,7 @@ class Producer:
             messages = messages.sealed(self._seal_body)
         full = self._limits(has_headers=messages.headers is not None)
         self._check_size(max(map(len, messages.bodies)))
-        with self._current_lifetime():
-            check_lifetimes(self._info, messages, self._clock.wall())
+        warn_if_any_never_due(self._info, messages, self._clock.wall())
         batches: list[OutgoingBatch] = []
         positions: list[list[int]] = []
         refused_keys: dict[bytes, RaftqError] = {}

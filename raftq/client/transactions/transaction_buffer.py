@@ -19,7 +19,7 @@ from raftq.base.placement.partitioner import partition_for
 from raftq.base.wire.requests import ACKS_QUEUE, ACKS_QUORUM
 from raftq.client.environment import Outside
 from raftq.client.hybrid_clock import HybridClock
-from raftq.client.producing.outgoing import Envelope, OutgoingBatch, check_lifetime_of_one
+from raftq.client.producing.outgoing import Envelope, OutgoingBatch, warn_if_one_never_due
 from raftq.client.producing.receipts import Receipts
 from raftq.client.transactions.append import PreparedAppend
 from raftq.client.transport.router_cache import QueueInfo
@@ -72,7 +72,7 @@ class TransactionBuffer:
 
     def add(self, queue: QueueInfo, body: bytes, envelope: Envelope) -> None:
         """Buffer one message. Raises: InvalidArgument."""
-        check_lifetime_of_one(queue, envelope, self._outside.clock)
+        warn_if_one_never_due(queue, envelope, self._outside.clock)
         if envelope.shared.acks not in {ACKS_QUORUM, ACKS_QUEUE}:
             raise InvalidArgument("acks cannot be set in a transaction, which always waits for a quorum")
         partition = partition_for(envelope.key, len(queue.groups)) if envelope.key else None

@@ -175,10 +175,6 @@ def _validate(queue: SqsQueue, message: _MessageFields) -> None:
     _require_fifo_ids(queue, message)
     if queue.is_fifo and message.delay_seconds:
         raise invalid_value("DelaySeconds", message.delay_seconds, _WRONG_TYPE)
-    if 0 < (queue.config.get("message_ttl_us") or 0) < (message.delay_seconds or 0) * SECOND:
-        # The client refuses this too, but would fail the batch's other entries with it.
-        reason = "It is longer than the queue's MessageRetentionPeriod, so the message would expire before it is due."
-        raise invalid_value("DelaySeconds", message.delay_seconds, reason)
     if message.message_deduplication_id and not queue.deduplicates:
         raise invalid_value("MessageDeduplicationId", message.message_deduplication_id, _WRONG_TYPE)
     for name, each in message.message_system_attributes.items():

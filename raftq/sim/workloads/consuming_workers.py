@@ -236,7 +236,7 @@ class LeaseConsumer(WorkloadWorker):
             if old and not choose.randrange(6):
                 options["semantics"] = "native"
             elif old:
-                options["message_ttl"] = choose.choice((None, 3.5, 8.0))  # Above the longest delay.
+                options["message_ttl"] = choose.choice((None, 3.0, 8.0))
                 if "delays" not in plan.features:
                     options["delay"] = choose.choice((0.0, 0.0, 0.5))
             updating = self.client.update_queue(plan.name, **options)

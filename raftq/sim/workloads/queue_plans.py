@@ -80,10 +80,7 @@ class QueuePlan(NamedTuple):
         if "lifetimes" in self.features and not choose.randrange(12):
             options["ttl"] = choose.choice((0.5, 2.0))
         if "delays" in self.features and not choose.randrange(6):
-            delay = choose.choice((0.5, 1.0, 3.0))
-            options["deliver_at"] = timestamp + delay
-            if "ttl" in options:
-                options["ttl"] += delay  # A shorter one would be refused.
+            options["deliver_at"] = timestamp + choose.choice((0.5, 1.0, 3.0))
         return options
 
     def batch_delivery_options(self, choose: random.Random, wall_seconds: float, count: int) -> dict[str, Any]:
