@@ -17,14 +17,13 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar, Unp
 
 from raftq.base.batch import Headers
 from raftq.base.env.process import process_lock
-from raftq.base.env.threads import calling_thread, current_hub, is_patched
+from raftq.base.env.threads import current_hub, is_patched
 from raftq.base.text.parsing import Duration
 from raftq.client import tracing
 from raftq.client.administration.cluster_admin import ClusterAdmin
 from raftq.client.api import ClientOptions, FutureReceipt, QueueConsumer, QueueProducer
 from raftq.client.client import AsyncClient, BaseClient
 from raftq.client.consuming.consumer import Consumer
-from raftq.client.consuming.prefetch import KeyHolders
 from raftq.client.lifetime import ManagedClient, close_options, keeping
 from raftq.client.message import BaseMessage, Message, NackOptions, WrapSettler
 from raftq.client.options import MessageOptions
@@ -211,10 +210,6 @@ class BlockingConsumer(BlockingBlock[QueueConsumer[BlockingMessage]]):
     however long a handler blocks.
     """
 
-    def __init__(self, bridge: Bridge, inner: QueueConsumer[BlockingMessage]) -> None:
-        super().__init__(bridge, inner)
-        self._key_holders = KeyHolders()
-
     @property
     def prefetch(self) -> int:
         """The most unacknowledged messages; see `Consumer.prefetch`."""
@@ -232,12 +227,7 @@ class BlockingConsumer(BlockingBlock[QueueConsumer[BlockingMessage]]):
         ready = self._inner.take_ready() if bridge.is_running and not bridge.abandoned else None
         if ready and tracing.is_enabled:
             tracing.received(ready)
-        source = cast("MessageSource", self._inner)
-        message = ready or next_message(bridge, source)
-        if message.source.target.is_by_key and (refusal := self._key_holders.refusal(message, calling_thread())):
-            bridge.call(partial(source.put_back, message))
-            raise refusal
-        return message
+        return ready or next_message(bridge, cast("MessageSource", self._inner))
 
     flush = blocking(Consumer.flush)
     close = blocking(Consumer.close)

@@ -17,7 +17,6 @@ from raftq.base.task_groups import cancel_all, race, together
 from raftq.client import tracing
 from raftq.client.consuming.consumer import Consumer
 from raftq.client.consuming.consumer_acks import deliver_cancellation, postpone_cancellation
-from raftq.client.consuming.prefetch import KeyHolders
 from raftq.client.consuming.scheduler import share_readers
 from raftq.client.consuming.settle import settle_error
 from raftq.errors import ConnectionFailed, InvalidArgument, QueueNotFound, RaftqError
@@ -57,7 +56,6 @@ class FederatedConsumer(Generic[AnyFederated]):
         self._error: Exception | None = None
         self._following: asyncio.Task[None] | None = None
         self._turn = 0
-        self._key_holders = KeyHolders()
         self._readers = 0
         self._closing = asyncio.Lock()
         """A second close waits for the first, which may still be sending acks."""
@@ -272,12 +270,7 @@ class FederatedConsumer(Generic[AnyFederated]):
 
     async def __anext__(self) -> AnyFederated:
         if not self._options.get("auto_ack"):
-            message = await self._next_message()
-            is_by_key = message.source.target.is_by_key
-            if is_by_key and (refusal := self._key_holders.refusal(message, asyncio.current_task())):
-                self.put_back(message)
-                raise refusal
-            return message
+            return await self._next_message()
         await deliver_cancellation()
         try:
             return await self._next_message()

@@ -44,8 +44,6 @@ _BATCH_BYTES: Final = MIB
 _ARROW_ROWS_MAX: Final = 1_000
 """A larger table travels as Parquet, which takes twice the CPU but a third of the executors' disks."""
 
-_ZERO: Final = pa.scalar(0, pa.int64())
-
 
 def route_of(key: Sequence[int]) -> int:
     """Keys that count up in one of their first three parts take turns among the tasks. Further parts only sort."""
@@ -328,7 +326,7 @@ def pack_tables(table: pa.Table) -> bytes:
 
     The times in a row are close together or equal, so each is stored relative to the one before it.
     """
-    previous = _ZERO
+    previous = pa.scalar(0, pa.int64())
     for place in _time_columns(table):
         times = table.column(place).cast(pa.int64())
         table = _with_times(table, place, pc.subtract(times, previous))
@@ -338,7 +336,7 @@ def pack_tables(table: pa.Table) -> bytes:
 
 def unpack_tables(data: bytes) -> pa.Table:
     table = decode_parquet(data)
-    previous = _ZERO
+    previous = pa.scalar(0, pa.int64())
     for place in _time_columns(table):
         times = pc.add(table.column(place).cast(pa.int64()), previous)
         table = _with_times(table, place, times)

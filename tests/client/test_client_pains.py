@@ -5,14 +5,11 @@ The first sentence of such a test is the complaint.
 
 import asyncio
 import contextlib
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from fake_server import K, run
 
-import raftq
 from raftq.base.wire import requests
-from raftq.embedded import Node
 from raftq.errors import InvalidArgument, StaleReceipt
 
 
@@ -319,39 +316,6 @@ def test_a_message_can_be_given_back_without_blame():
             assert cluster.describe("orders")["dead"] == 1
 
     run(scenario)
-
-
-@pytest.mark.parametrize(("keys", "is_refused"), [([b"a", b"a"], True), ([b"a", b"b"], False)])
-def test_two_tasks_never_handle_one_key_at_once(keys, is_refused):
-    async def scenario(cluster):
-        cluster.create_queue("orders", ordering="key")
-        async with cluster.client() as client:
-            await client.send_many("orders", [b"0", b"1", b"2", b"3"], keys=[b"c", b"d", *keys])
-            async with client.consumer("orders", prefetch=50) as consumer:
-                await asyncio.sleep(1)
-                for _ in range(2):
-                    await (await anext(consumer)).ack()
-                first = await anext(consumer)
-                if is_refused:
-                    with pytest.raises(raftq.InvalidArgument, match="ordered by key"):
-                        await asyncio.ensure_future(anext(consumer))
-                    await first.ack()
-                assert (await asyncio.ensure_future(anext(consumer))).body == b"3"
-
-    run(scenario)
-
-
-@pytest.mark.cluster
-def test_two_threads_never_handle_one_key_at_once(tmp_path):
-    with Node(data=tmp_path) as node, node.client() as client, ThreadPoolExecutor(1) as other:
-        client.create_queue("orders", ordering="key")
-        client.send_many("orders", [b"0", b"1"], keys=b"a")
-        with client.consumer("orders", prefetch=50) as consumer:
-            first = next(consumer)
-            with pytest.raises(raftq.InvalidArgument, match="ordered by key"):
-                other.submit(next, consumer).result(30)
-            first.ack()
-            assert other.submit(next, consumer).result(30).body == b"1"
 
 
 def test_a_failure_does_not_let_the_next_of_its_key_overtake_it():

@@ -193,14 +193,6 @@ class _Thread(threading.Thread):
 _own_threads: set[int] = set()
 
 
-AnyThread = threading.Thread
-
-
-def calling_thread() -> AnyThread:
-    """The thread on which the caller runs, whoever has started it."""
-    return threading.current_thread()
-
-
 def is_own_thread() -> bool:
     """Whether the caller runs on a `RealThread`."""
     return thread_id() in _own_threads

@@ -436,6 +436,7 @@ def task_of(assignment: Assignment) -> Callable[[int], None]:
 
             if version != INSTALLED:
                 raise refuse(f"it has raftq {INSTALLED}; {advice}")
+            from raftq.bench.load.spark_generators import run_generator  # noqa: PLC0415, PLW0406
             from raftq.errors import ConnectionFailed  # noqa: PLC0415
         except ImportError as error:
             raise refuse(f"it cannot import {error.name}; {advice}") from None

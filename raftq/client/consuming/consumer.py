@@ -52,7 +52,6 @@ from raftq.client.consuming.consumer_acks import (
 from raftq.client.consuming.feed import TICK_US, ConsumerFeed, FeedRole
 from raftq.client.consuming.keep_alive import KeepAlive
 from raftq.client.consuming.lookahead import KeyLookahead
-from raftq.client.consuming.prefetch import KeyHolders
 from raftq.client.consuming.receive import Receiver
 from raftq.client.consuming.receive_flow import ConsumerDemand, ReceiveFlow
 from raftq.client.consuming.scheduler import MessageScheduler
@@ -122,7 +121,6 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
 
     Iteration raises `QueueNotFound` if the queue is deleted and, without `reconnect`, a retriable
     `RaftqError` if the cluster is unavailable for longer than the client's timeout.
-    In a queue ordered by key, it raises `InvalidArgument` rather than let two tasks handle one key at once.
     """
 
     _rest_of_close: asyncio.Task[None] | None = None
@@ -201,7 +199,6 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
         self._asked = asyncio.Event()
         """With `auto_ack`: set when a caller waits for a message."""
         self._gate = SuspectGate[AnyMessage](settling, self._acks, self._wake, self._refused)
-        self._key_holders = KeyHolders()
         self._readers = 0
         self._last_taken = 0
         self._busy_since: int | None = None
@@ -411,9 +408,6 @@ class Consumer(DirectSettler, Generic[AnyMessage]):
             for _ in range(_TAKE_ITERATIONS):
                 await asyncio.sleep(0)
         message = self.take_ready() or await self._wait_for_message()
-        if self.feed.is_by_key and (refusal := self._key_holders.refusal(message, asyncio.current_task())):
-            self.put_back(message)
-            raise refusal
         if self._busy_since is None:
             self._busy_since = self._clock.monotonic()
             self._loop.call_soon(self._loop_ran)

@@ -12,24 +12,20 @@ the cluster enforces each key's limit. Prefetched messages count against that li
 about 20 ms of work, and are requeued if the handler turns slow (`ConsumerFeed.tick`).
 """
 
-import asyncio
 import math
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, NamedTuple
+from typing import Final, Generic, NamedTuple
 
 from raftq.base.batch import Batch
-from raftq.base.env.threads import AnyThread
 from raftq.base.ids import GroupId, Offset
 from raftq.base.limits import MAX_IN_FLIGHT_MESSAGES, MIB
 from raftq.base.text.rates import parse_rate
-from raftq.client.consuming.settle import SourceRange, is_claimed
-from raftq.client.delivery_state import UNSETTLED
+from raftq.client.consuming.settle import SourceRange
 from raftq.client.message import AnyMessage, BaseMessage, BatchSource, Target
 from raftq.client.transport.router_cache import QueueInfo
-from raftq.errors import InvalidArgument
 
 DEFAULT_PREFETCH: Final = 1_000
 """The most unacknowledged messages of a consumer that sizes its own prefetch."""
@@ -46,7 +42,6 @@ _BRIEF_MIN_US: Final = 20_000
 _BRIEF_FETCHES: Final = 2
 
 _DeliveryKey = tuple[int, int, bytes | None]
-Holder = asyncio.Task[Any] | AnyThread
 
 _AHEAD_MAX: Final = 500
 
@@ -136,44 +131,6 @@ class PrefetchBuffer(Generic[AnyMessage]):
 
 def _delivery_key(message: BaseMessage) -> _DeliveryKey:
     return message.partition, message.source.delivery, message.key
-
-
-class KeyHolders:
-    """Remembers the last message of each task or thread that iterates over a consumer of a queue ordered by key.
-
-    One delivery can have several messages of a key, and two of those tasks would handle them in any order.
-    Thread-safe.
-    """
-
-    def __init__(self) -> None:
-        self._last: dict[Holder, BaseMessage] = {}
-
-    def refusal(self, message: BaseMessage, holder: Holder | None) -> InvalidArgument | None:
-        """Note that `holder` gets the message, or return the error if another one still handles its key."""
-        if holder is None or not message.key:
-            return None
-        self._last[holder] = message  # First, so that at least one of two threads notices the other.
-        for other, held in self._last.copy().items():
-            if other is holder:
-                continue
-            if _has_ended(other):
-                self._last.pop(other, None)
-            elif _delivery_key(held) == _delivery_key(message) and _is_being_handled(held):
-                self._last.pop(holder, None)
-                return InvalidArgument(
-                    f"queue {message.queue!r} is ordered by key, and another task or thread still handles an earlier "
-                    "message of this key; give each its own consumer, use a worker, or set max_in_flight_per_key=1"
-                )
-        return None
-
-
-def _has_ended(holder: Holder) -> bool:
-    return not holder.is_alive() if isinstance(holder, AnyThread) else holder.done()
-
-
-def _is_being_handled(message: BaseMessage) -> bool:
-    state = message.source.state
-    return state is not None and state.stage(message.offset) == UNSETTLED and not is_claimed(message)
 
 
 class HandlingRate:
