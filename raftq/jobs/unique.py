@@ -17,12 +17,14 @@ Rules:
 5. A token records its call's arguments and their types, and is used only while the task accepts those.
    Otherwise a job from before a deploy, which no worker can run, would absorb the calls that fit.
 6. If one message key can have several unique values, they share the key's tokens, which then show its newest job.
-7. A sender may not have imported the other tasks with keys, so it looks for them in the latest messages.
+7. A sender may not have imported the other tasks with keys, so it looks for them in the messages behind the job.
+   If those are too many to search, the job absorbs nothing, and the call makes the key's newest job.
 8. An aborted job can wait for a while, as after its worker's crash. It absorbs nothing.
 9. The calls of a batch take each step together. A call that meets another sender's new token, or an unsuitable
    job, starts over by itself. That is safe after any step, as after a sender's crash (rule 1).
 """
 
+import asyncio
 import hashlib
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -36,7 +38,8 @@ from msgspec.structs import replace
 from raftq import MessageStatus, QueueSummary, Receipt
 from raftq.base.call_errors import after_effect
 from raftq.base.env import ambient
-from raftq.base.limits import SECOND
+from raftq.base.jumps import Jumps
+from raftq.base.limits import MIB, SECOND
 from raftq.base.reserved_names import (
     UNIQUE_NAMES_HEADER,
     UNIQUE_PARAMETERS_HEADER,
@@ -82,8 +85,9 @@ _LAYOUT_BYTES_MAX: Final = 4_096
 _RACES_MAX: Final = 3
 """After losing this often to calls with other terms, a sender adds its token without a condition."""
 
-_LATEST_MESSAGES: Final = 32
-"""How many of the partition's latest messages are searched for other tasks (rule 7)."""
+_SEARCHED_MESSAGES_MAX: Final = 10_000
+_SEARCHED_BYTES_MAX: Final = 4 * MIB
+"""How much of a partition one call may read in search of other tasks (rule 7)."""
 
 _BLOCKED_SHARE: Final = 0.9
 """Replaces the half of rule 4 for a job that an earlier job of its key may block for any time."""
@@ -275,6 +279,71 @@ def rules_of(queue: QueueSummary) -> QueueRules:
     )
 
 
+class _OtherJob(NamedTuple):
+    """A message that is not a call of the unique task."""
+
+    offset: int
+    task: str | None
+    """None if this sender cannot decrypt the message."""
+
+
+class _OtherJobSearch:
+    """Finds the jobs of other tasks in one partition, for one unique task (rule 7).
+
+    It remembers what it has read, or each absorbed call would read the whole backlog behind its job.
+    """
+
+    def __init__(self, stored: StoredBodies, task_name: str) -> None:
+        self._stored = stored
+        self._task_name = task_name
+        self._searched = range(0)
+        self._newest_by_key: dict[bytes, _OtherJob] = {}
+        self._reading = asyncio.Lock()
+
+    async def behind(self, offset: int, key: bytes) -> tuple[bool, _OtherJob | None]:
+        """Return whether all messages after `offset` were searched, and the key's newest other job among them.
+
+        Raises: RaftqError.
+        """
+        known_stop = self._searched.stop
+        retained, jumps = await self._stored.extent()
+        wanted = range(offset + 1, retained.stop)
+        async with self._reading:
+            has_gone_back = retained.stop < known_stop
+            is_apart = self._searched.stop < wanted.start
+            if has_gone_back or is_apart or len(self._newest_by_key) > _SEARCHED_MESSAGES_MAX:
+                self._searched = range(wanted.start, wanted.start)
+                self._newest_by_key = {}
+            is_complete = await self._extend_to(wanted, jumps)
+            newest = self._newest_by_key.get(key)
+        return is_complete, newest if newest is not None and newest.offset > offset else None
+
+    async def _extend_to(self, wanted: range, jumps: Jumps) -> bool:
+        """Read the wanted messages on either side of the searched ones, and return False if they are too many."""
+        earlier = range(wanted.start, self._searched.start)
+        later = range(self._searched.stop, wanted.stop)
+        parts = [part for part in (earlier, later) if part]
+        if sum(jumps.messages_between(part.start, part.stop) for part in parts) > _SEARCHED_MESSAGES_MAX:
+            return False
+        for part in parts:
+            messages = await self._stored.with_keys(part, jumps, bytes_max=_SEARCHED_BYTES_MAX)
+            if messages is None:
+                return False
+            for message in messages:
+                self._note(message.offset, key=message.key, body=message.body)
+            self._searched = range(min(part.start, self._searched.start), max(part.stop, self._searched.stop))
+        return True
+
+    def _note(self, offset: int, *, key: bytes, body: bytes | None) -> None:
+        try:
+            task_name = None if body is None else decode(body).task
+        except MalformedTask:
+            return
+        known = self._newest_by_key.get(key)
+        if task_name != self._task_name and (known is None or known.offset < offset):
+            self._newest_by_key[key] = _OtherJob(offset, task_name)
+
+
 class UniqueSender:
     """Sends calls that have a `unique` value."""
 
@@ -286,6 +355,8 @@ class UniqueSender:
         self._tokens = TokenLog(client, results.name)
         self._grants = CheckedGrants(client, "enqueueing a unique task")
         self._unreadable_queues: set[str] = set()
+        self._searches: dict[tuple[int | None, int, str], _OtherJobSearch] = {}
+        """By the queue's id, the partition and the unique task."""
         # The log of requests to abort running jobs.
         self._aborts = abort_log(client, application_with(queues.settings))
         self._may_read_aborts: bool | None = None
@@ -342,10 +413,15 @@ class UniqueSender:
             with after_effect():
                 await self._retire_overtaken(request, sent)
             return sent
-        await self._note_other_tasks(sent, outgoing.key)
+        is_newest = await self._is_newest_of_key(sent, outgoing.key)
         if not self.needs_token(outgoing, request.queue):
             return SentCall(outgoing, await self._queues.send(outgoing))
-        return sent
+        if is_newest:
+            return sent
+        # With a new token, the call's job absorbs the later calls.
+        history = await self._tokens.read(request.log_key, 1)
+        token = await self._add_token(request, history)
+        return await self._keep_order(request, await self._send_with(outgoing, token))
 
     async def send_many(self, queue_name: str, calls: Sequence[OutgoingCall]) -> list[_Result]:
         """Send calls with different keys to one queue (rule 9), and return each one's receipt or error."""
@@ -440,23 +516,27 @@ class UniqueSender:
         queue = self._queues.settings.queue(queue_name)
         return await self._client.message_status(queue, [each.receipt for each in duplicates])
 
-    async def _note_other_tasks(self, absorbed: SentCall, key: bytes) -> None:
-        """Register the other tasks that have jobs of this key behind the job that absorbed a call (rule 7)."""
+    async def _is_newest_of_key(self, absorbed: SentCall, key: bytes) -> bool:
+        """Return False if another task may have a job of this key behind the one that absorbed a call (rule 7).
+
+        It registers such a task, so that no further call is absorbed.
+        """
         outgoing, receipt = absorbed
         queue = self._queues.settings.queue(outgoing.queue_name)
         if queue in self._unreadable_queues:
-            return
-        stored = StoredBodies(self._client, queue, receipt.partition)
+            return True
+        place = receipt.queue_id, receipt.partition, outgoing.call.task
+        if place not in self._searches:
+            stored = StoredBodies(self._client, queue, receipt.partition)
+            self._searches[place] = _OtherJobSearch(stored, outgoing.call.task)
         try:
-            bodies = await stored.latest_of_key(key, after=receipt.offset, among=_LATEST_MESSAGES)
+            is_complete, other = await self._searches[place].behind(receipt.offset, key)
         except AccessDenied:
             self._unreadable_queues.add(queue)
-            return
-        for body in bodies:
-            with suppress(MalformedTask):
-                name = decode(body).task
-                if name != outgoing.call.task:
-                    self._tasks.add_given_key(name, outgoing.queue_name)
+            return True
+        if other is not None and other.task is not None:
+            self._tasks.add_given_key(other.task, outgoing.queue_name)
+        return is_complete and other is None
 
     async def _join_or_create(self, request: _UniqueCall) -> SentCall:
         history = await self._tokens.read(request.log_key, 1)

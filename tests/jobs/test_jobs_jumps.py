@@ -87,8 +87,10 @@ def test_the_newest_messages_reach_back_over_a_jump():
         walker = await MessageWalker.open(world.client, "q")
         assert await walker.retained(0, newest=2) == range(1, new + 1)
         assert [(row.start, row.stop) for row in await walker.finished(0, range(new + 1))] == [(0, 2), (new, new + 1)]
-        bodies = await StoredBodies(world.client, "q", 0).latest_of_key(b"k", after=-1, among=2)
-        assert bodies == [b"b", b"c"]
+        stored = StoredBodies(world.client, "q", 0)
+        retained, jumps = await stored.extent()
+        keyed = await stored.with_keys(retained[1:], jumps, bytes_max=10_000)
+        assert keyed == [(1, b"k", b"b"), (new, b"k", b"c")]
         identity = await message_names._sqs_identity(world.client, "q")
         for offset, found in (0, (0, 0)), (new, (0, new)), (2, None):
             assert await message_names.recent_position(world.client, "q", sqs_id_at(identity, 0, offset)) == found

@@ -89,6 +89,54 @@ def test_no_call_passes_a_task_that_only_another_sender_has(create, is_batch, ca
     assert "earlier job of book" in caplog.text
 
 
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_no_call_passes_such_a_task_far_back_in_the_queue(create, is_batch):
+    jobs = create()
+    total = declare(jobs, key="{account}", unique="{account}")
+    book = declare(create(), "book", key="{account}")
+    first = total.enqueue(7).id
+    book.enqueue(8)
+    assert send(jobs, [(total, 7)], is_batch=is_batch) == [first]
+    book.enqueue(7)
+    for account in range(100, 140):
+        book.enqueue(account)
+    assert send(jobs, [(total, 7)], is_batch=is_batch) != [first]
+
+
+def test_a_job_that_the_sender_cannot_decrypt_is_not_passed(create):
+    def sender(*keys):
+        return create(encryption_keys={"*": [bytes([key]) * 32 for key in keys]}, queue_options={"encrypted": True})
+
+    total = declare(sender(1), key="{account}", unique="{account}")
+    book = declare(sender(2, 1), "book", key="{account}")
+    first = total.enqueue(7).id
+    book.enqueue(8)
+    assert total.enqueue(7).id == first
+    book.enqueue(7)
+    assert total.enqueue(7).id != first
+
+
+def test_a_later_search_also_covers_the_messages_before_an_earlier_one(create):
+    jobs = create()
+    total = declare(jobs, key="{account}", unique="{account}")
+    first = total.enqueue(7).id
+    declare(create(), "book", key="{account}").enqueue(7)
+    assert total.enqueue(8).id == total.enqueue(8).id
+    assert total.enqueue(7).id != first
+
+
+@pytest.mark.parametrize("limit", ["_SEARCHED_MESSAGES_MAX", "_SEARCHED_BYTES_MAX"])
+def test_a_job_too_far_back_to_check_is_replaced_once(create, monkeypatch, limit):
+    monkeypatch.setattr(f"raftq.jobs.unique.{limit}", 5 if "MESSAGES" in limit else 1_500)
+    total = declare(create(), key="{account}", unique="{account}")
+    first = total.enqueue(7).id
+    for account in range(100, 120):
+        total.enqueue(account)
+    second = total.enqueue(7).id
+    assert second != first
+    assert {total.enqueue(7).id for _ in range(10)} == {second}
+
+
 def test_no_call_passes_another_value_with_its_key(jobs, originals):
     task = declare(jobs, key="{account}", unique="{part}")
     calls = [(7, 7), (7, 7), (7, 1), (7, 7), (8, 7), (7, 7), (7, None), (7, 7)]

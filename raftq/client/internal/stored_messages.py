@@ -1,10 +1,11 @@
 """Reads messages by their positions, without consuming them."""
 
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from raftq.base.batch import Batch
 from raftq.base.ids import Offset, PartitionNumber
-from raftq.base.wire.read_requests import StoredBatch
+from raftq.base.jumps import Jumps
 from raftq.client.client import BaseClient
 from raftq.client.encryption import open_message
 from raftq.client.internal.control_requests import router_of
@@ -13,11 +14,12 @@ from raftq.client.producing.outgoing import stored_batch
 from raftq.client.producing.receipts import Receipt, receipt_at
 from raftq.client.reading.absent_offsets import AbsentOffsets
 from raftq.client.reading.partition_reader import reader_target
-from raftq.client.reading.queue_reads import QueueReads
+from raftq.client.reading.queue_reads import PartitionExtent, QueueReads
+from raftq.errors import RaftqError
 
 __all__ = ["StoredBodies", "StoredMessage", "read_stored"]
 
-_READ_BYTES: Final = 64 * 1024
+_READ_BYTES: Final = 512 * 1024
 
 
 class StoredMessage(NamedTuple):
@@ -57,6 +59,15 @@ async def read_stored(client: BaseClient[Any], queue: str, *, partition: int, of
     return StoredMessage(message, receipt_at(partition, offset, identity), is_absent)
 
 
+class KeyedBody(NamedTuple):
+    """A stored message that has a key."""
+
+    offset: int
+    key: bytes
+    body: bytes | None
+    """None if this client cannot decrypt it."""
+
+
 class StoredBodies:
     """Reads bodies, also of dropped duplicates, in a partition that the client has just sent to.
 
@@ -82,25 +93,41 @@ class StoredBodies:
         decrypt = await reads.opener()
         return body if body is None or decrypt is None else decrypt(body)
 
-    async def latest_of_key(self, key: bytes, *, after: int, among: int) -> list[bytes]:
-        """Return the key's bodies that are above the offset `after`, and among the newest `among` messages."""
+    async def extent(self) -> PartitionExtent:
+        """Return the offsets that the partition holds, and its jumps."""
         reads = await self._reads()
-        retained, jumps = await reads.extent(self._partition)
-        start = max(after + 1, jumps.newest(retained, among).start)
-        batches: list[StoredBatch] = []
-        for first, _ in jumps.missing(start, retained.stop):  # A response ends at a jump.
-            reply = await reads.raw_read(self._partition, Offset(first), max_bytes=_READ_BYTES)
-            batches += reply.batches
-        bodies = []
-        for stored in batches:
-            batch = Batch(stored.data)
-            first = max(start - stored.base_offset, 0)
-            for position, found in enumerate(batch.keys(first), first):
-                if found == key:
-                    bodies += batch.bodies(position, position + 1)
+        return await reads.extent(self._partition)
+
+    async def with_keys(self, offsets: range, jumps: Jumps, *, bytes_max: int) -> list[KeyedBody] | None:
+        """Return the messages at these offsets that have a key, or None if `bytes_max` does not reach their end."""
+        reads = await self._reads()
         decrypt = await reads.opener()
-        return bodies if decrypt is None else list(map(decrypt, bodies))
+        found: list[KeyedBody] = []
+        start = jumps.skip(offsets.start)
+        bytes_left = bytes_max
+        while start < offsets.stop:
+            if bytes_left <= 0:
+                return None
+            reply = await reads.raw_read(self._partition, Offset(start), max_bytes=min(bytes_left, _READ_BYTES))
+            if not reply.batches:
+                return None
+            for stored in reply.batches:
+                batch = Batch(stored.data)
+                bytes_left -= len(stored.data)
+                messages = zip(batch.keys(), batch.bodies(), strict=True)
+                for offset, (key, body) in enumerate(messages, stored.base_offset):
+                    if key is not None and offset in offsets:
+                        found.append(KeyedBody(offset, key, _opened(body, decrypt)))
+                start = jumps.skip(stored.base_offset + batch.count)  # A response ends at a jump.
+        return found
 
     async def _reads(self) -> QueueReads:
         info = await self._router.queue(self._queue, self._seconds)
         return QueueReads(self._router, info, self._seconds)
+
+
+def _opened(body: bytes, decrypt: Callable[[bytes], bytes] | None) -> bytes | None:
+    try:
+        return body if decrypt is None else decrypt(body)
+    except RaftqError:
+        return None

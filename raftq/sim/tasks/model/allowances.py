@@ -49,7 +49,8 @@ class Allowance(Enum):
     # Dedup ids and unique jobs.
     REPLACEMENT_KEEPS_OLD_WINDOW = _SCHEDULES, "from the first call that has used it"
     CANCEL_TAKES_ABSORBED_CALLS = _SCHEDULES, "also cancels the calls that it has absorbed"
-    ABSORPTION_PASSES_UNKNOWN_KEY = _SCHEDULES, "can absorb a call out of order"
+    ABSORPTION_PASSES_UNKNOWN_KEY = _SCHEDULES, "Without `receive` on the queue, it can absorb a call out of order"
+    EXTRA_JOB_IF_FAR_BACK = _SCHEDULES, "has a key and thousands of messages behind it"
     EXTRA_JOB_BEYOND_TOKENS = None, "A unique call is compared with only the latest 16 jobs of its value."
     EXTRA_JOB_IF_PREFETCHED = _SCHEDULES, "is prefetched by a worker"
     EXTRA_JOB_IF_POSTPONED = None, "A unique job that waits for a newer worker absorbs no call."
