@@ -4,6 +4,7 @@ import asyncio
 import json
 import threading
 import time
+from unittest.mock import AsyncMock
 
 import jobs_album
 import jobs_world as world
@@ -16,6 +17,7 @@ from typer.testing import CliRunner
 import raftq
 from raftq.base.backoff import Backoff
 from raftq.cli.main import app
+from raftq.errors import AccessDenied
 from raftq.jobs import Progress, current
 from raftq.jobs.calls.flows.flow_journal import (
     Aborted,
@@ -160,7 +162,10 @@ def test_a_worker_finishes_an_abort_whose_caller_has_died(create, cluster, clien
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_a_deleted_journal_repeats_no_call(create, client, prefix, is_old):
+@pytest.mark.parametrize("sees_journal", [True, False])
+def test_a_deleted_journal_repeats_no_call(create, client, prefix, monkeypatch, is_old, sees_journal):
+    if not sees_journal:
+        monkeypatch.setattr("raftq.jobs.flows.flow.provide_journal", AsyncMock(side_effect=AccessDenied("no grant")))
     jobs = create(queues={"later": {}, "default": {"dedup_window": 0.2 if is_old else 3_600}})
     album = Album(jobs)
     with jobs.flow() as flow:
@@ -175,6 +180,18 @@ def test_a_deleted_journal_repeats_no_call(create, client, prefix, is_old):
         else:
             assert flow.job.result(60) == 20
     assert album.runs.count(1) == 1
+
+
+def test_an_old_flow_that_no_worker_has_begun_runs_with_its_journal(create, client, prefix, monkeypatch):
+    album = Album(create(queues={"default": {"dedup_window": 0.2}}))
+    album.start(1)  # Creates the journal.
+    album.jobs.worker(burst=True).run()
+    monkeypatch.setattr("raftq.jobs.flows.flow.provide_journal", AsyncMock(side_effect=AccessDenied("no grant")))
+    job = Album(create(queues={"default": {"dedup_window": 0.2}})).start(1)
+    client.nack(client.receive(prefix + "raftq-flows", wait=10))
+    time.sleep(0.2)
+    with working(album.jobs):
+        assert job.result(60) == [0]
 
 
 def test_a_plan_with_a_foreign_key_holds_up_no_other(create, monkeypatch, caplog):

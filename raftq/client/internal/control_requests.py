@@ -108,6 +108,10 @@ class ControlRequests:
         """Look a queue up with a quorum, and never in the cache."""
         return (await self._router.current_queue(name, self._seconds)).id
 
+    async def queue_created_us(self, name: str) -> int:
+        """Return the log time at which a queue was created, or 0 if the cluster does not tell."""
+        return (await self._router.current_queue(name, self._seconds)).created_us
+
     async def raise_options(self, name: str, options: dict[str, Any]) -> None:
         """Apply those of the `RAISABLE_OPTIONS` that exceed the queue's, also if another process raises them too."""
         try:

@@ -29,7 +29,7 @@ from raftq.base.env import ambient
 from raftq.base.limits import SECOND
 from raftq.base.task_groups import together
 from raftq.client import tracing
-from raftq.client.internal.control_requests import BaseClient
+from raftq.client.internal.control_requests import BaseClient, ControlRequests
 from raftq.client.internal.own_sends import BATCH_SHARE
 from raftq.errors import (
     AccessDenied,
@@ -279,7 +279,7 @@ class FlowCalls:
     async def _send_part(self, step: int, members: list[int], queues: dict[str, QueueSummary]) -> None:
         window = min(queue.config["dedup_window_us"] for queue in queues.values()) / SECOND
         journal = self._journal
-        if self._may_have_lost_records() and self._age() > window / 2:
+        if self._age() > window / 2 and await self._may_have_lost_records():
             raise CannotSend(_JOURNAL_LOST)
         is_resend = journal.state.intent is not None
         await journal.append(Intent(members=members, window=window))
@@ -312,10 +312,17 @@ class FlowCalls:
         if problems:
             raise send_error(problems[0])
 
-    def _may_have_lost_records(self) -> bool:
+    async def _may_have_lost_records(self) -> bool:
         """Return whether an earlier delivery may have written to a journal that is gone."""
-        is_replaced = self._plan.journal_id not in {None, self._journal.log.id}
-        return is_replaced and not self._lease.is_first_delivery and self._journal.state.is_blank
+        journal = self._journal
+        if self._lease.is_first_delivery or not journal.state.is_blank:
+            return False
+        if self._plan.journal_id is not None:
+            return self._plan.journal_id != journal.log.id
+        # The sender could not see the journal. One that is older than the flow has all its records.
+        message = self._lease.message
+        created_us = await ControlRequests(journal.client).queue_created_us(journal.log.name)
+        return created_us > message.source.log_time_us(message.offset)
 
     def _age(self) -> float:
         return now(self._journal.client) - self._lease.message.timestamp

@@ -127,7 +127,6 @@ class Allowance(Enum):
     ABORT_IN_DOUBT_NEEDS_WORKER = None, "Only a worker can finish the abort of a flow that has a call in doubt."
     PLAIN_REDRIVE_DIES_AGAIN = None, "A redriven flow dies again unless all its failed members were redriven too."
     PURGE_LEAVES_MEMBERS = _FLOWS, "that were already sent still run"
-    DELETED_JOURNAL_RESTARTS_FLOW = _FLOWS, "any other flow repeats its calls"
 
 
 class Verdict:
