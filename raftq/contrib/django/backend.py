@@ -211,7 +211,7 @@ class RaftqBackend(BaseTaskBackend):
             if self.settings.results_cache:  # A cache keeps a record for `results_ttl` after its `run_after`.
                 raise
             task_id = str(result_id)
-            waiting = fates.find_waiting(self.cluster, sorted(self.queues or ["default"]), task_id)
+            waiting = fates.find_waiting(self.cluster, self.queues, task_id)
             if waiting is None:
                 raise
         record = ready_record(task_id, waiting.call, queue_name=waiting.queue_name, enqueued_at=waiting.sent_at)

@@ -8,7 +8,7 @@ import asyncio
 import re
 import secrets
 import time
-from collections.abc import Iterable
+from collections.abc import Collection
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -26,7 +26,7 @@ from raftq.contrib.django.backend_queues import BackendQueues
 from raftq.errors import QueueNotFound, RaftqError, Timeout
 from raftq.jobs.calls.format import Call, decode
 from raftq.jobs.calls.job_messages import call_in
-from raftq.jobs.calls.job_queues import OwnerLookup
+from raftq.jobs.calls.job_queues import OwnerLookup, labeled_prefix
 
 ASK_SECONDS: Final = 2.0
 """The longest wait for the cluster."""
@@ -80,8 +80,11 @@ def new_task_id() -> str:
     return f"{secrets.token_hex(12)}{int(time.time()) % 2**32:08x}"
 
 
-def find_waiting(cluster: BackendQueues, queue_names: Iterable[str], task_id: str) -> WaitingTask | None:
-    """Search the queues for a task that is old enough to have lost its record. Raises: RaftqError."""
+def find_waiting(cluster: BackendQueues, queue_names: Collection[str], task_id: str) -> WaitingTask | None:
+    """Search the queues for a task that is old enough to have lost its record. Raises: RaftqError.
+
+    Without `queue_names`, Django allows any queue, so all queues of the application are searched.
+    """
     if not re.fullmatch("[0-9a-f]{32}", task_id):
         return None
     enqueued_at = int(task_id[-8:], 16)
@@ -91,7 +94,7 @@ def find_waiting(cluster: BackendQueues, queue_names: Iterable[str], task_id: st
     async def search() -> WaitingTask | None:
         user = await cluster.thread.client.whoami()
         async with asyncio.timeout(cluster.thread.timeout):
-            for name in queue_names:
+            for name in sorted(queue_names or await _own_queue_names(cluster)):
                 if user.may("receive", cluster.options.queue(name)):
                     with suppress(QueueNotFound):
                         if found := await _waiting_in(cluster, name, task_id, enqueued_at):
@@ -102,6 +105,14 @@ def find_waiting(cluster: BackendQueues, queue_names: Iterable[str], task_id: st
         return cluster.thread.run(search())
     except TimeoutError:
         raise Timeout("the task has no record, and the search of its queues took too long") from None
+
+
+async def _own_queue_names(cluster: BackendQueues) -> set[str]:
+    """Return the names of the queues that the settings name, or that the application has created."""
+    prefix = cluster.options.queue_prefix
+    queues = await cluster.thread.client.list_queues()
+    created = {queue.name.removeprefix(prefix) for queue in queues if labeled_prefix(queue) == prefix}
+    return {"default", *cluster.options.queues, *created}
 
 
 async def _waiting_in(cluster: BackendQueues, queue_name: str, task_id: str, enqueued_at: int) -> WaitingTask | None:

@@ -69,9 +69,10 @@ def test_a_result_follows_its_task(configured, work, client, prefix):
     assert client.get_queue(f"{prefix}raftq-results").options["retain_seconds"] == 7_200
 
 
-def test_a_task_that_outwaits_its_record_is_ready(configured, work, client, prefix):
+@pytest.mark.parametrize("queues", [("default", "mail"), ()])
+def test_a_task_that_outwaits_its_record_is_ready(configured, work, client, prefix, queues):
     log = f"{prefix}raftq-results"
-    with configured(results=True, results_ttl="1s"):
+    with configured(queues, results=True, results_ttl="1s"):
         later = work.using(queue_name="mail", run_after=timezone.now() + timedelta(days=2))
         cancelled, waiting = later.enqueue("cancelled"), later.enqueue("waiting")
         until(lambda: not task_results._unwritten.get((prefix, waiting.id)))
