@@ -171,11 +171,19 @@ class ProcessRuntime:
                 elif self._child is None and not self.is_running:  # Another process has started this node.
                     advertised = BoundAddresses(*reply["addresses"]).advertised
                     shared_security.check_same(self._options, reply.get("security"), advertised)
+                    self._warn_of_ignored(reply.get("security"))
                     self._request_level()
                 self.pid = reply["pid"]
                 if not self._started.is_done:
                     self._keep_ports(addresses := BoundAddresses(*reply["addresses"]))
                     self._started.set_result(addresses)
+
+    def _warn_of_ignored(self, running: dict[str, Any] | None) -> None:
+        if self._started.is_done:  # After a restart of the node, `_keep_ports` has changed the options.
+            return
+        if ignored := shared_security.ignored(self._options, running):
+            reason = f"the shared node gets these only once all of its processes have stopped: {', '.join(ignored)}"
+            _log.warning("setting is ignored", reason=reason)
 
     def _request_level(self) -> None:
         """Pass on `raise_level_to`. It is a standing request, so a node that cannot take it fails no start."""

@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from raftq import FederatedClient
 from raftq.base.env import network
+from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
 from raftq.base.security.allow_open import is_open_allowed
 from raftq.broker.server.access.access_policy import MARKER
 from raftq.cli.main import app
@@ -217,6 +218,26 @@ def test_a_shared_node_refuses_other_security_settings(tmp_path, tls):
             assert PASSWORD not in str(refusal.value)
         with Node(**same) as second, second.client() as client:
             assert (second.pid, client.whoami().name) == (first.pid, "admin")
+
+
+def test_a_shared_node_refuses_a_limit_that_it_does_not_keep(tmp_path):
+    same = {"data": tmp_path, "shared": True, "erase_within": "2h"}
+    with Node(**same) as first:
+        for name, value in ("erase_within", "1h"), ("max_feature_level", LOWEST_LIVE_LEVEL):
+            with pytest.raises(InvalidArgument, match=f"other settings.*`{name}`.*stop all"):
+                Node(**same | {name: value}).open()
+        for harmless in {"erase_within": 7_200}, {"erase_within": None}, {"max_feature_level": FEATURE_LEVEL}:
+            with Node(**same | harmless) as second:
+                assert second.pid == first.pid
+
+
+def test_a_process_says_what_the_shared_node_lacks(tmp_path, monkeypatch, caplog):
+    with Node(data=tmp_path, shared=True):
+        with Node(data=tmp_path, shared=True):
+            assert "is ignored" not in caplog.text
+        monkeypatch.setattr(shared_security, "VERSION", "99.0.0")
+        with Node(data=tmp_path, shared=True, election_timeout=1):
+            assert "raftq 99.0.0, `election_timeout`" in caplog.text
 
 
 def test_only_the_owner_gets_a_digest_of_the_password(tmp_path):
