@@ -49,7 +49,8 @@ class Allowance(Enum):
     # Dedup ids and unique jobs.
     REPLACEMENT_KEEPS_OLD_WINDOW = _SCHEDULES, "from the first call that has used it"
     CANCEL_TAKES_ABSORBED_CALLS = _SCHEDULES, "also cancels the calls that it has absorbed"
-    ABSORPTION_PASSES_UNKNOWN_KEY = _SCHEDULES, "can absorb a call out of order"
+    ABSORPTION_PASSES_UNKNOWN_KEY = _SCHEDULES, "Without `receive` on the queue, it can absorb a call out of order"
+    EXTRA_JOB_IF_FAR_BACK = _SCHEDULES, "has a key and thousands of messages behind it"
     EXTRA_JOB_BEYOND_TOKENS = None, "A unique call is compared with only the latest 16 jobs of its value."
     EXTRA_JOB_IF_PREFETCHED = _SCHEDULES, "is prefetched by a worker"
     EXTRA_JOB_IF_POSTPONED = None, "A unique job that waits for a newer worker absorbs no call."
@@ -78,7 +79,7 @@ class Allowance(Enum):
         "After an early ack by middleware, `result` raises JobNotFound until the task ends.",
     )
     JOBS_PAGE_COUNTS_FAILURE = None, "When the Jobs page runs out of time, it counts successes by their acks alone."
-    FORWARDING_LOSES_ERROR = _FAILURES, "only `keep_result` preserves its error"
+    FORWARDING_LOSES_ERROR = _FAILURES, "Its handle has the error only with `keep_result`"
     OLD_JOB_MISSES_COPY = _FAILURES, "for as long as the copy is among"
 
     # on_failure.
@@ -126,7 +127,6 @@ class Allowance(Enum):
     ABORT_IN_DOUBT_NEEDS_WORKER = None, "Only a worker can finish the abort of a flow that has a call in doubt."
     PLAIN_REDRIVE_DIES_AGAIN = None, "A redriven flow dies again unless all its failed members were redriven too."
     PURGE_LEAVES_MEMBERS = _FLOWS, "that were already sent still run"
-    DELETED_JOURNAL_RESTARTS_FLOW = _FLOWS, "any other flow repeats its calls"
 
 
 class Verdict:
