@@ -2,8 +2,8 @@
 
 Rules
 
-1. A client port beyond loopback needs users, and a peer port there needs TLS in the mode `require`: whoever
-   reaches a plain peer port can pose as a node, and so pass every permission.
+1. A client port beyond loopback needs users, and both ports there need TLS in the mode `require`. Whoever reaches a
+   plain peer port can pose as a node, and whoever is on a plain client's path can take over its login.
 2. The check writes nothing. A refused data directory still runs with the release and the settings that it had.
 3. Evidence of users may be wrong, so a node that relies on it also serves nobody without a login
    (`NodeConfig.requires_login`).
@@ -62,14 +62,23 @@ async def _has_users(connect: Callable[[], "AsyncClient"]) -> bool | None:
         return None
 
 
-def refusal(directory: Path, *, open_clients: Address | None, open_peers: Address | None) -> InvalidArgument:
+def refusal(
+    directory: Path,
+    *,
+    open_clients: Address | None = None,
+    plain_clients: Address | None = None,
+    open_peers: Address | None = None,
+) -> InvalidArgument:
     """Return the error for these unprotected ports of the node in `directory`. At least one is given."""
     risks, steps = [], []
     if open_clients is not None:
         risks.append(f"for clients on {open_clients} without users")
         steps.append("give every node the same password in RAFTQ_ADMIN_PASSWORD")
+    elif plain_clients is not None:
+        risks.append(f"for clients on {plain_clients} without required TLS")
     if open_peers is not None:
         risks.append(f"for peers on {open_peers} without required TLS")
+    if plain_clients is not None or open_peers is not None:
         steps.append(
             "run `raftq tls init certs --hosts HOSTS`, and give every node --tls-cert, --tls-key and --tls-ca "
             "from there, and no other --tls-mode than require"

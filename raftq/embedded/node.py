@@ -205,8 +205,8 @@ class Node(Lifecycle[BlockingNode]):
         admin_password: Secures an open cluster by creating the user `admin`, as whom `client()`
             logs in. The default is RAFTQ_ADMIN_PASSWORD.
         reset_admin_password: Give `admin` that password even if the cluster is secured already.
-        allow_open: Listen beyond loopback without users, or without TLS for peers, on a network that you
-            trust. The default is RAFTQ_ALLOW_OPEN.
+        allow_open: Listen beyond loopback without users, or without TLS, on a network that you trust.
+            The default is RAFTQ_ALLOW_OPEN.
         clock: Replaces the system clock, for tests. Its jumps take effect at once.
 
     Raises:

@@ -257,11 +257,15 @@ class LoopRuntime:
             return
         with self._wording.applied():
             listen = self._config.listen
-            needs_users = self._options.admin_password is None and await self._is_exposed(listen, "`listen`")
+            is_exposed = await self._is_exposed(listen, "`listen`")
+            needs_users = is_exposed and self._options.admin_password is None
             open_clients = listen if needs_users and not await self._expects_users() else None
+            plain_clients = listen if is_exposed and not self._is_client_port_secured else None
             open_peers = await self._open_peer_address()
-            if open_clients or open_peers:
-                raise exposure.refusal(self._options.data, open_clients=open_clients, open_peers=open_peers)
+            if open_clients or plain_clients or open_peers:
+                raise exposure.refusal(
+                    self._options.data, open_clients=open_clients, plain_clients=plain_clients, open_peers=open_peers
+                )
         self._config = replace(self._config, requires_login=needs_users)
         self._is_exposure_checked = True
 
@@ -286,6 +290,10 @@ class LoopRuntime:
         return bool(await exposure.has_users([partial(self._seed_client, each.host, seconds) for each in seeds]))
 
     @property
+    def _is_client_port_secured(self) -> bool:
+        return self._tls is not None and self._tls.is_required_of_clients
+
+    @property
     def _is_peer_port_secured(self) -> bool:
         return self._tls is not None and self._tls.is_required_of_peers
 
@@ -293,7 +301,7 @@ class LoopRuntime:
         """Check the address that will be bound, because the start may read a stored one that the check could not."""
         is_accepted = self._options.allow_open or self._is_peer_port_secured
         if not is_accepted and await self._is_exposed(address, self._peer_argument):
-            raise exposure.refusal(self._options.data, open_clients=None, open_peers=address)
+            raise exposure.refusal(self._options.data, open_peers=address)
 
     async def _open_peer_address(self) -> Address | None:
         """Return where the peer port would accept plain text from beyond loopback, if it would."""

@@ -89,6 +89,10 @@ class NodeTls:
         return self._public is not None and self._mode != "allow"
 
     @property
+    def is_required_of_clients(self) -> bool:
+        return self._public is not None and self._mode == "require"
+
+    @property
     def is_required_of_peers(self) -> bool:
         return self._mode == "require"
 
@@ -99,7 +103,7 @@ class NodeTls:
         return {
             "ca_expires_at": min(ca_expiries, default=None),
             "expires_at": int(min(each.expiry_timestamp() for each in self.identities)) * SECOND,
-            "is_required": self._public is not None and self._mode == "require",
+            "is_required": self.is_required_of_clients,
             # Stale: the files were refused, so earlier ones are in use.
             "is_stale": any(each.is_stale() for each in self.identities),
         }

@@ -11,11 +11,11 @@ from typer.testing import CliRunner
 
 from raftq import FederatedClient
 from raftq.base.env import network
+from raftq.base.env.tls import certificates
 from raftq.base.security.allow_open import is_open_allowed
 from raftq.broker.server.access.access_policy import MARKER
 from raftq.cli.main import app
 from raftq.embedded import Node, shared_security
-from raftq.embedded.tls import local_certificates
 from raftq.errors import AuthenticationFailed, InvalidArgument
 from raftq.gateway.server import serving
 from raftq.gateway.settings import Settings
@@ -37,7 +37,7 @@ def _outside(monkeypatch):
 @pytest.fixture(scope="module")
 def tls(tmp_path_factory):
     directory = tmp_path_factory.mktemp("tls")
-    local_certificates(directory)
+    certificates.create(directory, ["127.0.0.1", OUTSIDE], 30)
     return {"tls_cert": directory / "node.pem", "tls_key": directory / "node.key", "tls_ca": directory / "ca.pem"}
 
 
@@ -82,6 +82,15 @@ def test_an_open_node_is_refused_before_it_has_a_directory(tmp_path, how, given,
 def test_peers_need_tls_that_is_required(tmp_path, tls, mode):
     with pytest.raises(InvalidArgument, match="without required TLS"):
         Node(data=tmp_path, peer_listen=f"{NOT_OURS}:0", tls_mode=mode, **tls).open()
+
+
+def test_clients_need_tls_that_is_required_even_with_users_and_private_peers(tmp_path, tls):
+    only_for_peers = {f"peer_{name}": path for name, path in tls.items()}
+    for given in ({}, only_for_peers, tls | {"tls_mode": "allow"}, tls | {"tls_mode": "prefer"}):
+        with pytest.raises(InvalidArgument, match=f"for clients on {OUTSIDE}:0 without required TLS.*raftq tls init"):
+            Node(data=tmp_path, listen=f"{OUTSIDE}:0", admin_password=PASSWORD, **given).open().stop()
+        assert contents(tmp_path) == {}
+    Node(data=tmp_path, listen=f"{OUTSIDE}:0", admin_password=PASSWORD, allow_open=True).open().stop()
 
 
 @pytest.mark.parametrize("processes", [1, 2])
@@ -137,12 +146,13 @@ def test_metrics_need_no_login(tmp_path):
         assert node.admin_address.startswith(OUTSIDE)
 
 
-def test_a_cluster_with_users_restarts_and_grows_without_the_admin_password(tmp_path):
-    with Node(data=tmp_path / "1", listen=f"{OUTSIDE}:0", admin_password=PASSWORD) as first:
+def test_a_cluster_with_users_restarts_and_grows_without_the_admin_password(tmp_path, tls):
+    with Node(data=tmp_path / "1", listen=f"{OUTSIDE}:0", admin_password=PASSWORD, **tls) as first:
         first.ready()
-    with Node(data=tmp_path / "1", listen=f"{OUTSIDE}:0") as first:
+    with Node(data=tmp_path / "1", listen=f"{OUTSIDE}:0", **tls) as first:
         url = first.url.replace("://", f"://admin:{PASSWORD.replace(' ', '%20')}@")
-        with Node("n2", data=tmp_path / "2", listen=f"{OUTSIDE}:0", peer_listen="127.0.0.1:0", join=url) as second:
+        ports = {"listen": f"{OUTSIDE}:0", "peer_listen": "127.0.0.1:0"}
+        with Node("n2", data=tmp_path / "2", join=url, **ports, **tls) as second:
             second.ready()
             with pytest.raises(AuthenticationFailed), second.client() as stranger:
                 stranger.list_queues()
@@ -154,11 +164,11 @@ def test_a_login_in_the_url_does_not_make_an_open_cluster_secured(tmp_path):
     assert not (tmp_path / "2").exists()
 
 
-def test_a_node_that_expected_users_in_vain_serves_nobody(tmp_path):
+def test_a_node_that_expected_users_in_vain_serves_nobody(tmp_path, tls):
     with Node(data=tmp_path) as node:
         node.ready()
     (tmp_path / MARKER).touch()  # As after an attempt to secure the cluster has failed.
-    with Node(data=tmp_path, listen=f"{OUTSIDE}:0") as node:
+    with Node(data=tmp_path, listen=f"{OUTSIDE}:0", **tls) as node:
         with pytest.raises(AuthenticationFailed), node.client() as stranger:
             stranger.list_queues()
         assert "`allow_open`" in "".join(node.not_ready())

@@ -145,7 +145,7 @@ _SETTINGS: Final = {
     ),
     "allow_open": _option(
         bool,
-        "Listen beyond loopback without users, or without TLS for peers. Only for a network that you trust.",
+        "Listen beyond loopback without users, or without TLS. Only for a network that you trust.",
         "--allow-open",
     ),
     "config": _option(Path, "A TOML file with these options as keys.", **FILE),
