@@ -40,7 +40,7 @@ def play(scenario, directory, specs=None, script="container_scenarios.py"):
     if tried.returncode:
         pytest.skip(f"needs user and network namespaces: {tried.stderr.decode().strip()}")
     tls = directory / "etc/raftq/tls"
-    certificates.create(tls, ["*.mq-nodes.shop.svc.cluster.local"], 30)
+    certificates.create(tls, ["*.mq-nodes.shop.svc.cluster.local"], 30, ["mq-gateway.shop.svc.cluster.local"])
     for old, new in {"ca.pem": "ca.crt", "node.pem": "tls.crt", "node.key": "tls.key"}.items():
         (tls / old).rename(tls / new)
     (directory / "specs.json").write_text(json.dumps(specs))

@@ -181,7 +181,9 @@ def two_pods_are_deleted_together(scene):
 
 
 def ipv6_only(scene):
-    scene.deploy("install", 1, f"{SECURED},gateway.enabled=true,gateway.replicas=1", 4)
+    scene.deploy(
+        "install", 1, f"{SECURED},gateway.enabled=true,gateway.replicas=1,gateway.tlsSecretName=gateway-tls", 4
+    )
     with scene.load():
         scene.lose_volume("mq-1")
         scene.rolled_out(1, 4)

@@ -15,7 +15,7 @@ from raftq.version import VERSION
 CHART = ROOT / "deploy/helm/raftq"
 DOCKERFILE = ROOT / "deploy/docker/Dockerfile"
 COMPOSE = ROOT / "deploy/docker/compose.yaml"
-SECURED = "auth.secretName=admin,tls.secretName=tls,gateway.enabled=true"
+SECURED = "auth.secretName=admin,tls.secretName=tls,gateway.enabled=true,gateway.tlsSecretName=gateway-tls"
 UNUSUAL = (
     "replicas=5,antiAffinity=preferred,storage.className=fast,image.pullSecrets[0].name=registry,"
     "nodeSelector.disk=ssd,tolerations[0].operator=Exists,podAnnotations.team=shop,"
@@ -130,6 +130,24 @@ def test_the_chart_needs_its_secrets_or_the_switch(values, missing):
     refusal = subprocess.run(command, check=False, capture_output=True, text=True).stderr
     assert f"Set {missing}," in refusal
     assert "allowOpen=true" in refusal
+
+
+def test_a_gateway_gets_only_the_ca_from_the_secret_of_the_nodes():
+    pod = objects(SECURED)["Deployment", "mq-gateway"]["spec"]["template"]["spec"]
+    [volume] = [each for each in pod["volumes"] if "emptyDir" not in each]
+    assert "secret" not in volume, "the whole Secret has the nodes' key"
+    sources = [each["secret"] for each in volume["projected"]["sources"]]
+    keys = {each["name"]: [item["key"] for item in each["items"]] for each in sources}
+    assert keys == {"tls": ["ca.crt"], "gateway-tls": ["tls.crt", "tls.key"]}
+
+
+@pytest.mark.parametrize("secret", ["null", "tls"])
+def test_the_chart_refuses_gateways_without_a_certificate_of_their_own(secret):
+    need("helm")
+    values = f"auth.secretName=admin,tls.secretName=tls,gateway.enabled=true,gateway.tlsSecretName={secret}"
+    command = ["helm", "template", "mq", CHART, f"--set={values},allowOpen=true"]
+    refusal = subprocess.run(command, check=False, capture_output=True, text=True).stderr
+    assert "set gateway.tlsSecretName" in refusal
 
 
 def test_only_an_open_chart_sets_the_switch():

@@ -79,6 +79,8 @@ gateway:
   enabled: false
   replicas: 2
   workers: 1
+  # With tls.secretName: another Secret, with the gateways' own tls.crt and tls.key.
+  tlsSecretName: ""
   # The URL that SQS clients use, if they come through an ingress or a load balancer.
   publicUrl: ""
   serviceType: ClusterIP

@@ -32,6 +32,14 @@
 {{- end }}
 {{- end }}
 
+{{/* A gateway faces more clients than a node, so it must not hold the nodes' key. */}}
+{{- define "raftq.checkGatewayKey" -}}
+{{- $nodes := .Values.tls.secretName }}
+{{- if and $nodes (eq (.Values.gateway.tlsSecretName | default $nodes) $nodes) }}
+  {{- fail "Gateways need a certificate of their own, because whoever has the nodes' key can act as a node. Run `raftq tls renew certs --gateway-hosts HOSTS`, put gateway.pem and gateway.key in a new Secret as tls.crt and tls.key, and set gateway.tlsSecretName, as in docs/operating/kubernetes.md." }}
+{{- end }}
+{{- end }}
+
 {{/* A pod above `replicas` that is ready is still a member: a removed node exits. */}}
 {{- define "raftq.checkShrinking" -}}
 {{- $replicas := int .Values.replicas }}

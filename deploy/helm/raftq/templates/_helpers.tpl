@@ -37,7 +37,7 @@ ipFamilyPolicy: {{ if rest . }}RequireDualStack{{ else }}SingleStack{{ end }}
 {{- end }}
 {{- end }}
 
-{{/* What the pods of nodes and gateways share. */}}
+{{/* What the pods of nodes and gateways share. It ends with the list of volumes, which still lacks `tls`. */}}
 {{- define "raftq.pod" -}}
 automountServiceAccountToken: false
 # A service named raftq would add variables that start with RAFTQ_.
@@ -62,12 +62,6 @@ tolerations: {{ toJson . }}
 volumes:
   - name: tmp
     emptyDir: {}
-  {{- with .Values.tls.secretName }}
-  - name: tls
-    secret:
-      secretName: {{ quote . }}
-      defaultMode: 288 # 0440
-  {{- end }}
 {{- end }}
 
 {{/*
@@ -143,13 +137,6 @@ volumeMounts:
 - name: RAFTQ_PASSWORD
   valueFrom:
     secretKeyRef: {name: {{ quote . }}, key: password}
-{{- end }}
-{{- end }}
-
-{{- define "raftq.tlsArgs" -}}
-{{- if .Values.tls.secretName }}
-- --tls-cert=/etc/raftq/tls/tls.crt
-- --tls-key=/etc/raftq/tls/tls.key
 {{- end }}
 {{- end }}
 

@@ -3,6 +3,12 @@
 {{- $extraNames := list -}}
 {{- range .Values.extraEnv }}{{ $extraNames = append $extraNames .name }}{{ end -}}
 {{ include "raftq.pod" . }}
+  {{- with .Values.tls.secretName }}
+  - name: tls
+    secret:
+      secretName: {{ quote . }}
+      defaultMode: 288 # 0440
+  {{- end }}
 # For the preStop hook. The node itself exits within 20 seconds of SIGTERM.
 terminationGracePeriodSeconds: {{ .Values.stopSeconds | default 604800 | int }}
 {{- include "raftq.spread" (list . "node" .Values.topologySpreadConstraints) }}
@@ -20,7 +26,10 @@ containers:
       - --replication-factor={{ .Values.replicationFactor }}
       - --election-timeout={{ .Values.electionTimeout }}
       - --log-json
-      {{- include "raftq.tlsArgs" . | indent 6 }}
+      {{- if .Values.tls.secretName }}
+      - --tls-cert=/etc/raftq/tls/tls.crt
+      - --tls-key=/etc/raftq/tls/tls.key
+      {{- end }}
       {{- if and .Values.tls.secretName (ne .Values.tls.mode "require") }}
       - --tls-mode={{ .Values.tls.mode }}
       {{- end }}

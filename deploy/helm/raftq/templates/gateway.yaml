@@ -1,4 +1,5 @@
 {{- if .Values.gateway.enabled }}
+{{- include "raftq.checkGatewayKey" . }}
 {{- /* While the nodes restart with "allow", some accept only plain text, so gateways stay as they are. */}}
 {{- $values := deepCopy .Values }}
 {{- if eq $values.tls.mode "allow" }}
@@ -24,6 +25,19 @@ spec:
         {{- include "raftq.labels" $gateway | nindent 8 }}
     spec:
       {{- include "raftq.pod" . | nindent 6 }}
+        {{- if .Values.tls.secretName }}
+        # Only the CA comes from the nodes' Secret, because whoever has their key can act as a node.
+        - name: tls
+          projected:
+            defaultMode: 288 # 0440
+            sources:
+              - secret:
+                  name: {{ quote .Values.tls.secretName }}
+                  items: [{key: ca.crt, path: ca.crt}]
+              - secret:
+                  name: {{ quote .Values.gateway.tlsSecretName }}
+                  items: [{key: tls.crt, path: gateway.pem}, {key: tls.key, path: gateway.key}]
+        {{- end }}
       {{- include "raftq.spread" (list . "gateway" list) | indent 6 }}
       # A gateway exits within 15 seconds of SIGTERM.
       terminationGracePeriodSeconds: 30
@@ -40,7 +54,10 @@ spec:
             {{- with .Values.gateway.publicUrl }}
             - {{ printf "--public-url=%s" . | quote }}
             {{- end }}
-            {{- include "raftq.tlsArgs" . | indent 12 }}
+            {{- if .Values.tls.secretName }}
+            - --tls-cert=/etc/raftq/tls/gateway.pem
+            - --tls-key=/etc/raftq/tls/gateway.key
+            {{- end }}
             {{- range .Values.gateway.extraArgs }}
             - {{ quote . }}
             {{- end }}
