@@ -30,7 +30,7 @@ from raftq.base.security.user_limits import exceeds_share, share_used_up
 from raftq.broker.metadata import commands
 from raftq.broker.metadata.commands import MAX_GROUPS
 from raftq.broker.metadata.replies import Unfinished
-from raftq.broker.metadata.table_rows import Queue
+from raftq.broker.metadata.table_rows import OrphanedGrants, Queue
 from raftq.broker.metadata.tables import Tables
 from raftq.errors import AccessDenied, Busy, InvalidArgument, QueueNotFound
 
@@ -177,6 +177,10 @@ def grant(tables: Tables, command: commands.GrantPermissions) -> None:
     if len(grants) > MAX_GRANTS:
         raise InvalidArgument(f"a user has at most {MAX_GRANTS} grants; use wider patterns")
     _put(tables, replace(account, grants=grants))
+    for permission, pattern in added:
+        if permission == "receive":  # A grant that is given again is meant for the next queue of that name.
+            queue, _ = split_pattern(pattern)
+            _put_orphaned(tables, queue, {*_orphaned(tables, queue)} - {(account.id, pattern)})
 
 
 def revoke(tables: Tables, command: commands.RevokePermissions) -> None:
@@ -205,14 +209,61 @@ def end_filtered_grants(tables: Tables, queue: Queue) -> None:
     """Revoke the grants that confine users to the filtered subscriptions of a queue that is being removed.
 
     A new queue of that name would not know the filters, so such a user could subscribe there to every message.
-    A standby queue is exempt: it is also deleted to be copied again, and a failover would then lack the grants.
+    A standby queue is also deleted to be copied again, and a failover would then lack the grants. So they stay,
+    and `settle_orphaned_grants` decides.
     """
     if not levels.FILTERED_GRANTS.at(tables.level) or FILTERS_KEY not in queue.config:
         return
+    confining = {
+        (account.id, held.queues)
+        for account in tables.accounts.values()
+        for held in account.user.grants
+        if _confines_to_filter(account, held, queue)
+    }
     if queue.queue in tables.standbys and not tables.standbys[queue.queue].move:
+        _put_orphaned(tables, queue.name, confining.union(_orphaned(tables, queue.name)))
+    else:
+        _end_receiving(tables, confining)
+
+
+def settle_orphaned_grants(tables: Tables, queue: Queue) -> None:
+    """Revoke the grants left by a deleted standby queue whose filters `queue`, which now serves its name, lacks."""
+    unconfined = set()
+    for user, pattern in _orphaned(tables, queue.name):
+        _, subscription = split_pattern(pattern)
+        assert subscription is not None, "only a grant on a subscription confines"
+        if not may_have_had_filter(queue.config, subscription):
+            unconfined.add((user, pattern))
+    _end_receiving(tables, unconfined)
+    _put_orphaned(tables, queue.name, set())
+
+
+def _orphaned(tables: Tables, queue: str) -> tuple[tuple[int, str], ...]:
+    row = tables.orphaned_grants.get(queue)
+    return row.grants if row else ()
+
+
+def _put_orphaned(tables: Tables, queue: str, grants: set[tuple[int, str]]) -> None:
+    row = OrphanedGrants(queue, tuple(sorted(grants)))
+    if row.grants == _orphaned(tables, queue):
+        return
+    if row.grants:
+        tables.orphaned_grants[queue] = row
+    else:
+        del tables.orphaned_grants[queue]
+    tables.security_changed()
+
+
+def _end_receiving(tables: Tables, ended: set[tuple[int, str]]) -> None:
+    """Revoke `receive` for these pairs of a user's id and a pattern."""
+    if not ended:
         return
     for account in list(tables.accounts.values()):
-        kept = tuple(held for held in account.grants if not _confines_to_filter(account, Grant(*held), queue))
+        kept = tuple(
+            (permission, pattern)
+            for permission, pattern in account.grants
+            if permission != "receive" or (account.id, pattern) not in ended
+        )
         _put(tables, replace(account, grants=kept))
 
 

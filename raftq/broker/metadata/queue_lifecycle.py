@@ -151,7 +151,7 @@ def record_transaction(tables: Tables, command: RecordTransaction) -> None:
     tables.version += 1
 
 
-def create(tables: Tables, command: CreateQueue) -> QueueReply:
+def create(tables: Tables, command: CreateQueue, *, is_standby: bool = False) -> QueueReply:
     """Create a queue and place its partitions, unless it exists with the same configuration.
 
     Raises: InvalidQueueName, InvalidArgument, QueueExists, Busy.
@@ -199,6 +199,8 @@ def create(tables: Tables, command: CreateQueue) -> QueueReply:
     tables.next_queue = QueueId(tables.next_queue + 1)
     partition_moves.name_reused(tables, queue.name)
     tables.put_queue(queue)
+    if not is_standby:
+        accounts.settle_orphaned_grants(tables, queue)
     tables.restart_expiry(dead_letter_target_of(queue))
     # A restored queue keeps the record of its use in transactions, so that moves do not split those.
     if (ties := command.ties) is not None and ties.reach:

@@ -9,7 +9,7 @@ proposer of a commit to have checked that every partition has saved that checkpo
 from msgspec.structs import replace
 
 from raftq.base.ids import PartitionNumber, QueueId
-from raftq.broker.metadata import commands, partition_moves, queue_lifecycle
+from raftq.broker.metadata import accounts, commands, partition_moves, queue_lifecycle
 from raftq.broker.metadata.replies import QueueReply
 from raftq.broker.metadata.table_rows import OUTSIDE, MovedPart, PartitionMove, Standby
 from raftq.broker.metadata.tables import Tables
@@ -20,7 +20,7 @@ def create(tables: Tables, command: commands.CreateStandby) -> QueueReply:
     """Create a standby queue. Raises: QueueExists, and what `queue_lifecycle.create` raises."""
     if tables.queue_named(command.queue.name) is not None:
         raise QueueExists(f"queue {command.queue.name!r} exists")
-    reply = queue_lifecycle.create(tables, command.queue)
+    reply = queue_lifecycle.create(tables, command.queue, is_standby=True)
     tables.put_standby(Standby(reply.queue, command.source, command.source_queue, command.run))
     return reply
 
@@ -79,5 +79,6 @@ def promote(tables: Tables, command: commands.PromoteStandbys) -> None:
         )
         tables.put_partition_move(PartitionMove(move, parts, "copying", (), f"cluster {row.source}"))
         partition_moves.end(tables, commands.EndMove(move, switch=True))
+        accounts.settle_orphaned_grants(tables, queue)
         tables.put_standby(replace(row, move=move))
         tables.restart_expiry(queue.name)

@@ -131,6 +131,14 @@ class Standby(Struct, frozen=True, array_like=True):
     """The epoch's id and the number of the mark that the primary set after that state (`recoveries.py`)."""
 
 
+class OrphanedGrants(Struct, frozen=True, array_like=True):
+    """The grants that confined users to the filters of a deleted standby queue, until a queue of its name serves."""
+
+    queue: str
+    grants: tuple[tuple[int, str], ...]
+    """Pairs of a user's id and a pattern, such as `orders~partner`, on which that user has `receive`."""
+
+
 class Epoch(Struct, frozen=True, array_like=True):
     """The marks from `first` to `last` in the cluster's history, which the process with this random id has set."""
 

@@ -49,6 +49,7 @@ from raftq.broker.metadata.table_rows import (
     Handover,
     HistoryBackfill,
     Node,
+    OrphanedGrants,
     PartitionMove,
     Queue,
     QueueDeparture,
@@ -100,6 +101,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "partition_moves": PartitionMove,
     "backups": Backup,
     "standbys": Standby,
+    "orphaned_grants": OrphanedGrants,
     "floors": Floor,
     "epochs": Epoch,
     "schedules": ScheduleRecord,
@@ -158,6 +160,7 @@ class Tables:
         self.partition_moves: dict[int, PartitionMove] = {}
         self.backups: dict[int, Backup] = {}
         self.standbys: dict[QueueId, Standby] = {}  # Passive copies of other clusters' queues.
+        self.orphaned_grants: dict[str, OrphanedGrants] = {}
         self.floors: dict[QueueId, Floor] = {}
         self.epochs: dict[int, Epoch] = {}  # What copies of this cluster have marked of its history.
         self.schedules: dict[str, ScheduleRecord] = {}

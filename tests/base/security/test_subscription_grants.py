@@ -16,6 +16,7 @@ from raftq.base.wire import operations as ops
 from raftq.base.wire import read_requests, requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.server.access.guard import CHECKS
+from raftq.broker.server.subscriptions.filter_checks import label_with_name
 
 VERDICTS = {
     ("receive", "own"): """subscribe lease settle_leases pass_letters dead_letters why largest_keys message_states
@@ -301,3 +302,33 @@ def test_a_grant_on_a_filtered_subscription_ends_with_its_queue(level):
         assert is_allowed(world.call, lambda it: it.subscribe("orders", "partner"), "partner") is (level == 9)
         world.call(lambda it: it.subscribe("orders", "service"), "service")
         world.call(lambda it: it.subscribe("orders", "partner"), "owner")
+
+
+@pytest.mark.parametrize("level", [9, 10])
+@pytest.mark.parametrize("successor", ["queue", "copy of a new queue", "copy of the same queue", "granted again"])
+def test_a_grant_on_a_deleted_standby_ends_unless_its_successor_knows_the_filter(level, successor):
+    with SecuredWorld("n1", groups=1, max_feature_level=level) as world:
+        admin = world.login()
+
+        def copy(config):
+            admin.control(do="create_standby", name="orders", config=config, source="1" * 32, source_queue=1, run=1)
+            world.run(3)
+
+        world.add_user("partner", receive="orders~partner")
+        world.add_user("service", receive="orders~service")
+        plain = {"partitions": 1}
+        filtered = label_with_name(plain, "partner")
+        for config in (filtered, plain):  # The second deletion must not forget the first.
+            copy(config)
+            world.call(lambda it: it.delete_queue("orders", force=True))
+        if successor == "granted again":
+            world.call(lambda it: it.grant("partner", ["receive"], queues="orders~partner"))
+        if successor.startswith("copy"):
+            copy(filtered if successor == "copy of the same queue" else plain)
+            admin.control(do="promote_queues", patterns="orders", force=True)
+        else:
+            admin.create("orders")
+        world.run(3)
+        is_kept = level == 9 or successor in {"copy of the same queue", "granted again"}
+        assert world.call(lambda it: it.whoami(), "partner").may("receive", "orders", "partner") is is_kept
+        world.call(lambda it: it.subscribe("orders", "service"), "service")
