@@ -21,6 +21,10 @@ ISOLATE = ["unshare", "--map-root-user", "--net", "--mount", "--pid", "--kill-ch
 
 WAIT_SECONDS = 90
 
+PASSWORD = "a password for the tests"
+PASSWORD_FILE = Path("/etc/raftq/auth/password")
+"""Where the chart mounts the Secret of admin. The engine has a private /etc."""
+
 _ENTER = """
     ip link set lo up
     ip link add eth0 type veth peer name port$0 netns /proc/self/fd/$1
@@ -47,7 +51,7 @@ def container_spec(pod, name, host, labels=None):
         if field.startswith("metadata.labels['"):
             return (labels or {}).get(field.split("'")[1], "")
         assert variable["valueFrom"] == {"secretKeyRef": {"name": "admin", "key": "password"}}
-        return "a password for the tests"
+        return PASSWORD
 
     def url(probe):
         get = container[probe]["httpGet"]
@@ -79,6 +83,9 @@ class Engine:
             (directory / path).mkdir(parents=True, exist_ok=True)
         for path in filter(os.path.exists, ["/etc/ld.so.cache"]):
             shutil.copy(path, directory / "etc")
+        password_file = directory / PASSWORD_FILE.relative_to("/")
+        password_file.parent.mkdir(parents=True, exist_ok=True)
+        password_file.write_text(PASSWORD)
         (directory / "etc/nsswitch.conf").write_text("hosts: files\n")
         script = f"""
             ip link set lo up; ip link add lan up type bridge; ip address add {self._network.format(1)} dev lan

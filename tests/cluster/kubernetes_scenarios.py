@@ -8,7 +8,7 @@ import time
 from contextlib import contextmanager
 from pathlib import Path
 
-from container_engine import Engine
+from container_engine import PASSWORD_FILE, Engine
 from container_scenarios import connect, fill, receive, sending
 from kubernetes_kubelet import Kubelet
 from kubernetes_plane import CHART, control_plane, image_of, is_ready, until
@@ -75,6 +75,18 @@ def a_pod_is_down_without_lookup(scene):
         scene.held_back("mq-2")
         scene.kubelet.down.clear()
         until(lambda: scene.kubelet.stops)
+
+
+def a_pod_is_down_after_a_change_of_the_password(scene):
+    scene.deploy("install", 1, SECURED)
+    with connect(scene.engine) as client:
+        client.set_password("admin", "a newer password")
+    PASSWORD_FILE.write_text("a newer password")  # The kubelet updates a Secret's files, but no variable.
+    scene.crash("mq-0")
+    scene.shop.run("kubectl", "delete", "pod", "mq-2", "--wait=false")
+    scene.held_back("mq-2")
+    scene.kubelet.down.clear()
+    until(lambda: scene.kubelet.stops)
 
 
 def upgrade_from_the_last_release_and_roll_back(scene):

@@ -255,6 +255,7 @@ def test_dependencies_leave_the_name_of_the_release_to_their_parent(shop, tmp_pa
     "scenario",
     [
         "a_pod_is_down_without_lookup",
+        "a_pod_is_down_after_a_change_of_the_password",
         "upgrade_from_the_last_release_and_roll_back",
         "upgrade_with_each_pod_down",
         "a_pod_goes_down_in_a_rollout_that_is_then_rolled_back",

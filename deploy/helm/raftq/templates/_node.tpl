@@ -9,6 +9,12 @@
       secretName: {{ quote . }}
       defaultMode: 288 # 0440
   {{- end }}
+  {{- with .Values.auth.secretName }}
+  - name: auth
+    secret:
+      secretName: {{ quote . }}
+      defaultMode: 288 # 0440
+  {{- end }}
 # For the preStop hook. The node itself exits within 20 seconds of SIGTERM.
 terminationGracePeriodSeconds: {{ .Values.stopSeconds | default 604800 | int }}
 {{- include "raftq.spread" (list . "node" .Values.topologySpreadConstraints) }}
@@ -17,6 +23,11 @@ containers:
     {{- include "raftq.container" . | nindent 4 }}
       - name: data
         mountPath: /var/lib/raftq
+      {{- if .Values.auth.secretName }}
+      - name: auth
+        mountPath: /etc/raftq/auth
+        readOnly: true
+      {{- end }}
     args:
       - node
       - --seeds={{ include "raftq.hosts" (list . (include "raftq.seedCount" .)) }}
@@ -71,7 +82,15 @@ containers:
     lifecycle:
       preStop:
         exec:
-          command: [sh, -c, 'raftq cluster wait-to-stop "$RAFTQ_NAME" --timeout=30s && sleep 3']
+          command:
+            - sh
+            - -c
+            - |
+              {{- if .Values.auth.secretName }}
+              # The file follows the Secret. The variable has the password of the pod's start, which may be refused now.
+              export RAFTQ_PASSWORD="$(cat /etc/raftq/auth/password)"
+              {{- end }}
+              raftq cluster wait-to-stop "$RAFTQ_NAME" --timeout=30s && sleep 3
     # Only readiness depends on the other nodes, so a node that waits for them is not restarted.
     startupProbe:
       {{- include "raftq.probe" (list . "admin" "/health/live") | nindent 6 }}
