@@ -6,6 +6,7 @@ import random
 import shutil
 from collections import Counter
 from contextlib import nullcontext
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -25,6 +26,7 @@ from raftq.copies.backup.repository import BackupRepository
 from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
 from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.cluster_connection import Connection, PipelineClient
+from raftq.spark.pipeline import live
 from raftq.spark.source import RaftqDataSource
 
 URL = f"raftq://n1:{CLIENT_PORT}"
@@ -268,7 +270,7 @@ def test_an_archive_remembers_what_the_cluster_has_forgotten(tmp_path):
 
 
 @pytest.mark.parametrize("release", [nullcontext, of_last_release])
-def test_earliest_is_where_an_ordinary_queue_is_complete(tmp_path, release):
+def test_earliest_includes_the_dead_letters_between_settled_messages_that_are_gone(tmp_path, release):
     async def reject(client):
         await client.send("q", b"dead")
         await client.nack(await client.receive("q", wait=5), reject=True)
@@ -286,18 +288,63 @@ def test_earliest_is_where_an_ordinary_queue_is_complete(tmp_path, release):
         catch_up(world, job)
         with release():
             found = by_source(everywhere(world, tmp_path, store), "offset")
+            assert column(from_cluster(world, minPartitions="9"), "offset") == found["cluster"]
             with pytest.raises(OffsetOutOfRange, match="1 to 40"):
                 from_cluster(world, startingOffsets='{"q": {"0": 0}}')
             with pytest.warns(UserWarning, match="1 to 40"):
                 assert column(from_cluster(world, failOnDataLoss="false"), "offset")[:2] == [0, 41]
     assert found.pop("archive") == list(range(85))
     for source, offsets in found.items():
-        assert 42 < offsets[0] <= 82, source
-        assert offsets == list(range(offsets[0], 85)), source
+        assert offsets[:2] == [0, 41], source
+        assert 42 < offsets[2] <= 82, source
+        assert offsets[2:] == list(range(offsets[2], 85)), source
     for source in ("directories", "backup"):
         assert column(from_files(tmp_path / source, onError="row"), "offset")[:2] == [0, 41]
         with pytest.raises(OffsetOutOfRange, match="complete only from offset"):
             from_files(tmp_path / source, since="2001-01-01")
+
+
+def micro_batches(world, count, **options):
+    """The offsets in each of the first micro-batches of a new stream, which is restarted after each."""
+
+    def call(_owner, request):
+        async def connected():
+            async with PipelineClient(URL, outside=world.client_environment) as client:
+                return await request(client)
+
+        return finish(world, connected())
+
+    async def read(reader, tasks, client):
+        with patch.object(Connection, "client", lambda _: nullcontext(client)):
+            return [row["offset"] for task in tasks async for batch in reader._read(task) for row in batch.to_pylist()]
+
+    found, start = [], None
+    with patch.object(Connection, "call", call), patch.object(live.LiveStreamReader, "_poll", call):
+        for _ in range(count):
+            reader = live.LiveStreamReader({"servers": URL, "queue": "q", **options}, live.SCHEMA)
+            start = start or reader.initialOffset()
+            end = reader.latestOffset(start, reader.getDefaultReadLimit())
+            found.append(call(None, partial(read, reader, reader.partitions(start, end))))
+            start = end
+    return found
+
+
+def test_a_new_stream_begins_with_the_dead_letters_between_settled_messages_that_are_gone():
+    async def reject(client):
+        await client.send("q", b"dead")
+        await client.nack(await client.receive("q", wait=5), reject=True)
+
+    with ServerCluster("n1", groups=1, tuning=SMALL) as world:
+        work(world, 0, "q", partitions=1, audit_retention=0)
+        for _ in range(2):
+            world.carry_out(reject)
+            work(world, 40, "q", size=4_000)
+        world.run(60)
+        world.carry_out(lambda client: client.send_many("q", [b"waiting"] * 5))
+        complete = column(from_cluster(world), "offset")[2:]
+        for options in ({}, {"minPartitions": "9"}):
+            found = micro_batches(world, 2, maxOffsetsPerTrigger="2", **options)
+            assert found == [[0, 41, *complete[:2]], complete[2:4]]
 
 
 def test_directories_have_the_last_confirmed_message_and_no_uncommitted_one(tmp_path):

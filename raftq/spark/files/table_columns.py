@@ -223,7 +223,7 @@ class ShownMessages:
                     f"messages of queue {queue}, partition {partition} since that time are gone: it is complete only "
                     f"from offset {kinds.start} on; choose a later time, or set onError=row to read what is left"
                 )
-            are_shown[too_early] = False
+            are_shown[positions] &= offsets[positions] >= kinds.retained_from
         return are_shown
 
     def _by_partition(self, rows: Sequence[BatchRow]) -> list[tuple[tuple[int, int], PartitionKinds, np.ndarray]]:

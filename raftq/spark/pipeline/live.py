@@ -4,7 +4,8 @@ The driver only plans ranges of offsets; each executor fetches its range from th
 Spark plans a batch DataFrame once for all its queries, so the tasks resolve the starting and ending
 options themselves, and the plan only divides each partition's offsets among them. Only tasks
 are told the session's time zone, so a stream, whose driver resolves its start, needs a time with an offset.
-`raftq.spark.view` says which of the fetched messages a read gives, and where "earliest" is.
+`raftq.spark.view` says which of the fetched messages a read gives, and from which offset a partition is complete.
+Below that offset, "earliest" gives what is left between the holes, such as dead letters and waiting messages.
 
 A queue with `index_keys` can serve as a key-value table. A batch read to its end is a *pass*, which reads on
 for keys that are overwritten meanwhile (`client/reading/partition_reader.py`). Where messages are removed, its tasks
@@ -136,6 +137,8 @@ class LiveOffsetRange(InputPartition):
     is_cut_pass: bool = False
     """The task has some of the offsets of a pass, and another task has the end."""
     jumps: Jumps = NO_JUMPS
+    complete_from: int = 0
+    """Holes below this offset are no loss, because the read starts at "earliest" and they are older than it."""
 
     @property
     def messages(self) -> int:
@@ -310,14 +313,14 @@ class _LiveSourceBase:
             if offset > 0:
                 self._check_survived(queue.name, partition, offset, await client.jumps(queue, partition))
             elif offset == EARLIEST:
-                offset = await self._earliest(client, queue=queue, partition=partition, held=readable)
+                offset = readable.start
             elif offset == LATEST:
                 offset = readable.stop
             offsets.append(self._within(queue.name, partition, offset, readable.stop))
         return offsets
 
-    async def _earliest(self, client: PipelineClient, *, queue: QueueInfo, partition: int, held: range) -> int:
-        """Where the partition is complete, within `held`. A read that accepts losses takes all that is left."""
+    async def _complete_from(self, client: PipelineClient, *, queue: QueueInfo, partition: int, held: range) -> int:
+        """Where the partition is complete, within `held`. A read that accepts losses warns of any hole."""
         if not (self._fails and held):
             return held.start
         return min(max(held.start, await complete_from(client.reads(queue), partition)), held.stop)
@@ -375,9 +378,10 @@ class _LiveSourceBase:
 
     async def _read_range(self, client: PipelineClient, task: LiveOffsetRange) -> AsyncGenerator[pa.RecordBatch]:
         planned, end = task.offsets, task.offsets.stop
+        complete = max(task.complete_from, planned.start)
         if task.from_earliest:  # It moves on with retention until the read begins.
-            planned = range(await self._earliest(client, queue=task.queue, partition=task.partition, held=planned), end)
-        position = None if task.from_earliest else planned.start
+            complete = await self._complete_from(client, queue=task.queue, partition=task.partition, held=planned)
+        position = None if task.from_earliest else complete
         has_reported = False
 
         async def check(offsets: range) -> None:
@@ -388,8 +392,9 @@ class _LiveSourceBase:
                 # The promotion of a standby queue has left these offsets out, so they are no loss.
                 skipped = await client.skipped(task.queue, task.partition)
                 holes += skipped.around(range(position, offsets.start))
-            if not self._is_physical:
-                holes += starmap(range, view.kinds.offsets(Kind.UNKNOWN).covered(offsets.start, offsets.stop))
+            if not self._is_physical and complete < offsets.stop:
+                unknown = view.kinds.offsets(Kind.UNKNOWN)
+                holes += starmap(range, unknown.covered(max(offsets.start, complete), offsets.stop))
             if holes and not has_reported:
                 has_reported = True
                 self._data_loss(blocks.missing(task.queue.name, task.partition, holes[0], _ADVICE))
@@ -401,7 +406,8 @@ class _LiveSourceBase:
             async for run in runs:
                 # The options do not ask for what a pass reads beyond `end`, so a gap there is no loss.
                 await check(range(min(run.offsets.start, end), min(run.offsets.stop, end)))
-                position = run.offsets.stop
+                if run.offsets.stop > complete:
+                    position = run.offsets.stop
                 for stored in map(task.wanted_in, run.blocks):
                     block = stored if self._is_physical else view.kinds.shown(stored)
                     if not len(block):
@@ -533,6 +539,9 @@ class LiveReader(_LiveSourceBase, DataSourceReader):
                     f"queue {queue.name!r}, partition {partition}: the starting offset {start} is "
                     f"after the ending offset {stop}"
                 )
+            complete = 0
+            if from_earliest[partition]:
+                complete = await self._complete_from(client, queue=queue, partition=partition, held=range(start, stop))
             ranges.append(
                 LiveOffsetRange(
                     queue,
@@ -542,6 +551,7 @@ class LiveReader(_LiveSourceBase, DataSourceReader):
                     since_us=self._time_us("starting"),
                     until_us=self._time_us("ending"),
                     is_pass=self._has_open_end(queue, partition) and stop >= later[partition].stop,
+                    complete_from=complete,
                 )
             )
         return ranges
@@ -653,9 +663,7 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
         for name, queue in self._queues.items():
             known = start.get(name)
             if known is None or not self._is_same(queue, known, start):
-                earliest = partial(self._earliest, queue=queue.info)
-                firsts = [self._poll(partial(earliest, partition=at, held=held)) for at, held in enumerate(queue.held)]
-                known = _beginning(queue, firsts)
+                known = _beginning(queue, [held.start for held in queue.held])
             end[name] = start.get(name, {}) | known | {"next": []}
             if known["id"] != queue.id:
                 end[name] |= {"id": queue.id, "former": known["id"]}
@@ -664,6 +672,9 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
                 jumps = queue.jumps[partition]
                 self._check_survived(name, partition, offset, jumps)
                 first = max(self._within(name, partition, offset, held.stop), held.start)
+                if self._is_at_earliest(start, name, partition):
+                    # The first micro-batch takes all that is left between holes, or a later one would fail on them.
+                    first = self._poll_complete_from(queue, partition, range(first, held.stop))
                 waiting.append(LiveOffsetRange(queue.info, partition, range(first, held.stop), jumps=jumps))
         counts = [each.messages for each in waiting]
         if isinstance(limit, ReadMaxRows):
@@ -685,6 +696,13 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
         self._is_idle = end == start
         self._move_cursor(start, end)
         return end
+
+    def _is_at_earliest(self, start: StreamOffset, name: str, partition: int) -> bool:
+        """Whether the micro-batch that begins at `start` is the partition's first read, and from "earliest"."""
+        return name not in start or (start == self._initial and (name, partition) in self._from_backlog)
+
+    def _poll_complete_from(self, queue: _QueueBounds, partition: int, held: range) -> int:
+        return self._poll(partial(self._complete_from, queue=queue.info, partition=partition, held=held))
 
     def _move_cursor(self, start: StreamOffset, end: StreamOffset) -> None:
         """Commit the option `cursor` where the micro-batch from `start` to `end` begins."""
@@ -746,18 +764,21 @@ class LiveStreamReader(_LiveSourceBase, DataSourceStreamReader, SupportsTriggerA
             self._refresh()
         ranges, unread = [], _first_offsets(start, end)
         for name, last in end.items():
-            queue, first = self._queues.get(name), start.get(name)
+            queue = self._queues.get(name)
             if queue is None or not self._is_same(queue, last, unread):
                 continue
             starts = _padded(unread[name]["next"], len(last["next"]))
             for partition, bounds in enumerate(zip(starts, last["next"], strict=True)):
                 # Until the first read of a partition, "earliest" moves on with retention.
-                from_earliest = first is None or (start == self._initial and (name, partition) in self._from_backlog)
+                from_earliest = self._is_at_earliest(start, name, partition)
                 jumps = queue.jumps[partition] if partition < len(queue.jumps) else NO_JUMPS
                 for position in bounds:  # Spark repeats a micro-batch that had not finished, as it was planned.
                     self._check_survived(name, partition, position, jumps)
                 since = last.get("since")
-                ranges.append(LiveOffsetRange(queue.info, partition, range(*bounds), from_earliest, since, jumps=jumps))
+                whole = LiveOffsetRange(queue.info, partition, range(*bounds), from_earliest, since, jumps=jumps)
+                if from_earliest and self._min_tasks > 1:  # Only the first of its tasks looks that up itself.
+                    whole.complete_from = self._poll_complete_from(queue, partition, whole.offsets)
+                ranges.append(whole)
         # A restart repeats an unfinished micro-batch without `latestOffset`. Spark also announces that
         # batch's end as an empty range, before it is processed.
         if start != end:
