@@ -1,5 +1,7 @@
 """A first export of a queue whose settled messages were compacted behind a dead letter."""
 
+from unittest.mock import patch
+
 import pytest
 
 pytest.importorskip("pyspark", reason="pyspark is not installed")
@@ -13,8 +15,10 @@ from support.small_segments import SMALL
 from raftq.errors import OffsetOutOfRange
 from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.cluster_connection import Connection, PipelineClient
+from raftq.spark.export_audit.audit_tasks import audit_export
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.export import export
+from raftq.spark.pipeline.recordings.export_files import PartWriter
 from raftq.spark.pipeline.recordings.recording import RecordingCursor
 from raftq.spark.pipeline.recordings.recording_sources import _open_cluster
 
@@ -37,32 +41,44 @@ def world():
         yield world
 
 
-def test_an_export_of_a_cluster_starts_after_the_hole_and_does_not_continue_across_it(world):
-    async def read(resume):
+def test_a_first_export_of_a_cluster_has_the_dead_letter_and_a_later_one_fails_at_a_hole(world):
+    async def read(resume, *, is_first):
         async with PipelineClient(URL, outside=world.client_environment) as client:
             recording = (await _open_cluster(client, Connection(URL), ["jobs"], None)).filtered()
-            cursor = RecordingCursor(recording, client, resume, starts_complete=True)
+            complete_from = {("jobs", 0): recording.kinds_in(("jobs", 0)).start} if is_first else {}
+            cursor = RecordingCursor(recording, client, resume, complete_from=complete_from)
             found = [block async for window in cursor.read(*recording.splits) for block in window["jobs", 0]]
         return [offset for block in found for offset in blocks.offsets_of(block)], cursor
 
-    offsets, cursor = finish(world, read({}))
-    assert 1 < offsets[0] <= END - 3
-    assert (offsets, cursor.skipped, cursor.passed_over) == (list(range(offsets[0], END)), offsets[0], {"jobs": 1})
+    offsets, cursor = finish(world, read({}, is_first=True))
+    assert 1 < offsets[1] <= END - 3
+    assert (offsets, cursor.skipped) == ([0, *range(offsets[1], END)], offsets[1] - 1)
     with pytest.raises(OffsetOutOfRange, match="offsets 1 to"):
-        finish(world, read({("jobs", 0): 1}))
+        finish(world, read({("jobs", 0): 1}, is_first=False))
 
 
-def test_an_export_of_directories_has_no_gap_unless_that_is_allowed(world, tmp_path, monkeypatch):
-    def offsets(root, **options):
-        return [row["offset"] for row in played(root, **options)["jobs", 0]]
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_first_export_of_directories_has_the_dead_letter(world, tmp_path, monkeypatch, is_interrupted):
+    close = PartWriter.close
+
+    def die_after_a_file(writer):
+        close(writer)
+        if writer.finished:
+            raise InterruptedError
 
     run_backwards(monkeypatch)
     archive(world, store := MemoryStore())
     directories = save_both(world, store, tmp_path).directories
-    report = export(directories, tmp_path / "complete")
-    assert 1 < report.skipped <= END - 3
-    assert offsets(tmp_path / "complete") == list(range(report.skipped, END))
-    export(directories, tmp_path / "all", allow_gaps=True)
-    assert offsets(tmp_path / "all", allow_gaps=True)[0] == 0
+    root = tmp_path / "export"
+    if is_interrupted:
+        with patch.object(PartWriter, "close", die_after_a_file), pytest.raises(InterruptedError):
+            export(directories, root)
+        assert len(list(root.glob("queue_name=jobs/*/*.parquet"))) == 1
+    report = export(directories, root)
+    assert 0 < report.skipped < END - 3
+    assert not report.warnings
+    assert [row["offset"] for row in played(root)["jobs", 0]] == [0, *range(report.skipped + 1, END)]
+    assert audit_export(root, directories).verdict == "passed"
+    assert export(directories, root).messages == 0
     with pytest.raises(OffsetOutOfRange, match="offsets 1 to"):
         played(directories)

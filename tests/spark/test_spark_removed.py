@@ -284,7 +284,7 @@ async def run_export(root, recording, client):
     with patch.object(Recording, "client", lambda _: nullcontext(client)):
         result = await export._export(root, failures, recording)
     executors = SimpleNamespace(slots=1, map=lambda *_: [result])
-    assert export._export_in_order(executors, root, manifest, recording, failures, pytest.fail) == 0
+    assert export._export_in_order(executors, root, manifest, recording, failures) == 0
     assert not failures
     export_files.write_manifest(root, manifest)
     after = export._partitions(root, recording)

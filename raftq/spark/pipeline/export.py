@@ -7,7 +7,6 @@ backup or another export. Spark tasks write the files, and the driver then updat
 
 import fcntl
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from dataclasses import asdict, dataclass, field, replace
@@ -20,7 +19,6 @@ from pyspark.sql import SparkSession
 from raftq.base.env.local_files import directory_entries
 from raftq.base.env.threads import offload
 from raftq.base.text.parsing import LOST_AND_FOUND
-from raftq.base.text.quantities import counted
 from raftq.client.partitions import PartitionClient
 from raftq.client.reading.absent_offsets import may_remove
 from raftq.copies.stores.opening import is_s3, open_s3
@@ -154,6 +152,7 @@ def _open(
     found = open_recording(source, queues, allow_gaps=allow_gaps, failures=failures, span=span, by_interval=True)
     if physical and any(queue.unfiltered for queue in found.queues.values()):
         raise InvalidArgument(f"{found.name} does not tell what each of its rows is; leave out --physical")
+    found = replace(found, starts_retained=not allow_gaps)
     return found if physical else found.filtered()
 
 
@@ -167,7 +166,7 @@ def _write(
 ) -> int:
     """Write the files, and add to `warnings`. Returns how many offsets were missing."""
     if recording.is_ordered:
-        return _export_in_order(executors, root, manifest, recording, failures, warnings.append)
+        return _export_in_order(executors, root, manifest, recording, failures)
     # A log archive, whose intervals are read in parallel.
     warnings += older_messages(executors, manifest, recording)
     return export_intervals(executors, root, manifest, recording, failures)
@@ -183,7 +182,6 @@ def _export_in_order(
     manifest: export_files.ExportManifest,
     recording: Recording,
     failures: Failures,
-    warn: Callable[[str], None],
 ) -> int:
     """Write the files, and update `manifest`, which the caller stores. Returns how many offsets were missing."""
     ends = {each.key: each.held.stop for each in _partitions(root, recording)}
@@ -195,20 +193,20 @@ def _export_in_order(
             # An executor that Spark considers lost may still have run, and written the messages a second time.
             if part.offsets not in files[exported.key]:
                 part.path.unlink()
-    first = {each.key: each.held.start for each in _partitions(root, recording)}
+    written = {each.key: each for each in _partitions(root, recording)}
     for result in results:
         failures |= result.failures
         for (name, partition), ranges in result.left_out.items():
             manifest.queues[name].note_removed(partition, ranges)
         for (name, partition), end in result.positions.items():
-            manifest.queues[name].offsets[partition] = (first.get((name, partition), end), end)
+            first = end
+            if (name, partition) in written:
+                first = written[name, partition].held.start
+                manifest.queues[name].note_old_holes(written[name, partition], end)
+            manifest.queues[name].offsets[partition] = (first, end)
     for name in recording.queues.keys() - failures.keys():
         manifest.queues[name].is_unfinished = False
-    for name, count in sorted(sum((result.passed_over for result in results), Counter[str]()).items()):
-        warn(
-            f"queue {name!r} still has {counted(count, 'message', grouped=True)} from before the offsets where it is "
-            "complete and this export begins; to get those too, export to a new directory with --allow-gaps"
-        )
+        manifest.queues[name].complete_from = {}
     return sum(result.skipped for result in results)
 
 
@@ -319,6 +317,10 @@ def _prepare(
             known.unfiltered = queue.unfiltered.after(known.unfiltered)
         for each in written:
             known.adopt(each)
+        begun = {each.key for each in written}
+        for partition, kinds in queue.kinds.items():
+            if (name, partition) not in begun and kinds.start > 0 and kinds.end is not None:
+                known.complete_from[partition] = kinds.start
         # The offsets that are left out, or were skipped by a standby's promotion. They are no gap.
         for partition, absent in queue.absent.items():
             known.note_absent(partition, absent)
@@ -371,11 +373,10 @@ def _partitions(root: Location, recording: Recording) -> list[export_files.Expor
 
 
 class _ExportTaskResult(NamedTuple):
-    """The first three are the attributes of the task's `RecordingCursor`."""
+    """The first two are the attributes of the task's `RecordingCursor`."""
 
     positions: dict[QueuePartition, int]
     skipped: int
-    passed_over: Counter[str]
     failures: Failures
     left_out: dict[QueuePartition, list[tuple[int, int]]]
     """The offsets that it left out, and that the manifest may not list."""
@@ -393,8 +394,11 @@ async def _export(
     ends = resume if ends is None else ends
     taken_over = {each.key: [part.offsets for part in _added(each, ends)] for each in exported}
     files = {key: set(found) for key, found in taken_over.items()}
+    complete_from = {
+        (name, partition): offset for name, queue in queues.items() for partition, offset in queue.complete_from.items()
+    }
     async with recording.client() as client:
-        cursor = RecordingCursor(recording, client, resume, failures, starts_complete=not recording.allow_gaps)
+        cursor = RecordingCursor(recording, client, resume, failures, complete_from=complete_from)
 
         def writer_of(key: QueuePartition) -> export_files.PartWriter:
             kinds = None if recording.is_filtered else cursor.kinds_in(key)
@@ -426,7 +430,7 @@ async def _export(
                 for writer in writers.values():
                     writer.discard()
     left_out = {key: cursor.removed_since.get(key, []) + cursor.hidden.get(key, []) for key in cursor.positions}
-    return _ExportTaskResult(cursor.positions, cursor.skipped, cursor.passed_over, failures, left_out, files)
+    return _ExportTaskResult(cursor.positions, cursor.skipped, failures, left_out, files)
 
 
 async def _forgotten(

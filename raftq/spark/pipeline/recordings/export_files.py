@@ -84,12 +84,32 @@ class ExportedQueue(msgspec.Struct):
     is_unfinished: bool = False
     """Whether the files beyond `offsets` may have holes; see `interval_export`."""
     removed: dict[int, list[tuple[int, int]]] = {}
-    """The offsets of jumps, duplicates, and what was cancelled or removed by key before it could be exported."""
+    """The offsets of jumps, duplicates, and what was cancelled or removed by key before it could be exported.
+
+    The holes between the older messages of a first export are among them too.
+    """
     jumps: dict[int, list[tuple[int, int]]] = {}
     """The source's jumps as of the last run. The files have messages inside one only if that loss was accepted."""
     unfiltered: Unfiltered | None = None
     adopted: dict[int, list[tuple[int, int]]] = {}
     """The offsets that interrupted runs have written. Only there can a `removed` offset have a row."""
+    complete_from: dict[int, int] = {}
+    """Until a partition's first export has finished, the offset from which its source was complete.
+
+    Below it, only some messages were left, such as dead letters. A repeated run must not take those holes for a loss.
+    """
+
+    def note_old_holes(self, exported: "ExportedPartition", end: int) -> None:
+        """Record the holes that begin no later than `complete_from`, or they would pass for missing files."""
+        _, partition = exported.key
+        complete = self.complete_from.get(partition)
+        if complete is None or not exported.parts:
+            return
+        next_starts = [*(part.start for part in exported.parts[1:]), end]
+        holes = [range(part.stop, stop) for part, stop in zip(exported.parts, next_starts, strict=True)]
+        absent = self.absent_in(partition)
+        unexplained = (part for hole in holes if hole for part in absent.around(hole))
+        self.note_removed(partition, [(part.start, part.stop) for part in unexplained if part.start <= complete])
 
     def adopt(self, exported: "ExportedPartition") -> None:
         """Record the files beyond `offsets`, before a new run judges their messages."""

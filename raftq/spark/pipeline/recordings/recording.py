@@ -8,7 +8,6 @@ A message that is left out is no gap: an export lists its offset, as it does for
 One of unknown kind is a gap, because it may have been delivered.
 """
 
-from collections import Counter
 from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -249,8 +248,8 @@ class RecordingCursor:
     A partition starts at its first retained message, or at its offset in `resume`. Offsets that are
     missing after that raise OffsetOutOfRange, unless the recording allows gaps. In a live cluster
     the first retained message is the first one that a read returns, since retention goes on.
-    With `failures`, an error ends only its own queue. With `starts_complete`, a partition that is not resumed
-    starts where the source is complete. Offsets that a standby queue's promotion skipped are neither read nor missing.
+    With `failures`, an error ends only its own queue. Holes below a partition's offset in `complete_from` are no error.
+    Offsets that a standby queue's promotion skipped are neither read nor missing.
     Those that `keep_last` or `delete_key` removed are not missing, even if that was after the opening.
     """
 
@@ -261,10 +260,10 @@ class RecordingCursor:
         resume: Mapping[QueuePartition, int] | None = None,
         failures: Failures | None = None,
         *,
-        starts_complete: bool = False,
+        complete_from: Mapping[QueuePartition, int] | None = None,
     ) -> None:
         self._failures = failures
-        self._starts_complete = starts_complete
+        self._complete_from = complete_from or {}
         self.positions = dict(resume or {})
         self._resumed = frozenset(self.positions)
         self.skipped = 0
@@ -275,8 +274,6 @@ class RecordingCursor:
         """The ranges that were left out because they were removed after the recording was opened."""
         self.hidden: dict[QueuePartition, list[tuple[int, int]]] = {}
         """The ranges that were left out for their content; see `hidden_by_content`."""
-        self.passed_over = Counter[str]()
-        """By queue, the messages that the source has from before the offset where it is complete."""
         self._opened: dict[QueuePartition, range] = {}
         self._allow_gaps = recording.allow_gaps
         self._absent_in = recording.absent_in
@@ -301,6 +298,10 @@ class RecordingCursor:
                     yield {key: list(self._unread(key, found)) for key, found in window.items()}
         for key, offsets in known.items():
             self._advance(key, offsets.stop)
+        # Files do not tell their end. A cursor that stayed before a hole would make the next read fail on it.
+        for key in split.offsets:
+            if key not in known and key in self.positions and key in self._complete_from:
+                self._advance(key, self._complete_from[key])
 
     def _windows(self, split: InputSplit) -> AsyncGenerator[Window]:
         resume = {key: at for key, at in self.positions.items() if key in self._resumed}
@@ -349,10 +350,7 @@ class RecordingCursor:
     def _first_wanted(self, key: QueuePartition) -> int:
         if key in self._resumed:
             return 0
-        kinds = self._recorded_kinds_in(key)
-        if self._starts_complete:
-            return kinds.start
-        return kinds.retained_from if self._starts_retained else 0
+        return self._recorded_kinds_in(key).retained_from if self._starts_retained else 0
 
     def _readable(self, key: QueuePartition, found: list[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Drop the messages that are uncommitted or of unknown kind, and those before the start."""
@@ -360,8 +358,6 @@ class RecordingCursor:
         for stored in found:
             for block in known_parts(stored, kinds, is_filtered=self._is_filtered):
                 early = max(self._first_wanted(key) - blocks.offsets_of(block).start, 0)
-                if early:
-                    self.passed_over[key[0]] += int(kinds.is_shown(block[:early]).sum())
                 if early < len(block):
                     yield kinds.with_queue_delay(block[early:])
 
@@ -376,11 +372,19 @@ class RecordingCursor:
         """What is missing if the next message has this offset."""
         return self._missing(key, range(self.positions.get(key, 0), offset))
 
+    def _is_loss(self, key: QueuePartition, gap: range) -> bool:
+        complete = self._complete_from.get(key)
+        if complete is None:
+            return True
+        # In a live cluster, retention extends the last hole until the read has passed it.
+        return gap.start > complete if self._is_live else gap.stop > complete
+
     def _advance(self, key: QueuePartition, offset: int) -> None:
         gaps = self._gaps(key, offset)
-        if gaps and key in self.positions and not self._allow_gaps:
+        losses = [gap for gap in gaps if self._is_loss(key, gap)]
+        if losses and key in self.positions and not self._allow_gaps:
             with isolated(key[0], self._failures):
-                raise blocks.missing(*key, gaps[0], GAP_ADVICE)
+                raise blocks.missing(*key, losses[0], GAP_ADVICE)
         if self._has_failed(key[0]):
             return
         if gaps and self._is_live and gaps[-1].stop > self._opened[key].start:
