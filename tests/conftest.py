@@ -340,3 +340,9 @@ def known_schedules(monkeypatch):
         return schedule.timing.latest_tick(outside_of(past._client).clock.wall()) - 1
 
     monkeypatch.setattr("raftq.worker.past_ticks.PastTicks.noted_at", just_before_latest_tick)
+
+
+@pytest.fixture
+def unchecked_lifetimes(monkeypatch):
+    """Clients send messages that expire before they are due, as those of 0.9.0 do."""
+    monkeypatch.setattr("raftq.client.options._check_due_in_time", lambda *_, **__: None)

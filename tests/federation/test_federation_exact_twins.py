@@ -16,6 +16,8 @@ from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
 from raftq.federation.mirrors.retention_holds import list_holds
 
+pytestmark = pytest.mark.usefixtures("unchecked_lifetimes")
+
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 201))]
 STEP = 6
 """Seconds between rounds. Every duration ends about halfway between two, so no twin is on its edge."""

@@ -23,6 +23,8 @@ import raftq
 from raftq.federation.mirrors.queue_mirror import Mirror
 from raftq.federation.mirrors.target_config import _NOT_MIRRORED
 
+pytestmark = pytest.mark.usefixtures("unchecked_lifetimes")
+
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 201))]
 STEP = 4
 """Seconds between rounds. Every duration ends halfway between two, so no twin is on its edge."""

@@ -61,6 +61,7 @@ def restore_an_hour_later(sites):
     sites.run(lambda west: restore(west, repository, manifest, if_expired="shift"), sites.west)
 
 
+@pytest.mark.usefixtures("unchecked_lifetimes")
 def test_what_was_due_is_due_and_shifted_timers_have_the_time_left_that_they_had_at_the_cut():
     async def fill(east):
         await east.create_queue("q", dedup_window=20, backoff=10)

@@ -153,6 +153,7 @@ class Twin:
 
 
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 150), marks=pytest.mark.soak, id="many")])
+@pytest.mark.usefixtures("unchecked_lifetimes")
 def test_twins(cluster, tmp_path, seeds):
     twins = [Twin(cluster, seed) for seed in seeds]
     for _ in range(3):

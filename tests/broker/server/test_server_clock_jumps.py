@@ -65,7 +65,7 @@ def assert_timers_are_on_time(world, queue="timers"):
         await client.nack(await client.receive(queue, wait=5), delay=3)
         await client.send(queue, b"delay", delay=1)
         await client.send(queue, b"at", deliver_at=now(world) + 2)
-        await client.send(queue, b"expired", delay=1.5, ttl=0.5)
+        await client.send(queue, b"expired", delay=0.5, ttl=0.5)
         for seconds, body in enumerate([b"delay", b"at", b"retry", b"visibility"], 1):
             (message,) = await client.receive(queue, wait=5)
             assert message.body == body
