@@ -120,6 +120,31 @@ def test_a_lasting_jump_takes_effect_after_the_period(names):
         assert leader(world).leadership.log_time_alarm.count == 1
 
 
+@SIZES
+def test_a_boot_with_clocks_that_are_ahead_loses_no_message_of_a_default_queue_or_log(names):
+    async def fill(client):
+        await client.create_queue("q")
+        await client.create_queue("log", retain="log")
+        await client.send("log", b"record")
+        await client.send("q", b"rejected")
+        await client.nack(await client.receive("q", wait=5), reject=True)
+        await client.send("q", b"plain")
+        await client.send("q", b"delayed", delay=DAY)
+        await client.send("q", b"expires", ttl=DAY)
+
+    async def check(client):
+        assert [each.body for each in await client.receive("q", max_messages=9, wait=5)] == [b"plain", b"delayed"]
+        assert [each.body for each in await client.dead_letters("q")] == [b"rejected", b"expires"]
+        assert [each.body async for each in client.reader("log", follow=False)] == [b"record"]
+
+    with ServerCluster(*names, groups=1, tuning=TUNING) as world:
+        world.carry_out(fill)
+        jump(world, 400 * DAY)
+        restart(world, reboot=True)
+        world.run(3 * CONFIRM)
+        world.carry_out(check)
+
+
 @pytest.mark.parametrize("reboot", [False, True])
 def test_downtime_counts_at_once(reboot):
     with ServerCluster(groups=1, tuning=TUNING) as world:
