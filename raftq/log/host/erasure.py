@@ -380,6 +380,8 @@ class Eraser:
             if due is None:
                 break
             yield self._work_on_log(due)
+        # Snapshots hold errors too (rule 6), and compaction would keep these until its next pass.
+        group.log.snapshots.forget_before(Index(group.log.first_index - 1))
         yield from self._close_long_segment(cutoff, retentions)  # Rule 4.
         yield from self._rewrite_kept_files(cutoff)  # Rule 1.
         yield from self._wait_for_disk()  # Rule 2.
