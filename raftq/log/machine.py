@@ -430,7 +430,7 @@ class Retaining(Protocol):
         ...
 
     def endings(self) -> dict[tuple[QueueId, PartitionNumber], object]:
-        """For each partition that has had messages, a value that changes whenever one of them ends."""
+        """For each partition that has had messages, a value that changes whenever one ends, or its error is logged."""
         ...
 
     def erasure_command(self, within_us: int) -> bytes:

@@ -37,7 +37,7 @@ from raftq.broker.queue.administration.queries import OutgoingDeadLetters, Parti
 from raftq.broker.queue.administration.trimming import RetainedMessages
 from raftq.broker.queue.administration.undelivered import undelivered, unsettled
 from raftq.broker.queue.commands import NO_SESSION, Subscribe, Unsubscribe, layout
-from raftq.broker.queue.commands.core import Tick, encode_set_lead
+from raftq.broker.queue.commands.core import Nack, Tick, encode_set_lead
 from raftq.broker.queue.commands.decoding import decode
 from raftq.broker.queue.commands.lease_commands import SettleLeases, TakeLeases
 from raftq.broker.queue.commands.move_commands import Move
@@ -203,6 +203,8 @@ class QueueMachine:
         except RaftqError as refusal:
             return Applied(refusal)
         self._state.apply_cost += len(header) // layout.ITEM_STRUCT.size
+        if self._state.shared.erase_within_us and isinstance(command, Nack) and command.reason:
+            truncation.note_error(self._state, meta.index, command)
         handler = _PLAIN.get(kind)
         applied: Result[object] | None
         # `transits` has the partitions that are moving in or out, or have left.

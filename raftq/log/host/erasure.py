@@ -30,7 +30,8 @@ Rules for the files (`Eraser`):
 5. A partition that has moved away keeps the audit retention that it had then. If its queue has a shorter
    one by now, its batches here are obsolete, and all erasable. Its new group has those that audits need.
 6. The end of a message makes the active segment due like a batch would. The errors of its nacks often quote it, and
-   would otherwise stay in segments without batches, and in the snapshots from before its end.
+   would otherwise stay in segments without batches, and in the snapshots from before its end. A nack with an error
+   counts like an end, because it may come after that.
 
 Rules for the rounds (`ErasureRounds`):
 1. A round begins four times in each period. A message that becomes erasable just after one

@@ -19,6 +19,7 @@ from raftq.broker.partition_copy import PartitionCopy
 from raftq.broker.server.keys.key_removal import KeyRemoval
 from raftq.broker.server.routing.server_call import ServerCall
 from raftq.embedded.admin_port import metrics_page
+from raftq.errors import RaftqError
 from raftq.log.storage.disk_space import Sizes
 from raftq.log.storage.segment import segment_name, spare_name
 
@@ -966,6 +967,27 @@ def test_a_deletion_is_reported_although_its_request_failed_after_the_removal(si
     single.carry_out(delete_key)
     assert holders(single)
     check_reported_until_erased(single)
+
+
+@pytest.mark.parametrize("ending", ["ack", "delete_queue"])
+def test_the_error_of_a_nack_that_comes_after_the_end_of_its_message_is_erased(world, ending):
+    send_secret(world, backoff=0)
+
+    async def scenario(client):
+        late = await client.receive("q", max_messages=1, wait=5, visibility_timeout=1)
+        await asyncio.sleep(2)
+        await (ack_secret(client) if ending == "ack" else client.delete_queue("q", force=True))
+        await asyncio.sleep(2 * PERIOD)
+        assert holders(world) == []
+        with pytest.raises(RaftqError):
+            await client.nack(late, reason="cannot parse MARKER")
+
+    world.carry_out(scenario)
+    check_erased(world)
+    world.run(PERIOD)
+    idle = last_indexes(world)
+    world.run(2 * PERIOD)
+    assert last_indexes(world) == idle
 
 
 @pytest.mark.parametrize("ending", ["ack", "delete_key", "purge_dead", "delete_in_flight", "delete_queue"])

@@ -27,6 +27,7 @@ from raftq.base import levels
 from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.broker.queue.administration import folding
 from raftq.broker.queue.administration.skipped_offsets import skipped, unexplained
+from raftq.broker.queue.commands.core import Nack
 from raftq.broker.queue.commands.layout import OFFSET_MAX
 from raftq.broker.queue.commands.retention_commands import OutcomeCount, ReleasedRange, ReleaseHistory, SetHold
 from raftq.broker.queue.effects import Result
@@ -65,15 +66,26 @@ def set_hold(state: QueueGroupState, _: Meta, command: SetHold) -> Result[HoldSe
     return Applied(HoldSet())
 
 
+def note_error(state: QueueGroupState, index: Index, command: Nack) -> None:
+    """Make `endings` change for a nack's error, even if the nack is refused.
+
+    It may have come after the end of its message. No later end would then erase its text, which often quotes the body.
+    """
+    for key in dict.fromkeys((QueueId(item.queue), PartitionNumber(item.partition)) for item in command.items):
+        if key in state.partitions or key in state.transits or state.was_dropped(*key):
+            state.last_errors[key] = index
+
+
 def endings(state: QueueGroupState) -> dict[tuple[QueueId, PartitionNumber], object]:
-    """For each partition that has had messages, how many have ended in each of its subscriptions."""
-    return {
+    """For each partition that has had messages, how many have ended in each subscription, and its last error."""
+    ended = {
         (partition.queue, partition.number): {
             name: each.settled + sum(each.discarded.values()) for name, each in partition.subscriptions.items()
         }
         for partition in state.partitions.values()
         if partition.published
     }
+    return {key: (ended.get(key), state.last_errors.get(key)) for key in ended | state.last_errors}
 
 
 def kept(state: QueueGroupState) -> Iterator[PartitionRetention]:

@@ -135,6 +135,7 @@ class QueueGroupState:
         "guests",
         "has_expired_early",
         "journal",
+        "last_errors",
         "open_snapshots",
         "partitions",
         "producer_holdings",
@@ -184,6 +185,8 @@ class QueueGroupState:
         self.has_expired_early = False
         """Whether a receive has expired a message since the last tick. It only hurries the next, so that the message
         is not still in the schedule when it is redriven, and is in no snapshot."""
+        self.last_errors: dict[tuple[QueueId, PartitionNumber], Index] = {}
+        """For erasure, the entry of each partition's last nack that had an error text. Not replicated."""
         self.deadlines = Deadlines(self._is_live)
         self._slots: dict[int, tuple[Partition, Subscription]] = {}
         """Subscriptions by `Subscription.slot`, the integer with which a session's table refers to them."""
@@ -308,6 +311,7 @@ class QueueGroupState:
         self.touch(self.shared)
         number = partition_key(queue, partition)
         self.shared.dropped.include(number, number + 1)
+        self.last_errors.pop((queue, partition), None)
 
     def was_dropped(self, queue: QueueId, partition: PartitionNumber) -> bool:
         number = partition_key(queue, partition)
