@@ -152,6 +152,12 @@ def test_using_the_own_subscription_opens_no_other_frame(world, node):
     assert {name: it.depth for name, it in left.items()} == {"billing": 0, "default": 1, "shipping": 1}
 
 
+def test_a_subscriber_is_not_advised_to_get_all_of_another_queue(world):
+    create_topic(world, "payments")
+    with pytest.raises(AccessDenied, match=r"no permission on queue 'payments'.*--queues 'payments~SUBSCRIPTION'"):
+        world.login("receive").control(do="describe_queue", name="payments")
+
+
 def test_a_service_causes_no_denial(world):
     world.add_user("service", receive="sales~billing", manage="sales~billing")
     world.login().create("sales")

@@ -85,6 +85,8 @@ _ROWS_MIN: Final = 64
 _LOG_READS_MAX: Final = 1_000
 _SUBSCRIPTIONS_MAX: Final = 256
 """A connection remembers this many allowed subscriptions. A wildcard allows endless names."""
+_SOME_SUBSCRIPTION: Final = "SUBSCRIPTION"
+"""Stands for the name in the advice to a user who has only looked a queue up, and so has named no subscription."""
 
 
 class RequiredPermission(NamedTuple):
@@ -484,7 +486,8 @@ class ConnectionGuard:
             return name
         # Only a cluster that has opted in to grants on subscriptions is advised to add one.
         is_subscriber = any(names_subscription(each.queues) for each in self.user.grants)
-        raise denied(self._name, need.permission, shown, need.subscription if is_subscriber else None)
+        subscription = _SOME_SUBSCRIPTION if need.permission == DESCRIBE else need.subscription
+        raise denied(self._name, need.permission, shown, subscription if is_subscriber else None)
 
     def _spend(
         self, sent: tuple[tuple[str, int, int], ...], batches: Sequence[Buffer], pending: _CheckedRequest
@@ -597,15 +600,18 @@ def denied(
     # DESCRIBE is no grant of its own: any permission on the queue allows it.
     lacks = "has no permission" if permission == DESCRIBE else f"lacks the {permission} permission"
     command = raftq_command("user grant", str(user), "receive" if permission == DESCRIBE else permission)
-    choice = ", or grant send or manage instead" if permission == DESCRIBE else ""
+    choice = ""
+    if permission == DESCRIBE:
+        choice = ", or grant send or manage instead" if subscription is None else ", or grant send on the queue instead"
     if isinstance(queue, int):
         return AccessDenied(f"user {user!r} {lacks} on the queue with id {queue}")
-    if queue is not None and subscription is not None:
-        lacks += f" on subscription {subscription!r} of queue {queue!r}"
-        command = with_options(command, ["--queues", queue + SEPARATOR + subscription])
-    elif queue is not None:
-        lacks += f" on queue {queue!r}"
-        command = with_options(command, ["--queues", queue])
+    if queue is not None:
+        if subscription is None or permission == DESCRIBE:
+            lacks += f" on queue {queue!r}"
+        else:
+            lacks += f" on subscription {subscription!r} of queue {queue!r}"
+        pattern = queue if subscription is None else queue + SEPARATOR + subscription
+        command = with_options(command, ["--queues", pattern])
     return AccessDenied(f"user {user!r} {lacks}; an administrator can run `{command}`{choice}")
 
 
