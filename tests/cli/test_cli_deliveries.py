@@ -64,6 +64,15 @@ def test_keys_are_printed_without_control_characters(client, objects, run):
     assert "\x1b" not in text
 
 
+@pytest.mark.parametrize(
+    ("config", "text"), [({"ordering": "key"}, "raftq queue why orders"), ({"fair": True}, "no key has a backlog")]
+)
+def test_an_empty_list_of_keys_is_explained(client, run, config, text):
+    client.largest_keys = mock.AsyncMock(return_value=[])
+    client.get_queue = mock.AsyncMock(return_value=dataclasses.replace(cli_fakes.SUMMARY, config=config))
+    assert text in run("queue", "keys", "orders").stdout
+
+
 def test_the_status_of_messages(client, objects, run):
     found = [MessageStatus("dead", "rejected", "[red]no", 2), MessageStatus("unknown")]
     client.message_status = mock.AsyncMock(return_value=found)

@@ -121,8 +121,18 @@ def keys(
     elif found:
         rows = [(_label(each), each.ready, each.in_flight) for each in found]
         print_table(("key", "ready", "in flight"), rows)
+    elif with_client(servers, lambda client: _counts_keys(client, name)):
+        print_text("no key has a backlog")
     else:
-        print_text("no key has a backlog, or the queue is neither fair nor limited per key")
+        print_text(
+            f"{name} does not count its messages by key, because it is neither fair nor limited per key; "
+            f"ordering by key is not enough. To see what holds messages back, run: {queue_command('why', name)}"
+        )
+
+
+async def _counts_keys(client: AsyncClient, name: str) -> bool:
+    config = (await client.get_queue(name)).config
+    return bool(config.get("fair") or config.get("max_in_flight_per_key") or config.get("delivery_rate_per_key"))
 
 
 def _text(backlog: KeyBacklog) -> str | None:
