@@ -3,13 +3,15 @@
 import asyncio
 
 import pytest
-from federation_world import bodies, numbered, simulate, simulated, take_all
+from federation_world import FORGETFUL, bodies, numbered, simulate, simulated, take_all
 
+from raftq.errors import ConnectionFailed
 from raftq.federation.clusters.registry_cache import Registry
 from raftq.federation.mirrors.queue_mirror import Mirror
 from raftq.federation.moves.exact_move import ExactMove
 
 RETAIN = pytest.mark.parametrize("retain", ["until_settled", "log"])
+ALMOST_TEN_YEARS = 3_649 * 86_400
 
 
 def before_fencing(monkeypatch, action):
@@ -38,6 +40,42 @@ def test_a_mirror_skips_a_message_cancelled_before_it_was_copied(retain):
             assert (await b.describe_queue("q")).delayed == 0
 
     simulate(scenario, members="", outsiders="ab")
+
+
+@pytest.mark.parametrize("subscription", ["default", "other"])
+def test_a_restarted_mirror_finishes_a_cancellation_that_the_source_has_forgotten(subscription, monkeypatch):
+    async def stop(*_, **__):
+        raise ConnectionFailed("the mirror stops")
+
+    async def scenario(world, client):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", ordering="key", audit_retention=0)
+            await Mirror(a, b, "q").run(once=True)
+            if subscription != "default":
+                await b.subscribe("q", subscription)
+                await b.unsubscribe("q", "default")
+            await a.send("q", b"first", key=b"k")
+            await a.cancel("q", await a.send("q", b"cancelled", key=b"k", delay=60))
+            await a.send("q", b"next", key=b"k")
+            await a.send("q", b"distant", key=b"other", delay=ALMOST_TEN_YEARS)
+            with monkeypatch.context() as patch:
+                patch.setattr(b, "cancel", stop)
+                with pytest.raises(ConnectionFailed):
+                    await Mirror(a, b, "q").run(once=True)
+            await b.send("q", b"local", key=b"local", delay=ALMOST_TEN_YEARS)
+            await a.purge_queue("q")
+            await Mirror(a, b, "q").remove()
+            await a.create_queue("traffic", audit_retention=0)
+            for _ in range(40):
+                await a.send("traffic", bytes(1_000))
+                await a.ack(await a.receive("traffic"))
+            await asyncio.sleep(3)
+            assert (await a.bounds(await a.queue_info("q")))[0].start == 4
+            await Mirror(a, b, "q").run(once=True)
+            assert bodies(await take_all(b, subscription=subscription)) == [b"first", b"next"]
+            assert (await b.describe_queue("q")).subscriptions[subscription].delayed == 2
+
+    simulate(scenario, members="", outsiders="ab", tuning=FORGETFUL)
 
 
 @RETAIN

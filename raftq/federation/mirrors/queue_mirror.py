@@ -548,6 +548,7 @@ class Mirror:
         await together(self._watch_source(copy, name) for copy in copies)
         if await self._closes_loop(lineage):
             raise self._loop()
+        await self._finish_cancellations(copies)
         bounds = await source.bounds(queue)
         if is_log and not (self._opened or self._allow_gaps):
             await self._check_backlog({at for at in unstarted if bounds[at].start})
@@ -561,6 +562,12 @@ class Mirror:
         self._stored = {copy.partition: copy.position for copy in copies}
         self._opened = queue, other
         return _MirrorSession(queue, other, copies, hold, lineage, first_pass)
+
+    async def _finish_cancellations(self, copies: list[RepublishingCopy]) -> None:
+        """Cancel what an interrupted session has copied only to cancel it."""
+        described = await self._target.describe_queue(self._target_queue)
+        waiting = [name for name, each in described.subscriptions.items() if each.delayed]
+        await together(copy.finish_cancellations(waiting) for copy in copies)
 
     async def _keep_origin(self, queue: QueueInfo) -> None:
         """Let this mirror recognize a restored, promoted or recovered source, whose jump then shows what it has lost.

@@ -49,6 +49,9 @@ from raftq.federation.mirrors.source_records import Cancellations, DuplicateFind
 _JOINED_BYTES_MAX: Final = MIB
 """It keeps a joined batch within the limits of the format, on both bytes and messages."""
 
+_PARKED_US_MIN: Final = DELAY_US_MAX // 2
+"""A copy that waits to be cancelled is due later than this, even if it has waited for years."""
+
 Side = tuple[ClusterClient, QueueInfo]
 
 LONG_AGO: Final = DELAY_US_MAX + 1
@@ -387,6 +390,39 @@ class RepublishingCopy:
                 await self._target.cancel(self.target_queue.name, copies, ready=True)
             pending.clear()
 
+    async def finish_cancellations(self, subscriptions: Iterable[str]) -> None:
+        """Cancel the copies that an earlier copier has parked (`_schedule`) in these subscriptions of the target.
+
+        It may have stopped before it cancelled them, and the source may have forgotten them since. They would
+        then block their keys for ten years. Call it after `open`, which has fenced that copier.
+        """
+        for subscription in subscriptions:
+            start: int | None = 0
+            while start is not None:
+                request = ops.MESSAGE_STATES(
+                    name=self.target_queue.name, subscription=subscription, partition=self.partition, start=start
+                )
+                page = await self._target.call(request)
+                distant = self._target.wall_us() + _PARKED_US_MIN
+                for low, high, state, _, until in page["ranges"]:
+                    if state == "delayed" and until > distant:
+                        await self._cancel_parked(range(low, high))
+                start = page["stop"] if page["more"] else None
+
+    async def _cancel_parked(self, offsets: range) -> None:
+        """Cancel the parked copies among these offsets of the target. Any other copy has a time, not a delay."""
+        async with aclosing(self._target.raw_batches(self.target_queue, self.partition, offsets)) as responses:
+            async for response in responses:
+                parked = [
+                    (self.partition, offset)
+                    for stored in response
+                    if read_header(stored.data).producer == self.producer
+                    for offset, due in enumerate(Batch(bytes(stored.data)).due, stored.base_offset)
+                    if due == DELAY_US_MAX and offset in offsets
+                ]
+                if parked:
+                    await self._target.cancel(self.target_queue.name, parked)
+
     async def locate(self, offsets: list[int]) -> list[int]:
         """Where the target retains copies of these ascending source offsets, in no order.
 
@@ -471,7 +507,7 @@ class RepublishingCopy:
         self._on_copied(len(offsets))
 
     def _schedule(self, columns: Columns) -> Columns:
-        """Keep the target's delay off the copies, and make those wait that are to be cancelled."""
+        """Keep the target's delay off the copies, and park those that are to be cancelled."""
         cancelled = self._cancellations.pending
         usual = LONG_AGO if self.target_queue.config.get("delay_us") else 0
         if not (cancelled or usual):
