@@ -228,7 +228,10 @@ class FederatedConsumer(Generic[AnyFederated]):
             self._notify()
 
     def _is_done(self, consumer: Consumer[AnyFederated]) -> bool:
-        return bool(self._options.get("auto_ack")) or not consumer.has_unsettled()
+        """Whether a former part can be closed. With `auto_ack`, that would lose the messages of an ack in flight."""
+        if self._options.get("auto_ack"):
+            return not consumer.feed.buffer.acking
+        return not consumer.has_unsettled()
 
     async def _close_part(self, consumer: Consumer[AnyFederated], error: BaseException | None = None) -> None:
         member = self._former[consumer]

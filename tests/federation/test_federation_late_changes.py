@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from federation_world import FORGETFUL, bodies, numbered, simulate, simulated, take_all
 
+from raftq.client.consuming.settle import Settling
 from raftq.errors import ConnectionFailed
 from raftq.federation.clusters.registry_cache import Registry
 from raftq.federation.mirrors.queue_mirror import Mirror
@@ -146,6 +147,28 @@ async def test_a_move_lets_auto_ack_yield_each_message_once(world, client):
         found += [await anext(consumer) for _ in range(31)]
     assert bodies(found) == numbered(40)
     assert await take_all(client) == []
+
+
+def test_auto_ack_yields_the_message_whose_ack_is_answered_after_a_move(monkeypatch):
+    ack = Settling.ack
+
+    async def answered_late(*arguments):
+        monkeypatch.undo()
+        await ack(*arguments)
+        await asyncio.sleep(8)
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"])
+        await client.send_many("q", numbered(2))
+        monkeypatch.setattr(Settling, "ack", answered_late)
+        async with client.consumer("q", auto_ack=True) as consumer, asyncio.timeout(30):
+            first = asyncio.create_task(anext(consumer))
+            await asyncio.sleep(1)
+            await client.move_queue("q", "b")
+            found = [await first, await anext(consumer)]
+        assert sorted(bodies(found)) == numbered(2)
+
+    simulate(scenario)
 
 
 def test_an_unexpected_error_ends_a_consumers_iteration(monkeypatch):
