@@ -54,6 +54,7 @@ from raftq.errors import (
     RaftqError,
 )
 from raftq.federation.clusters.cluster_health import least_utilized
+from raftq.federation.clusters.cursor_markers import adopted_slots
 from raftq.federation.clusters.registry_cache import REFRESH_SECONDS, Registry
 from raftq.federation.clusters.stale_records import clusters_with_messages, drop_if_expired, expiry_mark
 from raftq.federation.clusters.tenancy import create_copy, create_part
@@ -282,6 +283,7 @@ class QueueAdministration:
         if len(clusters) > 1:
             for config in options, *(each.options for each in adopted.values()):
                 _check_can_split(name, config)
+        slots = await adopted_slots(members, name) if len(adopted) == len(clusters) > 1 else None
         await extend_dead_letter_queue(registry, options, clusters)
         if exist_ok:  # One part decides, so that concurrent calls leave all parts equal.
             first = registry.member(min(adopted or clusters))
@@ -295,7 +297,7 @@ class QueueAdministration:
             with after_effect():
                 await self._share_subscriptions(name, registry.member(min(adopted)), new)
         parts = {cluster: part.id for cluster, part in zip(clusters, made, strict=True)}
-        layout = Layout(parts, tuple(clusters), prefer, expires=expiry_mark(made[0]))
+        layout = Layout(parts, slots or tuple(clusters), prefer, expires=expiry_mark(made[0]))
         with after_effect(), suppress(Busy):
             return _summary(QueueRecord(name, await registry.write(name, 0, layout), layout), made[0])
         known = await registry.fetch(name)  # Another client was first, and chose other clusters.

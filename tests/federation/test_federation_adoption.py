@@ -4,7 +4,7 @@ import asyncio
 from contextlib import asynccontextmanager, nullcontext
 
 import pytest
-from federation_world import bodies, simulate, simulated, take_all
+from federation_world import bodies, numbered, simulate, simulated, take_all
 
 import raftq
 from raftq.base.wire import operations as ops
@@ -203,3 +203,28 @@ async def test_a_queue_that_was_left_in_a_move_is_adopted(world, client):
     assert (await add_again(world))["adopted"] == ["q"]
     await client.send("q", b"again")
     assert bodies(await take_all(client)) == [b"paid", b"again"]
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_new_home_adopts_a_split_queue_with_each_key_in_its_part(is_closed):
+    """A home cluster that was restored from a backup has an empty registry, like the cluster `d`."""
+    keys = numbered(20)
+
+    async def places(client):
+        return [receipt.cluster for receipt in await client.send_many("q", keys, keys=keys)]
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=list("abc" if is_closed else "ab"), ordering="key")
+        await client.move_queue("q", "c", source="a")
+        before = await places(client)
+        async with world.client(at="d") as restored:
+            for name in "bc":
+                await restored.add_cluster(name, world.url(name))
+            with pytest.raises(raftq.InvalidArgument, match="has messages on b, c"):
+                await restored.create_queue("q", ordering="key")
+            for _ in range(2):
+                await restored.create_queue("q", clusters=["b", "c"], ordering="key")
+            assert await places(restored) == before
+            assert sorted(bodies(await take_all(restored))) == sorted(keys * 2)
+
+    simulate(scenario, outsiders="d")

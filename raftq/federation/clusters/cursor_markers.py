@@ -69,13 +69,48 @@ async def write_notes(home: str, member: MemberClient, name: str, layout: Layout
 
 def read_notes(home: str, member: MemberClient, part: int, cursors: Iterable[str]) -> list[SlotMarker]:
     """Return the markers among a queue's cursors that were written for this very queue."""
-    seal = note_seal(home, member.record, part)
+    return _parsed_notes(cursors, seal=note_seal(home, member.record, part))
+
+
+def _parsed_notes(cursors: Iterable[str], *, seal: str | None) -> list[SlotMarker]:
+    """Return the markers with this `seal`, or with any if it is None."""
     notes = (
         SlotMarker(None if each[1] == "none" else int(each[1]), int(each[2]), cast("Preference", each[3]))
         for each in map(_NOTE.fullmatch, sorted(cursors))
-        if each and each[4] == seal
+        if each and seal in (None, each[4])
     )
     return [note for note in notes if (note.slot or 0) < note.slots <= MAX_CLUSTERS]
+
+
+def has_reassigned_slots(layout: Layout) -> bool:
+    """Whether a new queue on the same clusters would put some keys into other parts."""
+    owners = tuple(sorted(set(layout.slots)))
+    return len(owners) > 1 and layout.slots != owners
+
+
+async def adopted_slots(members: Sequence[MemberClient], name: str) -> tuple[str, ...] | None:
+    """Return the slots that these members' queues had as parts, or None unless their markers give each slot once.
+
+    With any other slots, a key's new messages would overtake those in its old part, and miss its dedup ids.
+    The seal does not matter here: the home cluster may be a new one, and a restored part has the keys of its original.
+    """
+    try:
+        listed = await together(member.cursors(name) for member in members)
+    except AccessDenied:  # A user who may only manage the queue cannot list its cursors.
+        return None
+    notes = [_parsed_notes(cursors, seal=None) for cursors in listed]
+    counts = {note.slots for some in notes for note in some}
+    if not all(notes) or len(counts) > 1:
+        return None
+    claims = sorted(
+        (note.slot, member.name)
+        for member, some in zip(members, notes, strict=True)
+        for note in some
+        if note.slot is not None
+    )
+    if [slot for slot, _ in claims] != list(range(counts.pop())):
+        return None
+    return tuple(cluster for _, cluster in claims)
 
 
 def are_complete(notes: Sequence[SlotMarker]) -> bool:

@@ -54,7 +54,7 @@ from raftq.errors import (
     RaftqError,
     Timeout,
 )
-from raftq.federation.clusters.cursor_markers import write_notes
+from raftq.federation.clusters.cursor_markers import has_reassigned_slots, write_notes
 from raftq.federation.clusters.load_estimate import LoadEstimate
 from raftq.federation.member_client import ClusterClient, MemberClient, log, requeue_moved
 from raftq.federation.message import FederatedMessage
@@ -608,13 +608,17 @@ class Registry:
         return new
 
     async def note(self, name: str, layout: Layout, *, is_new: bool = False) -> None:
-        """With shards, write the markers for a rebuild (`cursor_markers.py`) to each part that is up and permits it."""
-        if self.shards is None or not self.shards.shards or layout.move:
+        """Write the slot markers (`cursor_markers.py`) to each part that is up and permits it.
+
+        A rebuild of a shard needs them for every queue. Without shards only an adoption does, if keys were reassigned.
+        """
+        has_shards = self.shards is not None and bool(self.shards.shards)
+        if layout.move or not (has_shards or has_reassigned_slots(layout)):
             return
-        home = self.shards.home
 
         async def note_on(member: MemberClient) -> None:
             try:
+                home = await self.home.cluster_id() if self.shards is None else self.shards.home
                 await member.run(write_notes(home, member, name, layout, is_new=is_new))
             except RaftqError as error:
                 log.info("%r has not noted the layout of %r: %s", member.name, name, printable(error))
