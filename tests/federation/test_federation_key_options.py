@@ -1,5 +1,7 @@
 """`keep_last` and `forget_keys` on whole clusters: what a mirror's target takes."""
 
+from unittest.mock import patch
+
 from federation_world import bodies, simulate, take_all
 from support.default_retries import RETRY_OPTIONS
 
@@ -15,6 +17,8 @@ def test_a_mirrors_target_follows_the_options_if_it_is_indexed():
                 await a.create_queue(name, retain="log", index_keys=True)
                 await a.send(name, b"value", key=b"key")
             await b.create_queue("q", retain="log")
+            with patch("raftq.federation.mirrors.queue_mirror._check_deletions"):  # As release 0.9.0 has begun it.
+                await Mirror(a, b, "q").run(once=True)
 
             async def mirror_with(**options):
                 for name in "indexed", "q":

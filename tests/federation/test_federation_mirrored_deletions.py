@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import asynccontextmanager
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from support.server_world import CLIENT_PORT
@@ -12,9 +13,10 @@ from support.standby_world import Sites, roll_back
 from raftq.base.jumps import FIRST_FLOOR
 from raftq.broker.queue.commands.recovery_commands import encode_jump
 from raftq.client.reading import queue_reads
-from raftq.errors import AccessDenied
+from raftq.errors import AccessDenied, InvalidArgument
 from raftq.federation.member_client import ClusterClient
 from raftq.federation.mirrors.queue_mirror import Mirror
+from raftq.federation.mirrors.retention_holds import list_holds
 
 
 @pytest.fixture
@@ -117,8 +119,8 @@ def test_a_deletion_that_the_target_denies_stops_the_mirror(world, monkeypatch):
         await client.send("log", b"1", key=b"a")
         await sync(client)
         await client.delete_key("log", b"a")
-        with monkeypatch.context() as patch:
-            patch.setattr(client, "delete_key", deny)
+        with monkeypatch.context() as denying:
+            denying.setattr(client, "delete_key", deny)
             with pytest.raises(AccessDenied):
                 await sync(client)
         await sync(client)
@@ -127,12 +129,31 @@ def test_a_deletion_that_the_target_denies_stops_the_mirror(world, monkeypatch):
     world.play(scenario)
 
 
-def test_a_target_without_index_keys_is_warned_of(world, caplog):
+def test_a_new_mirror_refuses_a_target_that_cannot_delete_keys(world):
     async def scenario(client):
         await client.create_queue("log", partitions=1, **LOG)
         await client.create_queue("copy", partitions=1, retain="log")
         await client.send("log", b"1", key=b"a")
+        with pytest.raises(InvalidArgument, match="create it with index_keys"):
+            await sync(client)
+        assert await list_holds(client, "log") == []
+        await client.delete_queue("copy")
+        await client.create_queue("copy", partitions=1, **LOG)
         await sync(client)
+        await client.delete_key("log", b"a")
+        await sync(client)
+        assert await contents(client, "copy") == []
+
+    world.play(scenario)
+
+
+def test_an_earlier_mirror_into_a_target_without_index_keys_goes_on_and_warns(world, caplog):
+    async def scenario(client):
+        await client.create_queue("log", partitions=1, **LOG)
+        await client.create_queue("copy", partitions=1, retain="log")
+        await client.send("log", b"1", key=b"a")
+        with patch("raftq.federation.mirrors.queue_mirror._check_deletions"):
+            await sync(client)
         await client.delete_key("log", b"a")
         await sync(client)
 

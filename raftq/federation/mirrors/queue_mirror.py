@@ -197,6 +197,18 @@ def _check_order(source: QueueInfo, target: QueueInfo) -> None:
         )
 
 
+def _check_deletions(source: QueueInfo, target: QueueInfo) -> None:
+    """Refuse a target that would keep the messages of a deleted key.
+
+    It is for a target without messages. Any other may have the only copy of some, and cannot be made anew.
+    """
+    if source.config.get("index_keys") and not target.config.get("index_keys"):
+        raise InvalidArgument(
+            f"the target {target.name!r} has no index_keys, so it would keep what delete_key removes from "
+            f"{source.name!r}; delete it, and create it with index_keys and as many partitions as its source"
+        )
+
+
 class Mirror:
     """Copies `queue` to `target_queue`. With `allow_gaps` it skips what retention has removed.
 
@@ -242,7 +254,7 @@ class Mirror:
             OffsetOutOfRange: Retention removed messages that were not copied yet, or the source has lost some
                 that were. A new mirror raises it if a subscription keeps messages beyond the retention.
             InvalidArgument: The mirror would close a loop, put an ordered key into two partitions, or copy from
-                a secured cluster to an open one.
+                a secured cluster to an open one. A new mirror raises it if its target cannot delete keys.
         """
         while True:
             try:
@@ -518,6 +530,9 @@ class Mirror:
         lineage = MirrorLineage((source, queue), (target, other))
         first_pass = FirstPass((source, queue), (target, other))
         present = await target.extents(other)
+        has_copies = any(each.message_end for each in present)
+        if not has_copies:
+            _check_deletions(queue, other)
         producer = await producer_name(source, queue)
         await self._keep_origin(queue)
         is_log = queue.config.get("retain") == "log"
@@ -553,7 +568,6 @@ class Mirror:
         if is_log and not (self._opened or self._allow_gaps):
             await self._check_backlog({at for at in unstarted if bounds[at].start})
         if not is_log:
-            has_copies = any(each.message_end for each in present)
             self._starting |= await first_pass.resume(name, has_copies=has_copies)
             await first_pass.begin(self._starting & {at for at, b in enumerate(bounds) if b.stop})
         for copy, stored in zip(copies, bounds, strict=True):
@@ -658,5 +672,5 @@ class Mirror:
         ):
             raise InvalidArgument(
                 f"{queue.name!r} does not retain all its messages, so a mirror would lose versions of "
-                "its keys; use a standby, or create the target yourself"
+                "its keys; use a standby, or create the target yourself, with index_keys"
             )

@@ -226,7 +226,7 @@ def standby(site, queue):
 def mirror(site, queue):
     target = site.mirror_target
     # A mirror refuses to create a target with `index_keys` for a source that has lost messages.
-    target.client.create_queue(queue)
+    target.client.create_queue(queue, index_keys=True)
     run_command("mirror", queue, "--once", "--from", site.url, "--to", target.url)
     if consumer(target, queue) == YES:
         return "delivers"

@@ -217,7 +217,7 @@ def test_the_description_finds_a_dead_letter_behind_many_others(world, monkeypat
 def test_the_description_names_a_mirror_until_it_has_passed_the_deleted_key(world):
     async def scenario(client):
         await client.create_queue("log", index_keys=True)
-        await client.create_queue("copy")
+        await client.create_queue("copy", index_keys=True)
         await Mirror(client, client, "log", "copy").run(once=True)
         await send(client, "ab")
         await client.delete_key("log", b"a")
