@@ -3,13 +3,16 @@
 import asyncio
 
 import pytest
-from federation_world import bodies, numbered, simulate, simulated, take_all
+from federation_world import FORGETFUL, bodies, numbered, simulate, simulated, take_all
 
+from raftq.client.consuming.settle import Settling
+from raftq.errors import ConnectionFailed
 from raftq.federation.clusters.registry_cache import Registry
 from raftq.federation.mirrors.queue_mirror import Mirror
 from raftq.federation.moves.exact_move import ExactMove
 
 RETAIN = pytest.mark.parametrize("retain", ["until_settled", "log"])
+ALMOST_TEN_YEARS = 3_649 * 86_400
 
 
 def before_fencing(monkeypatch, action):
@@ -38,6 +41,42 @@ def test_a_mirror_skips_a_message_cancelled_before_it_was_copied(retain):
             assert (await b.describe_queue("q")).delayed == 0
 
     simulate(scenario, members="", outsiders="ab")
+
+
+@pytest.mark.parametrize("subscription", ["default", "other"])
+def test_a_restarted_mirror_finishes_a_cancellation_that_the_source_has_forgotten(subscription, monkeypatch):
+    async def stop(*_, **__):
+        raise ConnectionFailed("the mirror stops")
+
+    async def scenario(world, client):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", ordering="key", audit_retention=0)
+            await Mirror(a, b, "q").run(once=True)
+            if subscription != "default":
+                await b.subscribe("q", subscription)
+                await b.unsubscribe("q", "default")
+            await a.send("q", b"first", key=b"k")
+            await a.cancel("q", await a.send("q", b"cancelled", key=b"k", delay=60))
+            await a.send("q", b"next", key=b"k")
+            await a.send("q", b"distant", key=b"other", delay=ALMOST_TEN_YEARS)
+            with monkeypatch.context() as patch:
+                patch.setattr(b, "cancel", stop)
+                with pytest.raises(ConnectionFailed):
+                    await Mirror(a, b, "q").run(once=True)
+            await b.send("q", b"local", key=b"local", delay=ALMOST_TEN_YEARS)
+            await a.purge_queue("q")
+            await Mirror(a, b, "q").remove()
+            await a.create_queue("traffic", audit_retention=0)
+            for _ in range(40):
+                await a.send("traffic", bytes(1_000))
+                await a.ack(await a.receive("traffic"))
+            await asyncio.sleep(3)
+            assert (await a.bounds(await a.queue_info("q")))[0].start == 4
+            await Mirror(a, b, "q").run(once=True)
+            assert bodies(await take_all(b, subscription=subscription)) == [b"first", b"next"]
+            assert (await b.describe_queue("q")).subscriptions[subscription].delayed == 2
+
+    simulate(scenario, members="", outsiders="ab", tuning=FORGETFUL)
 
 
 @RETAIN
@@ -108,6 +147,28 @@ async def test_a_move_lets_auto_ack_yield_each_message_once(world, client):
         found += [await anext(consumer) for _ in range(31)]
     assert bodies(found) == numbered(40)
     assert await take_all(client) == []
+
+
+def test_auto_ack_yields_the_message_whose_ack_is_answered_after_a_move(monkeypatch):
+    ack = Settling.ack
+
+    async def answered_late(*arguments):
+        monkeypatch.undo()
+        await ack(*arguments)
+        await asyncio.sleep(8)
+
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a"])
+        await client.send_many("q", numbered(2))
+        monkeypatch.setattr(Settling, "ack", answered_late)
+        async with client.consumer("q", auto_ack=True) as consumer, asyncio.timeout(30):
+            first = asyncio.create_task(anext(consumer))
+            await asyncio.sleep(1)
+            await client.move_queue("q", "b")
+            found = [await first, await anext(consumer)]
+        assert sorted(bodies(found)) == numbered(2)
+
+    simulate(scenario)
 
 
 def test_an_unexpected_error_ends_a_consumers_iteration(monkeypatch):
