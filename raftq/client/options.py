@@ -87,7 +87,7 @@ class MessageOptions(TypedDict, total=False):
     Attributes:
         delay: Seconds until delivery, up to ten years. None or 0 uses the queue's delay.
         deliver_at: The delivery time, as an aware `datetime` or seconds since 1970.
-        ttl: Seconds from the send until the message expires, which must cover `delay` or `deliver_at`.
+        ttl: Seconds from the send until the message expires, which must cover `delay`.
             The queue's `message_ttl` applies if shorter.
         priority: 0 to the queue's `priorities` - 1. Higher values are delivered first.
         dedup_id: Only the first message with this id in the queue's `dedup_window` is delivered.
@@ -315,7 +315,7 @@ def _read_options(options: Mapping[str, Any], now: int) -> tuple[MessageExtras, 
         _delay_us(options.get("delay")), _ttl_us(options.get("ttl")), read_acks(options.get("acks")), refusable
     )
     if shared.ttl_us:
-        _check_due_in_time(extras.due or shared.delay_us, ttl_us=shared.ttl_us, now=now)
+        _check_due_in_time(shared.delay_us, ttl_us=shared.ttl_us)
     return (PLAIN if extras == PLAIN else extras), shared
 
 
@@ -354,13 +354,12 @@ def read_many_options(options: Mapping[str, Any], count: int, now: int) -> ManyE
 
     delays, delay = duration("delay", _delay_us)
     ttls, ttl = duration("ttl", _ttl_us)
-    dues = column("deliver_at", lambda value: _due_us(value, now)) if delays is None else delays
-    if (dues or delay) and (ttls or ttl):
-        for due, ttl_us in zip(dues or [delay] * count, ttls or [ttl] * count, strict=True):
-            _check_due_in_time(due, ttl_us=ttl_us, now=now)
+    if (delays or delay) and (ttls or ttl):
+        for delay_us, ttl_us in zip(delays or [delay] * count, ttls or [ttl] * count, strict=True):
+            _check_due_in_time(delay_us, ttl_us=ttl_us)
     return ManyExtras(
         column("timestamp", lambda value: parse_timestamp_us(value, "timestamp")),
-        dues,
+        column("deliver_at", lambda value: _due_us(value, now)) if delays is None else delays,
         ttls,
         column("priority", _priority),
         column("dedup_id", _dedup),
@@ -373,17 +372,15 @@ def _check_one_time(options: Mapping[str, Any]) -> None:
         raise InvalidArgument("give delay or deliver_at, not both")
 
 
-def _check_due_in_time(due: int, *, ttl_us: int, now: int) -> None:
-    """Refuse a message that is due after its own `ttl`, or it would be confirmed and never delivered.
+def _check_due_in_time(delay_us: int, *, ttl_us: int) -> None:
+    """Refuse a `delay` beyond the message's own `ttl`, or it would be confirmed and never delivered.
 
-    `due` is a delay up to `DELAY_US_MAX`, and a timestamp above it. The queue's options must play no part,
-    because a client's copy of them can be out of date.
+    The queue's options and the client's clock play no part: either can be wrong here, and would refuse a valid send.
     """
-    wait_us = due - now if due > DELAY_US_MAX else due
-    if 0 < ttl_us < wait_us:
+    if 0 < ttl_us < delay_us:
         raise InvalidArgument(
             f"the message would expire before it is due: its ttl of {ttl_us / SECOND_US:g} s starts at the send, "
-            f"and it waits for {wait_us / SECOND_US:g} s; add the wait to the ttl"
+            f"and its delay is {delay_us / SECOND_US:g} s; add the delay to the ttl"
         )
 
 

@@ -402,9 +402,6 @@ class _TickSender:
                 # The queue's `on_expiry` applies. The delay keeps it from being ready meanwhile.
                 delay = ttl = 1 / SECOND
                 deliver_at = None
-            else:
-                # The tick is due. By a clock that is behind, it could seem due after its ttl, which `send` refuses.
-                deliver_at = (min(tick, self._clock.wall()) + mocked_offset()) / SECOND
         dedup_id = schedule.dedup_id(tick)
         return await self._client.send(
             schedule.queue,

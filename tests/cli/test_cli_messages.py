@@ -181,13 +181,12 @@ def test_tail_goes_on_where_its_cursor_is(client, run):
 
 def test_a_message_is_sent_with_all_that_was_asked_for(client, run):
     result = run(
-        *("send", "orders", "x", "--at", "2030-12-24T17:00Z", "--ttl", "3000d"),
-        *("--priority", "3", "--dedup-id", "one"),
+        *("send", "orders", "x", "--at", "2030-12-24T17:00Z", "--ttl", "1m", "--priority", "3"), *("--dedup-id", "one")
     )
     assert client.calls[0][2] == {
         "bodies": [b"x"],
         "deliver_at": datetime(2030, 12, 24, 17, tzinfo=UTC),
-        "ttl": 3_000 * 86_400.0,
+        "ttl": 60.0,
         "priority": 3,
         "dedup_id": ["one"],
     }

@@ -75,7 +75,7 @@ def test_send_options_are_honored_in_any_spelling(queue, library):
         {"body": "high", "Priority": "2", "dedupId": 7, "ACKS": "Leader"},
         {"body": "repeated", "Dedup-ID": "7"},
         {"body": "later", "Delay": "1h"},
-        {"body": "later", "AT": "2035-01-01T00:00Z", "ttl": "3600d"},
+        {"body": "later", "AT": "2035-01-01T00:00Z", "ttl": "1000d"},
         {"body": "expired", "TTL": "1ms", "deliverAt": 10**9},
     )
     said = send(lines, "--from-json").stderr

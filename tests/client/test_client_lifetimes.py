@@ -8,24 +8,22 @@ from raftq.client.transport.router_cache import QueueInfo
 from raftq.errors import InvalidArgument
 
 
-@pytest.mark.parametrize("option", ["delay", "deliver_at"])
-def test_each_way_to_send_refuses_a_message_that_is_due_after_its_own_ttl(option):
+def test_each_way_to_send_refuses_a_delay_beyond_the_ttl():
     async def scenario(client):
         await client.create_queue("q")
-        now = world.client_environment.clock.wall() / 1e6 if option == "deliver_at" else 0
         async with client.producer("q") as producer, client.transaction() as tx:
             for send in (
-                lambda: client.send("q", b"a", ttl=10, **{option: now + 30}),
-                lambda: client.send_many("q", [b"a", b"b"], ttl=10, **{option: now + 30}),
-                lambda: client.send_many("q", [b"a", b"b"], ttl=10, **{option: [None, now + 30]}),
-                lambda: client.send_many("q", [b"a", b"b"], ttl=[None, 10], **{option: now + 30}),
-                lambda: producer.submit(b"a", ttl=10, **{option: now + 30}),
-                lambda: tx.send("q", b"a", ttl=10, **{option: now + 30}),
+                lambda: client.send("q", b"a", ttl=10, delay=30),
+                lambda: client.send_many("q", [b"a", b"b"], ttl=10, delay=30),
+                lambda: client.send_many("q", [b"a", b"b"], ttl=10, delay=[None, 30]),
+                lambda: client.send_many("q", [b"a", b"b"], ttl=[None, 10], delay=30),
+                lambda: producer.submit(b"a", ttl=10, delay=30),
+                lambda: tx.send("q", b"a", ttl=10, delay=30),
             ):
-                with pytest.raises(InvalidArgument, match=r"expire before it is due.*add the wait to the ttl"):
+                with pytest.raises(InvalidArgument, match=r"expire before it is due.*add the delay to the ttl"):
                     await send()
         assert (await client.describe_queue("q")).delayed == 0
-        await client.send_many("q", [b"a", b"b", b"c"], ttl=[31, None, 10], **{option: [now + 30, now + 30, None]})
+        await client.send_many("q", [b"a", b"b", b"c"], ttl=[31, None, 10], delay=[30, 30, None])
         assert (await client.describe_queue("q")).delayed == 2
 
     with SecuredWorld(secured=False, groups=1) as world:

@@ -46,10 +46,10 @@ def test_what_a_message_is_sent_with_is_in_its_batch():
         cluster.create_queue("orders", **ABLE)
         moment = datetime.fromtimestamp(cluster.clock.wall() / SECOND, UTC) + timedelta(hours=1)
         async with cluster.client() as client:
-            await client.send("orders", b"a", deliver_at=moment, ttl=3_609.5, priority=4, dedup_id="id", timestamp=7)
+            await client.send("orders", b"a", deliver_at=moment, ttl=9.5, priority=4, dedup_id="id", timestamp=7)
         batch = sent(cluster, 1)
         assert list(batch.due) == [round(moment.timestamp() * SECOND)]
-        assert (batch.header.ttl, batch.header.delay) == (3_609_500_000, 0)
+        assert (batch.header.ttl, batch.header.delay) == (9_500_000, 0)
         assert list(batch.priorities) == [4]
         assert batch.dedup_hashes == [dedup_hash(b"id")]
         assert list(batch.times) == [7 * SECOND]

@@ -95,22 +95,6 @@ def test_wrong_clocks_neither_repeat_nor_skip_a_tick(caplog):
     assert "clock differs from the cluster's by -7" in caplog.text
 
 
-def test_a_worker_whose_clock_is_behind_sends_ticks_that_expire():
-    async def scenario(world, _):
-        async with world.direct("a") as client:
-            await client.create_queue("q", dedup_window="1d")
-            await until_phase(world, 10, 5)
-            began = now(world)
-            schedule = every(10, catch_up=30)
-            schedule.expires_us = 60 * SECOND
-            clock(world, "slow").jump_wall(-2 * HOUR)
-            start(world, "slow", schedule)
-            await asyncio.sleep(20)
-            assert [each.timestamp for each in await take_all(client)] == ticks(10, began, began + 20)
-
-    simulate(scenario, members="", outsiders="a")
-
-
 def test_a_worker_that_is_ahead_by_more_than_the_window_sends_each_tick_on_time():
     async def scenario(world, _):
         async with world.direct("a") as client:

@@ -81,7 +81,6 @@ class QueuePlan(NamedTuple):
             options["ttl"] = choose.choice((0.5, 2.0))
         if "delays" in self.features and not choose.randrange(6):
             options["deliver_at"] = timestamp + choose.choice((0.5, 1.0, 3.0))
-            options.pop("ttl", None)  # A client refuses one that ends first by its own clock, which drifts.
         return options
 
     def batch_delivery_options(self, choose: random.Random, wall_seconds: float, count: int) -> dict[str, Any]:
