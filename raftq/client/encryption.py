@@ -19,7 +19,7 @@ Rules:
    `ScopedKeys`, which decrypt only the messages of their own queue and its dead letters.
 3. A queue that an SQS gateway created can switch encryption on and off, so it holds plain bodies and
    encrypted ones. The latter start with `MARK`. Dead letters and copies take them to other queues,
-   where a client decrypts those whose key it has.
+   where a client decrypts those whose key it has. While encryption is on, every sender encrypts and marks.
 4. An error is as secret as its body, because exceptions quote data. So the reason of a nack is encrypted too
    (`raftq.base.failure_texts` has the form), also where a dead letter carries it in a header.
 5. The cryptography package comes with the extra `security`, and is imported when a key is given.
@@ -180,12 +180,16 @@ class Keyring:
         else:
             self._plain.add(queue)
 
-    def sealer(self, queue: str, *, is_encrypted: bool) -> Seal | None:
+    def sealer(self, queue: str, *, is_encrypted: bool, wants_marked: bool = False) -> Seal | None:
         """Return the function that encrypts bodies for a queue, or None if it is not encrypted.
+
+        `wants_marked` says that SQS attributes ask for encryption (rule 3). A gateway marks those bodies itself.
 
         Raises: AccessDenied if the key is missing, or if the client has a key for a queue that is
         not encrypted: the cluster's metadata must not be able to turn encryption off.
         """
+        if wants_marked and self._scoped is None:
+            return partial(_marked, self._seal_of(queue))
         if not is_encrypted:
             if self.has(queue) and queue not in self._plain:
                 raise AccessDenied(
@@ -333,6 +337,11 @@ class Keyring:
         return found
 
 
+def _marked(seal: Seal, body: bytes) -> bytes:
+    """Encrypt and mark a body, unless its sender has done so. Receivers decrypt only once."""
+    return body if body.startswith(MARK) else MARK + seal(body)
+
+
 def open_message(message: _Decryptable, open_body: Open) -> None:
     """Decrypt a message's body, and the error that it has if it is a forwarded dead letter. Raises as `open_body`."""
     stored = message.body
@@ -365,7 +374,9 @@ def seal_dead_error(headers: bytes, seal: Seal) -> bytes:
     error = decoded.get(DEAD_ERROR_HEADER)
     if not isinstance(error, str):
         return headers
-    return encode_headers(decoded | {DEAD_ERROR_HEADER: _sealed_error(error, seal)})
+    # Only the body has a mark, which `open_dead_error` applies to the error too.
+    sealed = _sealed_error(error, lambda text: seal(text).removeprefix(MARK))
+    return encode_headers(decoded | {DEAD_ERROR_HEADER: sealed})
 
 
 def opened_error(error: str, open_sealed: Open) -> str:

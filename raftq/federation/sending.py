@@ -249,7 +249,7 @@ class FederatedSender:
                     raise
                 call.done.append((_stored(share, positions, receipts), [receipts[at]]))
                 return
-            if producer.seems_too_large(messages.bodies):
+            if producer.seems_refused(messages.bodies):
                 await member.run(producer.confirm_limit())
             results = producer.try_send(messages, is_bounded=call.is_bounded)
             sent = _SentShare(member, share, key, results)

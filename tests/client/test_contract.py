@@ -34,7 +34,7 @@ INTERNAL = {
     *("batch_done", "other_send_queue", "ended", "is_done", "stop", "is_open"),
     *("when_done", "peek", "review", "is_unsettled", "promised", "unserved_callers"),
     *("has_unsettled", "is_idle", "may_store_more", "discard", "lend", "sends_to"),
-    *("start", "drain", "log_failures", "send_encoded", "send_columns", "confirm_limit", "seems_too_large"),
+    *("start", "drain", "log_failures", "send_encoded", "send_columns", "confirm_limit", "seems_refused"),
 }
 """Calls between the parts of the library."""
 ASYNC_ONLY = {"open", "cancel_if_lost"}

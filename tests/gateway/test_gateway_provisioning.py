@@ -174,6 +174,70 @@ def test_a_gateway_that_encrypts_by_default_follows_the_dead_letter_queue(site, 
         assert not is_on_disk(site, text)
 
 
+def by_send(client, name, body):
+    client.send(name, body)
+
+
+def by_send_many(client, name, body):
+    client.send_many(name, [body])
+
+
+def by_transaction(client, name, body):
+    with client.transaction() as transaction:
+        transaction.send(name, body)
+
+
+NATIVE_SENDS = [by_send, by_send_many, by_transaction]
+
+
+@pytest.mark.parametrize("native_send", NATIVE_SENDS)
+def test_a_native_producer_encrypts_for_a_queue_with_a_plain_dead_letter_queue(site, name, native_send):
+    sqs = site.sqs(site.gateway(encryption_keys={"*": [KEY]}))
+    create(sqs, name + "-dead", **{SSE: "false"})
+    url = create(sqs, name, RedrivePolicy={"deadLetterTargetArn": ARN + name + "-dead"})
+    texts = [uuid4().hex for _ in range(2)]
+    with raftq.Client(site.url) as native, pytest.raises(raftq.AccessDenied, match="give the client its key"):
+        native_send(native, name, b"refused")
+    for holder, text in zip(("*", name), texts, strict=True):
+        with raftq.Client(site.url, encryption_keys={holder: KEY}) as native:
+            native_send(native, name, text.encode())
+        assert not is_on_disk(site, text)
+    assert bodies(receive(sqs, url)) == texts
+
+
+@pytest.mark.parametrize("native_send", NATIVE_SENDS)
+def test_a_running_producer_follows_a_switch_of_encryption(site, sqs, name, native_send):
+    def is_refused():
+        try:
+            native_send(keyless, name, b"plain")
+        except raftq.AccessDenied:
+            return True
+        return False
+
+    def is_encrypted():
+        native_send(keyed, name, (text := uuid4().hex).encode())
+        return not is_on_disk(site, text)
+
+    url = create(sqs, name)
+    with raftq.Client(site.url) as keyless, raftq.Client(site.url, encryption_keys={"*": KEY}) as keyed:
+        assert not is_refused()
+        assert not is_encrypted()
+        apply(sqs, url, **{SSE: "true"})
+        until(is_refused)
+        until(is_encrypted)
+        apply(sqs, url, **{SSE: "false"})
+        assert not is_refused()
+        until(lambda: not is_encrypted())
+
+
+def test_a_native_producer_encrypts_the_error_of_a_dead_letter_that_it_passes_on(site, sqs, name):
+    create(sqs, name, **{SSE: "true"})
+    with raftq.Client(site.url, encryption_keys={"*": KEY}) as native:
+        native.send(name, b"x", headers={"raftq-dead-error": (error := uuid4().hex)})
+        assert not is_on_disk(site, error)
+        assert native.receive(name)[0].headers["raftq-dead-error"] == error
+
+
 def dead_letter(sqs, url):
     assert [len(receive(sqs, url, VisibilityTimeout=0)) for _ in "ab"] == [1, 0]
 
@@ -198,6 +262,7 @@ def test_the_largest_message_fits_right_after_encryption_is_switched_on(site, sq
 def test_a_consumer_without_the_key_keeps_a_group_in_order(site, sqs, name):
     url = create(sqs, name + ".fifo", ContentBasedDeduplication="true", **{SSE: "true"})
     sqs.send_message(QueueUrl=url, MessageBody="first", MessageGroupId="a")
+    apply(sqs, url, **{SSE: "false"})
     with raftq.Client(site.url) as native:
         native.send_many(name + ".fifo", [b"second", b"other"], keys=[b"a", b"b"])
         [other] = native.receive(name + ".fifo", max_messages=10)

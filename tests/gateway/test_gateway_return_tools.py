@@ -133,7 +133,8 @@ def test_the_command_needs_only_the_key_of_its_own_letters(node):
 
 
 def test_the_command_encrypts_for_a_queue_whose_sqs_attributes_ask_for_it(node, client):
-    bury(client, ["paid"], labels=OwnLabels({"aws:SqsManagedSseEnabled": "true"}))
+    bury(client, ["paid"])
+    client.update_labels("orders", OwnLabels({"aws:SqsManagedSseEnabled": "true"}))
     keys = f"*={KEYS['orders'][0].hex()}"
     assert command(node, "dead return orders -s billing", RAFTQ_ENCRYPTION_KEYS=keys).exit_code == 0
     [body] = received(client)

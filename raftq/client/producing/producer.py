@@ -32,7 +32,7 @@ from raftq.base.limits import PRODUCER_WINDOW
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.text.parsing import Duration, parse_duration, text_bytes
 from raftq.client import tracing
-from raftq.client.encryption import OVERHEAD_BYTES, Seal
+from raftq.client.encryption import MARKED_OVERHEAD_BYTES, Seal
 from raftq.client.environment import SECOND_US
 from raftq.client.hybrid_clock import HybridClock
 from raftq.client.options import ManyOptions, MessageOptions, SharedOptions
@@ -58,7 +58,7 @@ from raftq.client.producing.send_queue import SendQueue
 from raftq.client.producing.submit_failures import OpenProducers, SubmitFailures, is_success
 from raftq.client.transport.router_cache import QueueInfo
 from raftq.client.transport.routing import Router
-from raftq.errors import InvalidArgument, MessageTooLarge, ProducerFenced, QueueNotFound, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, MessageTooLarge, ProducerFenced, QueueNotFound, RaftqError
 
 DEFAULT_WINDOW: Final = 16
 WINDOW_MAX: Final = PRODUCER_WINDOW // 2
@@ -164,6 +164,8 @@ class Producer:
         self._lookups = LimitLookups()
         self._seal_body: Seal | None = None
         """Encrypts a body; None unless the queue is encrypted."""
+        self._has_wrong_keys = False
+        """Whether an SQS client has switched encryption on or off, so that the client's keys no longer fit."""
         self._full = DEFAULT_LIMITS
         """The size and the number of messages at which a batch is full."""
         self._sticky = 0
@@ -233,7 +235,8 @@ class Producer:
     def start(self, info: QueueInfo, named: Sequence[ProducerIdentity] = ()) -> None:
         """Internal: open for a queue that was looked up. A named producer has an identity in each partition."""
         self._loop, self._thread = asyncio.get_running_loop(), thread_id()
-        self._seal_body = self._router.keyring.sealer(self.queue, is_encrypted=info.is_encrypted)
+        self._seal_body = self._router.sealer(info)
+        self._has_wrong_keys = False
         self.open_producers.add(self)
         self.queue_id = info.id
         self._sticky = self._router.outside.entropy.below(len(info.groups))
@@ -329,7 +332,7 @@ class Producer:
         info = self._info
         # Each partition could need another connection. Ciphers and compressors belong to one thread.
         is_simple = len(info.groups) == 1 and self._seal_body is None and info.compression == "none"
-        if self._is_closed or not is_simple or self._router.ledger is not None:
+        if self._is_closed or self._has_wrong_keys or not is_simple or self._router.ledger is not None:
             return None
         send_queue = self._send_queues[0].lend(self._count_adopted)
         if send_queue is None:
@@ -434,11 +437,11 @@ class Producer:
     async def send_columns(self, messages: MessageColumns) -> Receipts:
         """Internal: `send_many`, for arguments that are encoded."""
         put = None
-        if not self._lookups.waiting:
+        if not self._lookups.waiting and not self._has_wrong_keys:
             with suppress(MessageTooLarge):
                 put = self._put_all(messages)
         if put is None:
-            needs_lookup = self.seems_too_large(messages.bodies)
+            needs_lookup = self.seems_refused(messages.bodies)
             await self._lookups.wait_turn(self.confirm_limit if needs_lookup else None)
             put = self._put_all(messages)
         return await collect(*put)
@@ -472,6 +475,8 @@ class Producer:
         """Add a message now if possible, and otherwise return what does so later."""
         if self._is_closed or thread_id() != self._thread:
             self._check_open()
+        if self._has_wrong_keys:
+            return self._add_if_keys_fit(as_bytes(body), envelope, is_awaited)
         if self._seal_body is not None:
             body = self._seal_body(as_bytes(body))
             envelope = envelope.sealed(self._seal_body)
@@ -499,6 +504,18 @@ class Producer:
         if seems_too_large or self._lookups.waiting:
             await self._lookups.wait_turn(self.confirm_limit if seems_too_large else None)
             self._check_size(len(body))
+        return await self._add_when_space(body, envelope, is_awaited)
+
+    async def _add_if_keys_fit(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
+        """Look the queue up before a refusal, because its encryption may have been switched back."""
+        await self._lookups.wait_turn(self.confirm_limit)
+        if seal := self._router.sealer(self._info):
+            body = seal(body)
+            envelope = envelope.sealed(seal)
+        self._check_size(len(body))
+        return await self._add_when_space(body, envelope, is_awaited)
+
+    async def _add_when_space(self, body: bytes, envelope: Envelope, is_awaited: bool) -> BatchPosition:
         if not self._waiting and self._buffered >= BUFFER_BYTES:
             self._seal_all()
         added: asyncio.Future[BatchPosition] = self._loop.create_future()
@@ -577,8 +594,10 @@ class Producer:
         self._check_open()
         if not messages.bodies:
             return [], None
-        if self._seal_body is not None:
-            messages = messages.sealed(self._seal_body)
+        self._follow_metadata()
+        seal = self._router.sealer(self._info) if self._has_wrong_keys else self._seal_body
+        if seal is not None:
+            messages = messages.sealed(seal)
         full = self._limits(has_headers=messages.headers is not None)
         self._check_size(max(map(len, messages.bodies)))
         warn_if_any_never_due(self._info, messages, self._clock.wall())
@@ -630,6 +649,8 @@ class Producer:
             known = self._info
         if known is self._info and dead is self._dead:
             return
+        if known.wants_marked != self._info.wants_marked:
+            self._follow_encryption(known)
         self._info, self._dead = known, dead
         while self.name is None and len(self._send_queues) < len(known.groups):
             partition = PartitionNumber(len(self._send_queues))
@@ -641,6 +662,15 @@ class Producer:
         self._full = full_at(known.config, len(known.groups))
         only = self.keyless_partition
         self._keyless = known.keyless_partitions(dead, len(self._send_queues)) if only is None else [only]
+
+    def _follow_encryption(self, info: QueueInfo) -> None:
+        """Apply a switch of encryption. Otherwise an open producer would go on sending plain text."""
+        try:
+            self._seal_body = self._router.sealer(info)
+        except AccessDenied:
+            self._has_wrong_keys = True
+        else:
+            self._has_wrong_keys = False
 
     def _refresh_metadata(self, now: int) -> None:
         """Start a refresh. `_follow_metadata` applies its result."""
@@ -727,10 +757,12 @@ class Producer:
         if self._is_closed:
             raise InvalidArgument(f"the producer for {self.queue!r} is closed; open another one")
 
-    def seems_too_large(self, bodies: Sequence[bytes]) -> bool:
-        """Internal: whether a body, once it is encrypted, exceeds the cached `max_message_bytes`."""
+    def seems_refused(self, bodies: Sequence[bytes]) -> bool:
+        """Internal: whether the cached options refuse the client's keys, or a body's size once it is encrypted."""
         self._follow_metadata()
-        added_bytes = 0 if self._seal_body is None else OVERHEAD_BYTES
+        if self._has_wrong_keys:
+            return True
+        added_bytes = 0 if self._seal_body is None else MARKED_OVERHEAD_BYTES
         return max(map(len, bodies), default=0) + added_bytes > self._max_message_bytes
 
     async def confirm_limit(self) -> None:

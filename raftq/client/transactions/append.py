@@ -115,14 +115,14 @@ class AppendArguments:
             only_partition(queue.name, len(queue.groups))
         partition = _partition(queue, self._partition, keys, self._versions)
         bodies = stored_bodies(router, queue, bodies)
-        if seal := router.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted):
+        if seal := router.sealer(queue):
             headers = [seal_dead_error(each, seal) for each in headers]
         return PreparedAppend(queue, partition, bodies, keys, headers, self._offset, self._versions)
 
 
 def stored_bodies(router: Router, queue: QueueInfo, bodies: list[bytes]) -> list[bytes]:
     """Encrypt bodies if their queue is encrypted. Raises: AccessDenied, MessageTooLarge."""
-    seal = router.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted)
+    seal = router.sealer(queue)
     sealed = bodies if seal is None else list(map(seal, bodies))
     if sealed and (longest := max(map(len, sealed))) > queue.max_message_bytes:
         raise too_large_error(queue.name, longest, queue.max_message_bytes)

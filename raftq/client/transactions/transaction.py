@@ -40,7 +40,7 @@ from raftq.client.transactions.append import AppendArguments, stored_bodies
 from raftq.client.transactions.commit import ClientParts, TransactionCommit
 from raftq.client.transactions.shared_commits import Committer
 from raftq.client.transactions.transaction_buffer import cross_group_error
-from raftq.errors import CrossGroupTransaction, InvalidArgument, MessageTooLarge, RaftqError
+from raftq.errors import AccessDenied, CrossGroupTransaction, InvalidArgument, MessageTooLarge, RaftqError
 
 _REQUEUE_SECONDS_MIN = 0.5
 """The time to requeue messages after a commit that has used up the client's timeout."""
@@ -212,11 +212,11 @@ class Transaction(DirectSettler, Generic[AnyMessage]):
         info = await self._router.queue(queue, self._seconds)
         try:
             [stored] = stored_bodies(self._router, info, [body])
-        except MessageTooLarge:
+        except AccessDenied, MessageTooLarge:
             info = await self._router.recent_queue(queue, self._seconds)  # It may allow more now.
             [stored] = stored_bodies(self._router, info, [body])
         self._check_open()
-        if seal := self._router.keyring.sealer(info.name, is_encrypted=info.is_encrypted):
+        if seal := self._router.sealer(info):
             envelope = envelope.sealed(seal)
         self._commit.buffer.add(info, stored, envelope)
         self._commit.locations.add(info.name, info.id)

@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from raftq.base.env import Clock
 from raftq.base.ids import GroupId, PartitionNumber, QueueId
 from raftq.base.limits import DEFAULT_MESSAGE_BYTES, MIB, SECOND
-from raftq.base.queue_options import DEFAULTS, LABEL_PREFIX
+from raftq.base.queue_options import DEFAULTS, LABEL_PREFIX, wants_marked_bodies
 from raftq.base.reserved_names import SQS_CREATED_LABEL
 from raftq.base.task_groups import at_most
 from raftq.base.wire import operations as ops
@@ -89,6 +89,11 @@ class QueueInfo(NamedTuple):
     def may_hold_marked(self) -> bool:
         """Whether an SQS gateway created the queue, and so may encrypt single messages in it."""
         return LABEL_PREFIX + SQS_CREATED_LABEL in self.config
+
+    @property
+    def wants_marked(self) -> bool:
+        """Whether its SQS attributes ask senders to encrypt, although it lacks the option `encrypted`."""
+        return wants_marked_bodies(self.config)
 
     @property
     def is_by_key(self) -> bool:

@@ -30,7 +30,7 @@ from raftq.base.task_groups import cancel_all, shielded, start_task, together
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import Moved, NotLeader, WireError
 from raftq.base.wire.names import check_queue_name
-from raftq.client.encryption import Keyring, Keys
+from raftq.client.encryption import Keyring, Keys, Seal
 from raftq.client.environment import SECOND_US, Outside
 from raftq.client.ledger import LedgerWriter
 from raftq.client.transport.connection import Connection
@@ -346,6 +346,10 @@ class Router(ConnectionPool):
                 if any(each["id"] == queue for each in reply["queues"]):
                     return True
         return False
+
+    def sealer(self, queue: QueueInfo) -> Seal | None:
+        """Return the function that encrypts bodies for a queue, or None. Raises: AccessDenied."""
+        return self.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted, wants_marked=queue.wants_marked)
 
     def known(self, queue: str) -> QueueInfo | None:
         return self._queues.get(queue)

@@ -8,7 +8,7 @@ Terraform waits until it reads back what it wrote, so an ARN keeps the region th
 Server-side encryption uses the gateway's own keys. A KMS key id is only stored.
 raftq's option `encrypted` cannot change, and must be the same for a queue and its dead-letter queue. In SQS
 neither holds. So on a queue without that option, the gateway encrypts and marks each body itself
-(`SqsCall.stored_body`), and receivers decrypt the marked ones (`raftq.client.encryption`).
+(`SqsCall.stored_body`), as native senders do. Receivers decrypt the marked ones (`raftq.client.encryption`).
 
 A subscription can have two attributes of its own: VisibilityTimeout, and the `maxReceiveCount` of RedrivePolicy. Any
 other, and the dead-letter queue, is shared by all subscriptions. A request may repeat it, but must not change it.

@@ -374,8 +374,9 @@ async def send(visit: Visit, params: Params) -> str:
             options["priority"] = priority
         routed = key.encode() if key else None
         with blaming("body"):
+            stored = visit.call.stored_body(queue, body.encode())
             receipt = await once.run(
-                lambda producer: producer.send(body.encode(), key=routed, headers=attributes, **options),
+                lambda producer: producer.send(stored, key=routed, headers=attributes, **options),
                 key=routed,
                 dedup_id=dedup_id,
             )

@@ -145,7 +145,7 @@ class _TaskAttempt:
         self._task = task
         self._base = write.version * ROWS_PER_VERSION
         self._keyless = task + write.version
-        self._seal = client.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted)
+        self._seal = client.keyring.sealer(queue.name, is_encrypted=queue.is_encrypted, wants_marked=queue.wants_marked)
         """Encrypts a body; None if the bodies stay plain."""
         self._history = WriteHistory(client, queue, write, task)
         self._fence = write.fence(client, queue)
