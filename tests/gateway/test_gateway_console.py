@@ -3,8 +3,9 @@
 import html
 import json
 import re
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
+from functools import partial
 from urllib.parse import urlencode
 from uuid import uuid4
 
@@ -20,7 +21,7 @@ from raftq.base.text.parsing import exact_duration, exact_size, parse_duration, 
 from raftq.broker.queue.administration import message_status
 from raftq.client.encryption import Keyring
 from raftq.gateway.settings import Settings
-from raftq.gateway.ui import browse, dead_letter_pages, pages
+from raftq.gateway.ui import browse, pages
 from raftq.gateway.ui.routes import Dashboard
 from raftq.jobs import Jobs
 
@@ -520,7 +521,7 @@ def test_a_found_dead_letter_shows_its_error_and_is_redriven(site, name, query):
 
 
 @pytest.mark.parametrize("kind", ["native", "standard", "fifo"])
-def test_one_message_of_a_dead_letter_queue_is_redriven(site, name, kind, monkeypatch):
+def test_one_message_of_a_dead_letter_queue_is_redriven(site, name, kind):
     ending = ".fifo" * (kind == "fifo")
     source, dead = name + ending, f"{name}-dlq{ending}"
     site.visitor.do("/ui/create", type=kind, queue=dead)
@@ -535,15 +536,13 @@ def test_one_message_of_a_dead_letter_queue_is_redriven(site, name, kind, monkey
     limited = member(site, ["receive", "manage"], f"{name}*")
     assert not buttons(limited, path)
     assert limited.post(action, **fields | {"csrf": limited.csrf}).status == 403
-    with monkeypatch.context() as patch:
-        patch.setattr(dead_letter_pages, "MAX_HELD", 2)
-        assert "nothing was moved" in site.visitor.post(action, **fields).text
     assert site.visitor.do(action, **fields).endswith("redriven=1")
     assert site.visitor.do(action, **fields).endswith("redriven=0")
     left = site.admin.describe_queue(dead)
     assert (left.ready, left.depth) == (4, 4)
     [message] = site.admin.receive(source, max_messages=5)
     assert (message.body, message.key) == (b"job-3", b"group")
+    assert [each.delivery_count for each in site.admin.receive(dead, max_messages=5)] == [1] * 4
 
 
 def dead_letter_queue(site, name, count=5, **options):
@@ -564,9 +563,9 @@ def test_a_single_redrive_dead_letters_nothing_at_a_receive_limit(site, name):
     url = site.client.get_queue_url(QueueName=dead)["QueueUrl"]
     assert site.client.receive_message(QueueUrl=url, VisibilityTimeout=0)["Messages"]
     until(lambda: site.admin.describe_queue(dead).ready == 5)
-    page = redrive_one(site, dead, 3).text
+    assert redrive_one(site, dead, 3).status == 303
     assert site.admin.describe_queue(dead).counts.dead == 0
-    assert "Maximum deliveries" in page
+    assert [each.body for each in site.admin.receive(name, max_messages=9)] == [b"3"]
 
 
 def test_a_single_redrive_does_not_reject_an_unreadable_message(site, name):
@@ -574,9 +573,31 @@ def test_a_single_redrive_does_not_reject_an_unreadable_message(site, name):
     body = bytearray(Keyring(KEYS, RealEntropy()).seal_marked(dead, b"x"))
     body[-1] ^= 1
     site.admin.send_many(dead, [bytes(body), b"y"], headers=[{"raftq-dead-queue": name}] * 2)
-    page = redrive_one(site, dead, 2).text
+    assert "cannot be decrypted" in redrive_one(site, dead, 1).text
+    assert redrive_one(site, dead, 2).status == 303
     assert site.admin.describe_queue(dead).counts.dead == 0
-    assert "cannot be decrypted" in page
+    assert [each.body for each in site.admin.receive(name, max_messages=9)] == [b"y"]
+
+
+def test_a_single_redrive_needs_no_send_on_the_dead_letter_queue(site, name):
+    dead = dead_letter_queue(site, name)
+    site.admin.create_user(name)
+    site.admin.grant(name, ["manage"], queues=dead)
+    site.admin.grant(name, ["send"], queues=name)
+    visitor = Visitor(site.endpoint).log_in(password=site.admin.create_token(name).secret)
+    redrive = partial(visitor.post, f"/ui/queues/{dead}/move/one", partition=0, offset=3)
+    assert redrive().status == 403
+    site.admin.grant(name, ["receive"], queues=dead)
+    assert redrive().status == 303
+    assert [site.admin.describe_queue(each).depth for each in (name, dead)] == [1, 4]
+
+
+def test_a_single_redrive_takes_nothing_from_another_subscription(site, name):
+    dead = dead_letter_queue(site, name)
+    site.admin.subscribe(dead, "alerts")
+    assert "several subscriptions" in redrive_one(site, dead, 3).text
+    assert site.admin.describe_queue(dead, subscription="alerts").ready == 5
+    assert site.admin.describe_queue(name).depth == 0
 
 
 def test_a_single_redrive_is_refused_during_a_move_task_or_a_pause(site, name):
@@ -599,15 +620,15 @@ def test_single_redrives_at_the_same_time_move_each_message_once(site, name):
     assert left == [number for number in range(40) if number not in {20, 25, 30}]
 
 
-def test_a_full_source_does_not_keep_the_other_messages_hidden(site, name):
+def test_a_single_redrive_waits_for_a_full_source(site, name):
     dead = dead_letter_queue(site, name, encrypted=True)
     site.admin.update_queue(name, max_messages=1)
     site.admin.send(name, b"x")
     with ThreadPoolExecutor() as pool:
         reply = pool.submit(redrive_one, site, dead, 4)
         try:
-            until(lambda: "Deliveries 1" in site.visitor.read(f"/ui/queues/{dead}/messages?id=0:4"))
-            until(lambda: site.admin.describe_queue(dead).ready == 4)
+            assert not wait([reply], timeout=0.5).done
+            assert site.admin.describe_queue(dead).ready == 5
         finally:
             site.admin.ack(site.admin.receive(name))
     assert reply.result().status == 303

@@ -91,8 +91,7 @@ async def move(visit: Visit, params: Params) -> Question:
 
 async def move_one(visit: Visit, params: Params) -> Question:
     visit.require("manage", params["name"])
-    detail = "Others in the queue are received and requeued to reach it, which raises their receive counts."
-    return Question(f"Redrive the message {_position(params)} of {params['name']}?", "Redrive", [detail])
+    return Question(f"Redrive the message {_position(params)} of {params['name']}?", "Redrive")
 
 
 async def _about_jobs(visit: Visit, params: Params, verb: str, count: int, state: str, detail: str) -> Question:

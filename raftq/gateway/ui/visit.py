@@ -184,6 +184,8 @@ class Visit:
     user: User
     token: str
     call: SqsCall
+    gateway_client: AsyncClient
+    """Has the gateway's permissions, to complete what the visitor was allowed to do."""
 
     def require(self, permission: str, queue: str | None = None, subscription: str | None = None) -> None:
         """Refuse to show a page or form for which the visitor lacks the permission. Raises: AccessDenied."""
@@ -244,4 +246,4 @@ def visit_of(
         has_valid_key=has_valid_key,
         task_client=partial(clients.for_task, session.user.name, home_only=True),
     )
-    return Visit(session.client, session.user, session.token, call)
+    return Visit(session.client, session.user, session.token, call, gateway_client=clients.own)
