@@ -8,7 +8,7 @@ from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
-from gateway_support import Site, bodies, create, delete, receive
+from gateway_support import Site, attributes_of, bodies, create, delete, receive, refused
 
 import raftq
 from raftq.base.reserved_names import OwnLabels
@@ -53,14 +53,19 @@ def drain(sqs, url):
     return found
 
 
-def run_model(gateways, url, seed, place):
-    """`place` stands for a group's partition: the scope "queue" does not reach beyond one."""
+def run_model(gateways, url, seed, place, *, is_partitioned):
+    """`place` stands for a group's partition. With several, a queue can only leave its initial scope."""
     choose, scope = random.Random(seed), "queue"
     by_group, by_queue, delivered = {}, {}, []
     for step in range(60):
         sqs, action = choose.choice(gateways), choose.random()
         if action < 0.25:
-            set_scope(sqs, url, scope := choose.choice(("queue", "messageGroup")))
+            wanted = choose.choice(("queue", "messageGroup"))
+            if is_partitioned and wanted == "queue":
+                with refused("InvalidAttributeValue"):
+                    set_scope(sqs, url, wanted)
+            else:
+                set_scope(sqs, url, scope := wanted)
             continue
         if action < 0.35:
             delivered += drain(sqs, url)
@@ -111,7 +116,7 @@ def test_random_sends_and_changes_match_a_model(site, seed, partitions):
     with raftq.Client(site.url) as client:
         client.create_queue(name, partitions=partitions, **OPTIONS)
         place = places(client, name)
-    run_model([site.sqs(site.gateway()) for _ in range(2)], name, seed, place)
+    run_model([site.sqs(site.gateway()) for _ in range(2)], name, seed, place, is_partitioned=partitions > 1)
 
 
 @pytest.mark.usefixtures("hasty")
@@ -121,7 +126,7 @@ def test_a_federation_matches_the_model(tmp_path):
         client.add_cluster("b", b.url)
         client.create_queue("q.fifo", clusters=["a", "b"], partitions=2, **OPTIONS)
         sqs = a.sqs(a.gateway(federation=True))
-        run_model([sqs], "q.fifo", 4, places(client, "q.fifo"))
+        run_model([sqs], "q.fifo", 4, places(client, "q.fifo"), is_partitioned=True)
 
         url = create(sqs, "moved.fifo")
         first = put(sqs, url, "a")
@@ -193,3 +198,17 @@ def test_an_encrypted_queue_finds_retries(site, is_marked):
     set_scope(sqs, url, "messageGroup")
     assert put(sqs, url, "a") == original != put(sqs, url, "b")
     assert bodies(drain(sqs, url)) == ["a", "b"]
+
+
+@pytest.mark.usefixtures("hasty")
+def test_several_partitions_do_not_promise_the_scope_of_the_whole_queue(site):
+    sqs, name = site.sqs(site.gateway()), "partitioned.fifo"
+    with raftq.Client(site.url) as client:
+        client.create_queue(name, partitions=4, **OPTIONS)
+    with refused("InvalidAttributeValue"):
+        set_scope(sqs, name, "queue")
+    with refused("QueueAlreadyExists"):
+        create(sqs, name, DeduplicationScope="queue")
+    assert "DeduplicationScope" not in attributes_of(sqs, create(sqs, name))
+    set_scope(sqs, name, "messageGroup")
+    assert attributes_of(sqs, name)["DeduplicationScope"] == "messageGroup"

@@ -356,6 +356,16 @@ def check_combination(values: Mapping[str, str]) -> None:
         raise bad_attribute("FifoThroughputLimit", "It needs the DeduplicationScope messageGroup.")
 
 
+def check_scope(queue: SqsQueue, values: Mapping[str, str]) -> None:
+    """Refuse a scope that would miss duplicates: a partition knows only the ids of its own message groups."""
+    if queue.is_partitioned and values.get("DeduplicationScope") == "queue":
+        raise bad_attribute(
+            "DeduplicationScope",
+            "A queue with several partitions cannot compare ids across message groups. "
+            "Use messageGroup, or a queue with one partition.",
+        )
+
+
 def visibility_timeout(queue: SqsQueue) -> float:
     """Return the queue's visibility timeout in seconds. raftq's minimum of one millisecond stands for 0."""
     micros: int = queue.config.get("visibility_timeout_us", DEFAULTS["visibility_timeout_us"])
@@ -376,6 +386,8 @@ def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
     if queue.is_fifo:
         values["FifoQueue"] = "true"
         values |= {name: queue.setting(name) or each[0] for name, each in _FIFO_CHOICES.items()}
+        if queue.is_partitioned and values["DeduplicationScope"] == "queue":
+            del values["DeduplicationScope"]  # It would be a false promise; see `check_scope`.
     values |= describe_sse(queue) | describe_redrive(call, queue) | permissions.describe(call, queue)
     return {name: str(value) for name, value in values.items()}
 

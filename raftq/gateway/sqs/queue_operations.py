@@ -300,6 +300,7 @@ async def set_queue_attributes(call: SqsCall, request: _SetAttributesRequest) ->
     if values.get("FifoQueue") == "false" and queue.is_fifo:
         raise bad_attribute("FifoQueue", "Modifying queue type is not supported.")
     attributes.check_combination(attributes.describe(call, queue) | values)
+    attributes.check_scope(queue, values)
     labels = attributes.labels_for(call, queue, values) | {_MODIFIED: str(int(time.time()))}
     kept = {key for key, text in (dict.fromkeys(queue.labels, "set") | labels).items() if text}
     if len(kept) > MAX_LABELS:

@@ -66,6 +66,10 @@ class SqsQueue:
         return labels
 
     @property
+    def is_partitioned(self) -> bool:
+        return self.partitions > 1 or self.is_split
+
+    @property
     def is_from_gateway(self) -> bool:
         return bool(self.setting("CreatedTimestamp"))
 
