@@ -10,7 +10,7 @@ from uuid import uuid4
 
 import pytest
 from botocore.exceptions import ClientError
-from gateway_support import Site, bodies, create, delete, http, receive, refused, send, until
+from gateway_support import Site, attributes_of, bodies, create, delete, http, receive, refused, send, until
 
 import raftq
 from raftq.gateway.sqs import authentication
@@ -207,6 +207,35 @@ def test_a_statement_for_users_with_wider_grants_can_be_removed(site):
     admin.remove_permission(QueueUrl=queue, Label="l")
     [user] = [each for each in site.admin.list_users() if each.name == queue]
     assert (user.may("send", queue), user.may("receive", queue)) == (False, True)
+
+
+def test_a_secured_cluster_shows_no_statement_that_it_does_not_enforce(tmp_path):
+    def statement(label, effect):
+        principal = {"AWS": "arn:aws:iam::000000000000:user/shop"}
+        return {"Sid": label, "Effect": effect, "Principal": principal, "Action": "sqs:SendMessage"}
+
+    def shown(queue):
+        policy = attributes_of(sqs, queue).get("Policy")
+        return policy and [each["Sid"] for each in json.loads(policy)["Statement"]]
+
+    policies = {
+        "mixed": {"Statement": [statement("allow", "Allow"), statement("deny", "Deny")]},
+        "denied": {"Statement": statement("deny", "Deny")},
+    }
+    with closing(Site(tmp_path)) as site:
+        sqs = site.sqs(site.gateway())
+        for queue, policy in policies.items():
+            create(sqs, queue, Policy=policy)
+        assert shown("mixed") == ["allow", "deny"]
+        with raftq.Client(site.url) as anyone:
+            anyone.create_user(LOGIN["user"], password=LOGIN["password"])
+        with raftq.Client(site.url, **LOGIN) as admin:
+            admin.create_user("shop")
+            key = admin.create_access_key("admin")
+        sqs = site.sqs(site.gateway(client_options=LOGIN), key.id, key.secret)
+        assert (shown("mixed"), shown("denied")) == (["allow"], None)
+        with refused("UnsupportedOperation"):  # What Terraform then gets.
+            sqs.set_queue_attributes(QueueUrl="mixed", Attributes={"Policy": json.dumps(policies["mixed"])})
 
 
 def test_a_policy_becomes_grants_or_is_refused(site):

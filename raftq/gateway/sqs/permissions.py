@@ -108,12 +108,17 @@ def _all_statements(call: SqsCall, queue: SqsQueue) -> list[Json]:
 
 
 def describe(call: SqsCall, queue: SqsQueue) -> dict[str, str]:
-    """The Policy attribute, if there is one."""
+    """The Policy attribute, if there is one.
+
+    A cluster with users leaves out the statements that it has stored while it was open and cannot enforce.
+    Otherwise a `Deny` would seem to protect the queue, and Terraform would find nothing to correct.
+    """
     policy = _stored(queue)
-    if queue.settings(_PREFIX):
+    stored = _all_statements(call, queue)
+    shown = [each for each in stored if call.user is None or _granted(call, queue.name, [each])]
+    if queue.settings(_PREFIX) or shown != stored:
         default = {"Version": "2008-10-17", "Id": f"{call.arn(queue.name)}/SQSDefaultPolicy"}
-        statements = _all_statements(call, queue)
-        return {"Policy": json.dumps((policy or default) | {"Statement": statements})}
+        return {"Policy": json.dumps((policy or default) | {"Statement": shown})} if shown else {}
     return {} if policy is None else {"Policy": sqs_queue.read_document(queue, _DOCUMENT)}
 
 
