@@ -299,6 +299,21 @@ def test_changes_resume_after_a_crash_at_every_step(monkeypatch):
     assert len({(ring, kind) for ring, kind in crashed if ring}) == 6 * 8
 
 
+def test_no_write_is_lost_between_the_copy_of_records_and_their_release(monkeypatch):
+    propose = ShardLinks.propose
+
+    async def releasing_late(links, cluster, command):
+        if isinstance(command, commands.ReleaseRecords):
+            await asyncio.sleep(2)
+        await propose(links, cluster, command)
+
+    async def scenario(world, client):
+        monkeypatch.setattr(ShardLinks, "propose", releasing_late)
+        await with_load(world, client, 1, lambda _: add_shards(client, "ab"))
+
+    simulate(scenario)
+
+
 def random_run(seed):
     async def scenario(world, client):
         async def work(rng):
