@@ -86,7 +86,7 @@ class Site(Growing):
         result = self.raftq("cluster", "check", "--json", "--ignore", "no_backup")
         assert result.stdout, result.stderr
         report = json.loads(result.stdout)
-        assert result.exit_code == bool(report["risks"])
+        assert result.exit_code == bool(report["risks"] or report["unchecked"])
         return report
 
     def found(self, kind="risks"):

@@ -365,12 +365,16 @@ def test_another_user_gets_no_yes_and_learns_of_no_queue(start):
     site.apply([["queue", "create", "secret"], ["user", "create", "shop", "--no-password"]])
     site.do(lambda client: client.send("secret", b"x"))
     site.login = {"token": site.do(lambda client: client.create_token("shop")).secret}
-    text = site.raftq("cluster", "check").stdout
+    result = site.raftq("cluster", "check")
+    text = result.stdout
+    assert result.exit_code == 1
     assert text.startswith("Survives losing a node: unchecked; a host: unchecked")
     assert "needs the admin permission" in text
     assert "secret" not in text
     assert {"token_expiring", "unconsumed_subscription"} <= set(site.found("unchecked"))
     assert "facts" not in site.do(lambda client: client.status())
+    accepted = [f"--ignore={name}" for name in ["no_backup", *site.found("unchecked")] if name != "early_acks"]
+    assert site.raftq("cluster", "check", *accepted).exit_code == 0
 
 
 @pytest.mark.parametrize("name", ["raftq-orders", "--help"])

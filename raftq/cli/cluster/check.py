@@ -20,10 +20,12 @@ _POLL_SECONDS: Final = 1.0
 IgnoreOption = Annotated[
     list[str] | None,
     typer.Option(
-        parser=choice(RULES)["parser"], metavar="NAME", help="Accept the risks with this name. Can be repeated."
+        parser=choice(RULES)["parser"],
+        metavar="NAME",
+        help="Accept the risks with this name, or that it is unchecked. Can be repeated.",
     ),
 ]
-WaitOption = Annotated[float, typer.Option(**DURATION, help="Check again for this long, until there is no risk.")]
+WaitOption = Annotated[float, typer.Option(**DURATION, help="Check again for this long, until the check passes.")]
 
 
 def check(
@@ -35,7 +37,7 @@ def check(
     """Say what the cluster would survive now, and print each risk with a command that removes it.
 
     It changes nothing, and lists what it examined. What it cannot see, for example without the admin permission, is
-    listed as unchecked. Exit status: 1 if there is a risk, otherwise 0.
+    listed as unchecked. Exit status: 1 if there is a risk, or one that it could not check, otherwise 0.
 
     ```
     raftq cluster check
@@ -51,19 +53,25 @@ def check(
         print_json(report.as_json())
     else:
         _show(report)
-    if report.risks:
+    if not _has_passed(report):
         raise typer.Exit(1)
+
+
+def _has_passed(report: FitnessReport) -> bool:
+    """Whether every risk was ruled out or ignored. A script must not take an unchecked cluster for a safe one."""
+    unchecked_risks = [each for each in report.unchecked if each.name in RULES]
+    return not report.risks and not unchecked_risks
 
 
 async def _until_clean(
     client: AsyncClient, remedies: Remedies, ignore: Collection[str], seconds: float
 ) -> FitnessReport:
-    """Repeat the check until it finds no risk or `seconds` have passed, and return the last report."""
+    """Repeat the check until it passes or `seconds` have passed, and return the last report."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     while True:
         report = assess(await gather(client, client.timeout), remedies, ignore)
-        if not report.risks or loop.time() >= deadline:
+        if _has_passed(report) or loop.time() >= deadline:
             return report
         await asyncio.sleep(_POLL_SECONDS)
 
