@@ -433,7 +433,11 @@ class LoopRuntime:
             elif node.config.has_seeds:
                 await node.join.run_with_seeds(node.start, self._seed_client)
             else:
-                await node.start()
+                # Only a peer port beyond loopback can have had peers on other machines.
+                if len(node.config.members) == 1 and await exposure.is_exposed(node.context.peer_listen()):
+                    await node.join.await_former_peers()
+                if not node.stopped:
+                    await node.start()
         except OSError as error:
             if node.peer_address:  # The peer port is opened first.
                 self._wording.blame_address(error, "`listen`")

@@ -115,3 +115,30 @@ def test_a_wiped_node_comes_back_with_its_usual_arguments(tmp_path, name):
             assert await cluster.bodies(name) == [b"kept"]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("founder", NAMES[::2])
+def test_a_wiped_founder_that_other_machines_can_reach_founds_no_second_cluster(tmp_path, founder):
+    async def main():
+        peer = (await addresses())[founder]
+        exposed = {"peer_listen": peer.replace("127.0.0.1", "0.0.0.0"), "peer_advertise": peer, "allow_open": True}
+        others = [name for name in NAMES if name != founder]
+        async with Grown(tmp_path, await addresses()) as cluster:
+            await cluster.start(founder, **exposed)
+            await cluster.call(lambda client: client.create_queue("q"), founder)
+            await cluster.call(lambda client: client.send("q", b"kept"), founder)
+            await cluster.start(*others, join=cluster.listen[founder])
+            await cluster.call(lambda client: client.cluster.rebalance())
+            await cluster.call(lambda client: client.cluster.wait())
+            cluster.nodes[founder].kill()
+            shutil.rmtree(tmp_path / founder)
+            await cluster.start(founder, **exposed)
+            async with AsyncClient(cluster.listen[founder], timeout=1) as client:
+                with pytest.raises(RaftqError):
+                    await client.create_queue("lost")
+            assert not list((tmp_path / founder).glob("**/group-*"))
+            await cluster.call(lambda client: client.replace_node(founder), *others)
+            await cluster.nodes[founder].ready()
+            assert await cluster.bodies(founder) == [b"kept"]
+
+    asyncio.run(main())

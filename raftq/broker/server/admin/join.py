@@ -9,9 +9,11 @@ lists those that are still doing so.
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, cast
 
 from raftq.base.ids import METADATA_GROUP
+from raftq.base.limits import SECOND
 from raftq.base.observability.logs import logger
 from raftq.base.text.shell_commands import raftq_command
 from raftq.base.wire import operations as ops
@@ -27,6 +29,7 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.errors import Busy, ClusterMismatch, InvalidArgument, RaftqError, UnsupportedVersion
 from raftq.log.host import copy_guard
 from raftq.log.host.identity import adoption, encode_roster, removal
+from raftq.log.host.transport.links import REVERSE_DIAL_SECONDS
 
 _log = logger("raftq.server")
 
@@ -35,6 +38,8 @@ REJOIN_SECONDS: Final = 2.0
 CONTACT_SECONDS: Final = 5.0
 WAITING_SECONDS: Final = 1.0
 """The retry interval of a join request, also while a wiped node waits to be replaced."""
+FORMER_PEERS_SECONDS: Final = 2 * REVERSE_DIAL_SECONDS + 1.0
+"""Every member dials a lost one within this time. Some first wait for two periods to be dialled themselves."""
 _POLL_SECONDS: Final = 0.05
 
 Send = Callable[[ops.Join, float], Awaitable[ops.Joined]]
@@ -55,6 +60,30 @@ class JoinOperation:
     def _stop(self) -> None:
         if self._joining is not None:
             self._joining.cancel()
+
+    async def await_former_peers(self) -> None:
+        """Open the peer port of a node that is about to found a cluster alone, and wait for members to dial it.
+
+        A wiped founder has the arguments of its first start. Without the wait it would confirm sends as a second
+        cluster, until the members of the real one reach it.
+
+        Raises: RaftqError, OSError.
+        """
+        context, host = self._context, self._context.host
+        if host.identity.state != "empty" or host.bootstrap_state.is_joining:
+            return
+        await host.verify(*context.peer_listen())
+        _log.info("waiting for former peers before founding a cluster", seconds=FORMER_PEERS_SECONDS)
+        clock = context.environment.clock
+        deadline = clock.monotonic() + FORMER_PEERS_SECONDS * SECOND
+        while not host.is_claimed:
+            if context.stopped or clock.monotonic() >= deadline:
+                return
+            await asyncio.sleep(_POLL_SECONDS)
+        # With this file it founds no cluster after a restart either, even if the members are down by then.
+        with suppress(OSError):
+            copy_guard.record_rival(context.environment.disk, host.identity, has_queues=False)
+        host.bootstrap_state.refused(copy_guard.rival_waiting_text(host.identity.name))
 
     async def run_with_seeds(self, start: Callable[[], Awaitable[None]], connect: Connect) -> None:
         """Start this node with `start`, and find its place among the seeds in the background.
