@@ -88,7 +88,7 @@ async def test_after_a_move_a_subscriber_requeues_only_its_own_messages(world, c
             sessions=source.session_ids(), goodbye=True,
         )  # fmt: skip
         await direct._call(request)
-        left = (await direct.describe_queue("q")).subscriptions
+        left = (await admin.describe_queue("q")).subscriptions
         assert (left["billing"].ready, left["default"].in_flight) == (1, 1)
 
 

@@ -392,6 +392,16 @@ def test_charts_are_recorded_unseen_and_show_only_permitted_queues(site, name):
         assert max(filter(None, depths(visitor, path)[:-1])) == 3
 
 
+def test_a_subscriber_gets_no_chart_of_other_subscriptions(site, name):
+    site.admin.create_queue(name)
+    site.admin.send_many(name, [b"x"] * 1000)
+    site.admin.subscribe(name, "billing", start="latest")
+    visitor = member(site, ["receive"], f"{name}~billing")
+    until(lambda: depths(site.visitor, f"/ui?q={name}")[-2:] == [1000, 1000])
+    assert not any(depths(visitor, f"/ui/queues/{name}"))
+    assert not any(depths(visitor, "/ui"))
+
+
 def filled_dead_letter_queue(site, name, messages):
     site.admin.create_queue(dead := f"{name}-dlq")
     site.admin.create_queue(name, dead_letter_queue=dead)

@@ -36,10 +36,10 @@ ACTIONS = {
     "DeleteMessage": OWN,
     "DeleteMessageBatch": OWN,
     "DeleteQueue": OWN,
-    "GetQueueAttributes": ALL,
-    "GetQueueUrl": ALL,
+    "GetQueueAttributes": (OK, DENIED, OK),
+    "GetQueueUrl": (OK, DENIED, OK),
     "ListDeadLetterSourceQueues": (UNSUPPORTED, UNSUPPORTED, OK),
-    "ListMessageMoveTasks": ALL,
+    "ListMessageMoveTasks": (OK, DENIED, OK),
     "ListQueueTags": (UNSUPPORTED, UNSUPPORTED, OK),
     "ListQueues": ALL,
     "PurgeQueue": OWN,
@@ -55,8 +55,8 @@ ACTIONS = {
 """The outcome on the user's subscription, on another, and on the plain name."""
 
 ROUTES = {
-    ("GET", 200, 200, 200): "/ui /ui/ /ui/cluster /ui/account /ui/login QUEUE QUEUE/move QUEUE/subscription",
-    ("GET", 200, 403, 200): "QUEUE/dead QUEUE/purge",
+    ("GET", 200, 200, 200): "/ui /ui/ /ui/cluster /ui/account /ui/login",
+    ("GET", 200, 403, 200): "QUEUE QUEUE/move QUEUE/subscription QUEUE/dead QUEUE/purge",
     ("GET", 403, 403, 403): """/ui/create QUEUE/messages QUEUE/send QUEUE/history QUEUE/edit
         QUEUE/delete /ui/jobs /ui/jobs/list /ui/jobs/job /ui/users USER""",
     ("GET", 404, 404, 404): "/ui/{path:path}",

@@ -117,6 +117,11 @@ def may_in_part(user: User, permission: str, queue: str) -> bool:
     )
 
 
+def may_see(user: User, queue: str, subscription: str | None = None) -> bool:
+    """Whether the user may see a subscription's counts, filter and options, or with None those of every one."""
+    return user.may("audit") or any(user.may(each, queue, subscription) for each in QUEUE_PERMISSIONS)
+
+
 UNRESTRICTED: Final = User(None, (ADMIN,))
 NOBODY: Final = User(None)
 

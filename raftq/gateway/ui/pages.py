@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftq import KeyBacklog, Lag, QueueStats, Reason, SubscriptionStats
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.queue_options import KEY_OPTIONS
-from raftq.base.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, SYSTEM_QUEUES, User
+from raftq.base.security.permissions import NOBODY, SUBSCRIPTION_PERMISSIONS, SYSTEM_QUEUES, User, may_see
 from raftq.base.text.display import in_quotes, shortened
 from raftq.base.wire import operations as ops
 from raftq.base.wire.operations import Status
@@ -23,7 +23,7 @@ from raftq.checks.fitness_report import Remedies
 from raftq.checks.gather import gather
 from raftq.client.internal.call_results import is_possibly_incomplete, without_unused_backlog
 from raftq.client.internal.control_requests import ControlRequests
-from raftq.errors import InvalidArgument, QueueNotFound, RaftqError, Timeout
+from raftq.errors import AccessDenied, InvalidArgument, QueueNotFound, RaftqError, Timeout
 from raftq.gateway.ui import queue_settings, queue_statistics
 from raftq.gateway.ui.attention import (
     banner,
@@ -182,8 +182,9 @@ async def queues(sampler: StatsSampler, visit: Visit, params: Params) -> Context
     totals = _totals(found, [part for each in found for part in each.subscriptions.values()])
     totals["unavailable"] += stats is None
     sees_all = visit.user.may("audit") and not search
-    # The sampler has the history of the figures, for the charts.
-    points = await sampler.read(None if sees_all else found) if sees_all or found else []
+    # The sampler has the history of the figures, for the charts. It sums all subscriptions of a queue.
+    charted = [each for each in found if may_see(visit.user, each.name)]
+    points = await sampler.read(None if sees_all else charted) if sees_all or charted else []
     stop, has_many = start + QUEUES_PER_PAGE, status["queues"] > queue_statistics.FETCHED_MAX
     shows_own = bool(search or params.get("own") or has_many)
     listed = [each for each in found if shows_own or not _is_in_background(each)]
@@ -269,6 +270,8 @@ async def queue_context(
     names = stats.subscriptions
     subscription = params.get("subscription", choose(_own_part(visit.user, stats)))
     if names and subscription not in names:
+        if not may_see(visit.user, stats.name, subscription):  # The cluster has left it out, if it exists.
+            raise AccessDenied(f"you have no permission on subscription {in_quotes(shortened(subscription, 100))}")
         raise InvalidArgument(f"queue {stats.name!r} has no subscription {in_quotes(shortened(subscription, 100))}")
     totals = _totals([stats], [names[subscription]] if names else [])
     return {
@@ -329,7 +332,7 @@ async def queue(sampler: StatsSampler, visit: Visit, params: Params) -> Context:
                 cursors = await client.cursors(name)
             if description.ready and not _BY_KEY.isdisjoint(description.config):
                 keys = await client.largest_keys(name, subscription=subscription)
-    points = await sampler.read([context["queue"]], subscription)
+    points = await sampler.read([context["queue"]], subscription) if may_see(visit.user, name, subscription) else []
     shown_anyway = {"restoring", "standby"}
     if context["queue"].dead_letter_sources:
         shown_anyway.add("no_consumer")

@@ -25,9 +25,11 @@ VERDICTS = {
         update_policy update_subscription unsubscribe purge_leases purge_queue purge_dead redrive skip redeliver""",
     ("receive", "any"): "dead_letter_sources release_imported",
     ("manage", "any"): "holds_batch",
+    ("either", "own"): "subscription_filter subscription_policy",
+    ("either", "own or default"): "describe_queue",
     ("either", "any"): """metadata status node_memory node_usage federation federation_names list_schedules
-        queue_departure list_queues queue_names queue_stats describe_queue open_session attach close_session
-        subscription_filter subscription_policy standby_queues renew_queue
+        queue_departure list_queues queue_names queue_stats open_session attach close_session
+        standby_queues renew_queue
         whoami create_token list_tokens revoke_token""",
     ("neither", "any"): """put_federation_queue close_queue unsettled undelivered set_hold remove_hold
         subscribe_partition create_queue update_queue update_labels delete_queue message_details
@@ -106,6 +108,7 @@ def test_every_operation_has_its_verdict(world, permission):
             ops.check_request(request)
             found[name, subscription] = is_allowed(user.control, **request)
             is_in_scope = scope == "any" or subscription == "billing"
+            is_in_scope |= scope == "own or default" and subscription != "shipping"
             expected[name, subscription] = needed in {permission, "either"} and is_in_scope
     assert found == expected
     left = world.call(lambda admin: admin.describe_queue("orders")).subscriptions
@@ -159,6 +162,33 @@ def test_a_subscriber_is_not_advised_to_get_all_of_another_queue(world):
         world.login("receive").control(do="describe_queue", name="payments")
 
 
+@pytest.mark.parametrize("node", NAMES)
+def test_a_subscriber_sees_no_other_filter_or_count(world, node):
+    name = f"orders-seen-{node}"
+
+    async def fill(admin):
+        await admin.create_queue(name)
+        await admin.subscribe(name, "billing", filter={"tenant": "own"})
+        await admin.subscribe(name, "shipping", filter={"tenant": "secret"}, max_in_flight=3)
+        for tenant in ("own", "secret"):
+            await admin.send(name, b"x", headers={"tenant": tenant})
+
+    world.call(fill)
+    user = world.login("receive", node)
+    [stats] = user.control(do="queue_stats", name=name)["queues"]
+    assert {each: row["ready"] for each, row in stats["subscriptions"].items()} == {"billing": 1}
+    for fields in ({}, {"subscription": "default"}, {"subscription": "billing"}):
+        described = user.control(do="describe_queue", name=name, **fields)
+        assert list(described["filters"]) == list(described["lags"]) == ["billing"]
+        assert {*described["outlooks"], *described.get("policies", ())} <= {"billing"}
+        counts = [item for row in described["partitions"] for item in row["subscriptions"].items()]
+        assert [each for each, row in counts if any(row.values())] == ["billing"]
+        # Consumers list the names in this way, to drop the dead letters that were returned to others.
+        assert {each for each, _ in counts} == ({"billing"} if fields else {"billing", "default", "shipping"})
+    world.add_user(f"sender-{node}", send=name)
+    assert len(world.call(lambda sender: sender.describe_queue(name), f"sender-{node}").filters) == 2
+
+
 def test_a_service_causes_no_denial(world):
     world.add_user("service", receive="sales~billing", manage="sales~billing")
     world.login().create("sales")
@@ -180,7 +210,7 @@ def test_a_service_causes_no_denial(world):
         return (await client.describe_queue("sales")).subscriptions
 
     left = world.call(serve, "service")
-    assert {name: each.depth for name, each in left.items()} == {"billing": 0, "default": 5}
+    assert {name: each.depth for name, each in left.items()} == {"billing": 0}
     outcomes = {each["outcome"] for each in world.records("__audit") if each.get("user") == "service"}
     assert outcomes == {"ok"}
 

@@ -462,7 +462,8 @@ class Described(StandbyLag):
 DESCRIBE_QUEUE = Operation("describe_queue", Describe, Described, "authenticated", "all group leaders")
 """Describes a queue and its partitions. Paged by partition. Only the first page has `outlooks`, the statuses of
 the subscriptions, and `subscription` selects one of them. That page also has all their `lags`, and the
-`filters` and `policies` of all subscriptions that have one, as in `subscribe` and `update_policy`."""
+`filters` and `policies` of all subscriptions that have one, as in `subscribe` and `update_policy`.
+A user whose grants name subscriptions gets only those. Without `subscription`, the others are listed as empty."""
 
 Finding = TypedDict("Finding", {"code": str, "text": str, "facts": dict[str, Any]})
 NamedConsumer = TypedDict("NamedConsumer", {"consumer": str, "messages": int})

@@ -27,6 +27,7 @@ from raftq.base.security.permissions import (
     UNRESTRICTED,
     User,
     may_in_part,
+    may_see,
     names_subscription,
 )
 from raftq.base.security.scram import TOKEN_LOGIN, ServerExchange
@@ -103,7 +104,7 @@ class RequiredPermission(NamedTuple):
 
     def is_met(self, user: User, queue_name: str) -> bool:
         if self.permission == DESCRIBE:
-            return user.sees(queue_name)
+            return may_see(user, queue_name, self.subscription) if self.subscription else user.sees(queue_name)
         enough = filter(None, (self.permission, self.alternative))
         if self.is_for_any_subscription:
             return any(may_in_part(user, each, queue_name) for each in enough)
@@ -128,6 +129,18 @@ def _is_note_of(subscription: str, fields: dict[str, Any]) -> bool:
     return not is_of_reader and fields["cursor"].startswith(subscription_note_prefix(subscription))
 
 
+def _describe_needs(
+    operation: ops.AnyOperation, queues: Sequence[str | int], subscription: str | None
+) -> list[RequiredPermission]:
+    """Return what it needs to look at these queues, and at the subscription that the request names."""
+    needs = [RequiredPermission(DESCRIBE, queue) for queue in queues]
+    # A client names the default when its caller has named none. The handler leaves it out if it must.
+    is_implied = operation is ops.DESCRIBE_QUEUE and subscription == names.DEFAULT_SUBSCRIPTION
+    if subscription and not is_implied:
+        needs += [RequiredPermission(DESCRIBE, queue, subscription=subscription) for queue in queues]
+    return needs
+
+
 def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[RequiredPermission]:
     """Return all that a validated request needs. Without a queue, a queue permission means `admin`."""
     queues = [
@@ -137,7 +150,7 @@ def control_needs(operation: ops.AnyOperation, fields: dict[str, Any]) -> list[R
     ]
     permission = operation.permission
     if permission == "authenticated":
-        return [RequiredPermission(DESCRIBE, queue) for queue in queues]
+        return _describe_needs(operation, queues, fields.get("subscription"))
     if permission not in QUEUE_PERMISSIONS:
         return [RequiredPermission(permission)]
     if operation.cleans_system_queues and fields["name"] in SYSTEM_QUEUES:
@@ -486,7 +499,7 @@ class ConnectionGuard:
             return name
         # Only a cluster that has opted in to grants on subscriptions is advised to add one.
         is_subscriber = any(names_subscription(each.queues) for each in self.user.grants)
-        subscription = _SOME_SUBSCRIPTION if need.permission == DESCRIBE else need.subscription
+        subscription = need.subscription or (_SOME_SUBSCRIPTION if need.permission == DESCRIBE else None)
         raise denied(self._name, need.permission, shown, subscription if is_subscriber else None)
 
     def _spend(
@@ -606,7 +619,7 @@ def denied(
     if isinstance(queue, int):
         return AccessDenied(f"user {user!r} {lacks} on the queue with id {queue}")
     if queue is not None:
-        if subscription is None or permission == DESCRIBE:
+        if subscription is None or (permission == DESCRIBE and subscription == _SOME_SUBSCRIPTION):
             lacks += f" on queue {queue!r}"
         else:
             lacks += f" on subscription {subscription!r} of queue {queue!r}"

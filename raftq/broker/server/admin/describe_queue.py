@@ -10,13 +10,15 @@ The metadata keeps only a partition's last moves. Where it may have dropped one,
 record of the partitions that have left it, for as long as their queue exists.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from itertools import product, takewhile
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, METADATA_GROUP, GroupId, PartitionNumber, QueueId
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
+from raftq.base.security.permissions import User, may_see
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.broker.metadata import MetadataMachine, Queue
@@ -33,6 +35,8 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.lag import MeasuredLag, add_lags
 from raftq.broker.server.stats.node_stats import NodeStats
 from raftq.errors import QueueNotFound
+
+_NO_COUNTS: Final = ops.Counts(ready=0, in_flight=0, delayed=0, settled=0, dead=0, discarded=0)
 
 
 class _GroupReport(NamedTuple):
@@ -156,6 +160,8 @@ class DescribeOperation:
             described["standby_lag_us"] = lag["standby_lag_us"]
         if backup := view.restoring_from(queue):
             described["restoring_from"] = backup
+        if not may_see(call.request.principal, queue.name):
+            _hide_others(described, call.request.principal, keeps_names=subscription is None)
         if after is None:
             return described
         # A group may have cut its rows short, so the page ends at the first gap.
@@ -165,6 +171,35 @@ class DescribeOperation:
         last = after + len(page)
         following = last if last + 1 < len(queue.groups) else None
         return described | {"partitions": page, "next": following}
+
+
+def _hide_others(described: ops.Described, user: User, *, keeps_names: bool) -> None:
+    """Remove the subscriptions on which the user has no grant.
+
+    With `keeps_names` the partitions still list them, without messages. A consumer would otherwise take a dead letter
+    that was returned to one of them for its own (`client/consuming/foreign_messages.py`).
+    """
+    is_shown = cache(partial(may_see, user, described["name"]))
+    described["outlooks"] = _shown(described["outlooks"], is_shown)
+    if "filters" in described:
+        described["filters"] = _shown(described["filters"], is_shown)
+    if "policies" in described:
+        described["policies"] = _shown(described["policies"], is_shown)
+    if "lags" in described:
+        described["lags"] = _shown(described["lags"], is_shown)
+    for row in described["partitions"]:
+        listed = dict.fromkeys(row["subscriptions"], _NO_COUNTS) if keeps_names else {}
+        row["subscriptions"] = listed | _shown(row["subscriptions"], is_shown)
+        row["not_forwarded"] = _shown(row["not_forwarded"], is_shown)
+        log = row.get("log")
+        if log and "beyond_retention" in log:
+            log["beyond_retention"] = _shown(log["beyond_retention"], is_shown)
+        if log and "losing" in log:
+            log["losing"] = list(filter(is_shown, log["losing"]))
+
+
+def _shown[Value](by_subscription: Mapping[str, Value], is_shown: Callable[[str], bool]) -> dict[str, Value]:
+    return {name: value for name, value in by_subscription.items() if is_shown(name)}
 
 
 def _empty_rows(call: ServerCall, queue: Queue) -> list[ops.PartitionStatus]:

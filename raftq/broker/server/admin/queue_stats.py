@@ -12,6 +12,7 @@ from typing import Final, cast
 import msgspec
 
 from raftq.base.ids import METADATA_GROUP, GroupId, PartitionNumber, QueueId
+from raftq.base.security.permissions import may_see
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
 from raftq.broker.presence.status_table import CONSUMERS, fact_key
@@ -84,9 +85,13 @@ class QueueStatsOperation:
     ) -> list[ops.NamedSample]:
         rows: list[ops.NamedSample] = []
         now = call.context.environment.clock.wall()
+        user = call.request.principal
         for queue in page:
             sample = samples[queue.queue]
             consumers.fill(queue.queue, sample)
+            if not may_see(user, queue.name):
+                subscriptions = sample.subscriptions.items()
+                sample.subscriptions = {name: part for name, part in subscriptions if may_see(user, queue.name, name)}
             sample.cursors = furthest_behind(sample.cursors)
             for part in sample.subscriptions.values():
                 if part.is_unused and not any(call.metadata.forwarding_to(queue.name)):
@@ -107,7 +112,7 @@ class QueueStatsOperation:
                 "unavailable_partitions": missing,
                 "id": queue.queue,
                 "dead_letter_queue": queue.config.get("dead_letter_queue") or None,
-                "dead_letter_sources": nsmallest(SOURCES_MAX, filter(call.request.principal.sees, sources)),
+                "dead_letter_sources": nsmallest(SOURCES_MAX, filter(user.sees, sources)),
             }
             rows.append(cast("ops.NamedSample", row))
             if lag := call.context.metadata.standby_fields(queue, now):
