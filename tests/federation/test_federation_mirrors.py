@@ -10,7 +10,7 @@ from support.default_retries import RETRY_CONFIG
 
 import raftq
 from raftq.base.batch import ALWAYS_REPEATED, Batch
-from raftq.base.limits import DELAY_US_MAX
+from raftq.base.limits import DELAY_US_MAX, SECOND
 from raftq.broker.server.context import NodeConfig
 from raftq.client.options import QueueOptions
 from raftq.client.partitions import Columns
@@ -489,3 +489,18 @@ async def test_an_ordered_target_takes_keys_only_from_their_own_partitions(world
     with pytest.raises(raftq.InvalidArgument, match="has a key of another partition"):
         await Mirror(a, b, "grown").run(once=True)
     assert (await b.describe_queue("grown")).depth == 0
+
+
+@pytest.mark.parametrize("skew", [{"b": -60}, {"b": 60}, {"app": 60, "a": 60}, {"app": -60, "b": -60}])
+def test_the_longest_delay_is_copied_whatever_the_clocks_say(skew):
+    async def scenario(world, a, b):
+        await a.create_queue("q")
+        await a.send("q", b"distant", delay=DELAY_US_MAX // SECOND)
+        await a.send("q", b"now")
+        for _ in range(2):  # The second run must not take the copy for a parked one, and cancel it.
+            await Mirror(a, b, "q").run(once=True)
+        assert bodies(await take_all(b)) == [b"now"]
+        assert (await b.describe_queue("q")).delayed == 1
+        assert await audit(a, b) == {"matched": 2}
+
+    run(scenario, skew={host: seconds * SECOND for host, seconds in skew.items()})

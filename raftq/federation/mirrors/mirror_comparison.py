@@ -16,6 +16,7 @@ from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.partitions import PartitionClient, StoredBatch
 from raftq.client.transport.router_cache import QueueInfo
+from raftq.federation.mirrors.republishing import NEAR_LIMIT_US
 from raftq.federation.mirrors.retention_holds import partition_state
 from raftq.federation.mirrors.source_records import Cancellations, DuplicateFinder, OptionHistory, PagedRanges
 
@@ -89,7 +90,10 @@ def _has_same_times(original: _ComparedMessage, copy: _ComparedMessage) -> bool:
     if not (original.is_exact and copy.is_exact):
         return copy.due != copy.appended + DELAY_US_MAX  # It waits for a cancellation.
     delay = max(copy.due, copy.appended) - max(original.due, copy.appended)
-    return max(abs(delay), abs(copy.expiry - original.expiry)) <= _CLOCK_SKEW_US
+    # Such a copy is sent with a delay, so its due time depends on the clocks of the mirror and the target.
+    is_near_limit = copy.due - copy.appended >= DELAY_US_MAX - NEAR_LIMIT_US
+    tolerance = NEAR_LIMIT_US if is_near_limit else _CLOCK_SKEW_US
+    return abs(delay) <= tolerance and abs(copy.expiry - original.expiry) <= _CLOCK_SKEW_US
 
 
 async def dropped_copies(target: PartitionClient, queue: QueueInfo) -> int:

@@ -34,7 +34,7 @@ from raftq.base.batch import (
     encode_headers,
     read_header,
 )
-from raftq.base.limits import DELAY_US_MAX, MIB
+from raftq.base.limits import DELAY_US_MAX, MIB, SECOND
 from raftq.base.placement.partitioner import partition_for
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
@@ -51,6 +51,9 @@ _JOINED_BYTES_MAX: Final = MIB
 
 _PARKED_US_MIN: Final = DELAY_US_MAX // 2
 """A copy that waits to be cancelled is due later than this, even if it has waited for years."""
+
+NEAR_LIMIT_US: Final = 24 * 3_600 * SECOND
+"""A due time this near the longest delay may be beyond it by the target's clock."""
 
 Side = tuple[ClusterClient, QueueInfo]
 
@@ -410,7 +413,7 @@ class RepublishingCopy:
                 start = page["stop"] if page["more"] else None
 
     async def _cancel_parked(self, offsets: range) -> None:
-        """Cancel the parked copies among these offsets of the target. Any other copy has a time, not a delay."""
+        """Cancel the parked copies among these offsets of the target. No other copy has the longest delay."""
         async with aclosing(self._target.raw_batches(self.target_queue, self.partition, offsets)) as responses:
             async for response in responses:
                 parked = [
@@ -508,6 +511,8 @@ class RepublishingCopy:
 
     def _schedule(self, columns: Columns) -> Columns:
         """Keep the target's delay off the copies, and park those that are to be cancelled."""
+        if columns.due:
+            columns = columns._replace(due=_within_limit(columns.due, self._target.wall_us()))
         cancelled = self._cancellations.pending
         usual = LONG_AGO if self.target_queue.config.get("delay_us") else 0
         if not (cancelled or usual):
@@ -533,6 +538,15 @@ def copied_columns(batch: Batch, appended: int, options: PublishOptions, part: s
         due,
         expiry,
     )
+
+
+def _within_limit(dues: Sequence[int], now: int) -> list[int]:
+    """Turn the due times near the limit into delays, which the target accepts whatever its clock says.
+
+    It would refuse a time beyond its own limit, and so stop the mirror. The longest delay itself marks a parked copy.
+    """
+    distant = now + DELAY_US_MAX - NEAR_LIMIT_US
+    return [min(due - now, DELAY_US_MAX - 1) if due > distant else due for due in dues]
 
 
 def _with_age(columns: Columns, batch: Batch, appended: int, part: slice) -> Columns:
