@@ -81,6 +81,8 @@ class ReplicaFiles(NamedTuple):
     kept: KeptBatches = KeptBatches()
     is_narrowed: bool = False
     """Whether the scan began at a snapshot, which is then the replica's base, and left all that is older unread."""
+    is_fetching: bool = False
+    """Whether its files are undamaged, but show that it has yet to fetch older entries or messages from its peers."""
 
 
 class _ManifestRow(NamedTuple):
@@ -320,6 +322,7 @@ class _BegunScan(NamedTuple):
         """Add the problems of the kept files to those of the log. Raises: Busy."""
         if checked.problems and self.target.node.running and self._kept_files_changed():
             raise Busy(f"the kept files of {self.directory} changed while they were read; try again")
+        is_fetching = self._is_fetching(replica, checked)
         if checked.problems and replica.condition is Condition.OK:
             replica = replace(replica, condition=Condition.DAMAGED)
         replica = replace(replica, problems=(*replica.problems, *checked.problems))
@@ -331,7 +334,20 @@ class _BegunScan(NamedTuple):
             lost_after=self.lost_after,
             kept=checked.kept,
             is_narrowed=self.narrowed_to is not None,
+            is_fetching=is_fetching,
         )
+
+    def _is_fetching(self, replica: Replica, checked: KeptCheck) -> bool:
+        if replica.problems or self.lost_after or checked.has_damage:
+            return False
+        if replica.condition is not Condition.OK:  # With no problem to report, it has a hole.
+            return replica.is_after_reset
+        if not checked.problems:
+            return False
+        manifest = self.kept_listing.manifest
+        if manifest is None:
+            return replica.is_after_reset
+        return manifest.complete_through < replica.base.index
 
     def _kept_files_changed(self) -> bool:
         before = self.kept_listing

@@ -272,6 +272,8 @@ class KeptCheck(NamedTuple):
 
     problems: list[str]
     kept: KeptBatches
+    has_damage: bool = False
+    """Whether a file is lost or corrupted. Any other problem is about messages that no file has."""
 
 
 class NeededGap(NamedTuple):
@@ -325,10 +327,11 @@ def _check_needs(
         if result.damage:
             problems.append(result.damage)
         ranges.append(KeptRange(directory, piece, offsets=result.intact, cores=result.cores))
+    has_damage = bool(problems)
     # Pieces may overlap after a repair or a crash, and readers must get each message only once.
     kept = KeptBatches(list(distinct(ranges)))
     if replica.base.index == 0:  # The log is whole, so it has every message.
-        return KeptCheck(problems, kept)
+        return KeptCheck(problems, kept, has_damage=has_damage)
 
     has_manifest = files.manifest is not None
     lowest_needed: dict[PlacementKey, Offset] = {}
@@ -350,7 +353,7 @@ def _check_needs(
                 raise  # A running node has deleted a file. The caller scans again.
             problems.append(f"{_UNCHECKED}: {error}")
 
-    checked = KeptCheck(problems, kept)
+    checked = KeptCheck(problems, kept, has_damage=has_damage)
     if not lowest_needed:
         return checked
     tasks = offset_tasks(log_parts(directory, replica, replica.last_index))

@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from raftq.base.ids import METADATA_GROUP
+from raftq.log.storage.walk import Condition
 from raftq.past.catalog import Catalog, read_catalog
 from raftq.past.inventory import NodeFiles, ReplicaFiles
 
@@ -82,6 +83,26 @@ class Evidence(NamedTuple):
             if group.is_changing or has_learners or not all_were_found:
                 unknown.append(number)
         return unknown
+
+    def without_fetching(self) -> "Evidence":
+        """Count the replicas that are still catching up as missing, because what they lack would pass for a loss.
+
+        One stays if its group has no intact replica to fetch from, because the loss is then real.
+        """
+        intact_groups = {
+            files.group
+            for files in self.replicas
+            if files.replica.condition is Condition.OK and files.replica.last_index
+        }
+        replicas = []
+        missing = []
+        for files in self.replicas:
+            if files.is_fetching and files.group in intact_groups:
+                where = f"node {files.node.label}, group {files.group}"
+                missing.append(f"{where}: the replica is still catching up; audit again when it has finished")
+            else:
+                replicas.append(files)
+        return self._replace(replicas=replicas, coverage=self.coverage.plus(Coverage(missing=tuple(missing))))
 
 
 class ChosenCluster(NamedTuple):

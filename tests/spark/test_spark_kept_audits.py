@@ -269,3 +269,36 @@ def test_a_node_serves_kept_files(aged):
         assert any(map(formats.number_of, names))
 
     aged.world.carry_out(listed)
+
+
+def test_a_new_replica_is_no_violation_while_it_catches_up(tmp_path):
+    stages = []
+    with ServerCluster(groups=2, tuning=TUNING) as world:
+        world.carry_out(begin, ledger=tmp_path / "ledger")
+        for name in world.names:  # A leader could send the whole log from memory.
+            world.kill(name)
+        world.wipe("n3", below="group-2/")
+        world.start()
+        disk = world.machines["n3"].disk
+
+        def lasting_files():
+            paths = (path for path in disk.paths() if path.startswith("group-2/"))
+            return {path for path in paths if path.endswith(("kept", "horizon"))}
+
+        def has_changed():
+            return lasting_files() != (stages[-1] if stages else set())
+
+        while not any(path.endswith(".kept") for path in lasting_files()):
+            world.until(has_changed, 30)
+            stages.append(lasting_files())
+            save(world, tmp_path / f"stage-{len(stages)}")
+        world.run(10)
+        save(world, tmp_path / "finished")
+    for stage in tmp_path.glob("stage-*"):
+        report = audit_with(None, stage, ledger=tmp_path / "ledger")
+        assert violations(report) == []
+        assert report.verdict == "incomplete"
+    assert audit_with(None, tmp_path / "finished", ledger=tmp_path / "ledger").verdict == "passed"
+    for name in "n1", "n2":  # Now it has nowhere to fetch from.
+        LOSSES["all"](tmp_path / f"stage-1/{name}/group-2")
+    assert "n3" in {each.node for each in violations(audit_with(None, tmp_path / "stage-1"))}

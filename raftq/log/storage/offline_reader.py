@@ -113,6 +113,8 @@ class Replica:
     snapshots: tuple[StoredSnapshot, ...]
     packed: tuple[Packed, ...]
     """Deleted segments, whose entries are read from patches."""
+    is_after_reset: bool = False
+    """Whether it reaches back beyond a snapshot from a peer, and lacks no entry after that snapshot."""
 
     @property
     def replayed_from(self) -> Index:
@@ -292,6 +294,7 @@ def join_scan(plan: ScanPlan, summaries: Iterable[FileSummary], open_file: OpenF
     found = (*problems, *walk.amnesia, *walk.problems, *replay.problems, *log.invalid)
     # File problems that lose no entry leave the replica healthy.
     is_complete = not (problems or walk.amnesia or replay.problems or log.holes)
+    reset_index = 0 if horizon is None else horizon.reset_index
     condition = walk.condition
     if condition is not Condition.AMNESIAC:
         condition = Condition.OK if is_complete else Condition.DAMAGED
@@ -314,6 +317,7 @@ def join_scan(plan: ScanPlan, summaries: Iterable[FileSummary], open_file: OpenF
         segments=tuple(name for _, name in sorted(names.items()) if is_segment(name)),
         snapshots=tuple(each for each in by_name.values() if isinstance(each, StoredSnapshot)),
         packed=() if horizon is None else horizon.packed,
+        is_after_reset=reset_index > contents.base.index and all(hole[-1] <= reset_index for hole in log.holes),
     )
 
 

@@ -45,7 +45,7 @@ def read_logs(nodes: Sequence[NodeFiles], tasks: TaskRunner, scope: Scope = EVER
     """Scan the replicas in a scope. A long one is divided among several tasks."""
     with task_errors():
         scanned = scan_all(replicas_in(nodes, scope), tasks.stream, keep_snapshots=True, since=scope.span.since)
-    evidence = assess(nodes, scanned, groups=scope.groups)
+    evidence = assess(nodes, scanned, groups=scope.groups).without_fetching()
     groups: dict[int, list[ReplicaFiles]] = {}
     for replica in evidence.replicas:
         groups.setdefault(replica.group, []).append(replica)
