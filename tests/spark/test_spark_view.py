@@ -23,7 +23,7 @@ from support.small_segments import SMALL
 
 from raftq.client.reading.queue_reads import QueueReads
 from raftq.copies.backup.repository import BackupRepository
-from raftq.errors import InvalidArgument, OffsetOutOfRange, ProtocolError
+from raftq.errors import Corrupted, InvalidArgument, OffsetOutOfRange, ProtocolError
 from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.cluster_connection import Connection, PipelineClient
 from raftq.spark.pipeline import live
@@ -371,6 +371,24 @@ def test_directories_have_the_last_confirmed_message_and_no_uncommitted_one(tmp_
     assert column(from_files(tmp_path / "replaced", node=leader)) == confirmed
     rows = from_files(tmp_path / "replaced", replicas="all")
     assert [(row["node"], row["body"]) for row in rows if row["kind"] != "message"] == [(leader, b"unconfirmed")]
+
+
+def test_too_few_directories_never_leave_out_a_confirmed_message_silently(tmp_path):
+    with ServerCluster("n1", "n2", "n3", groups=1) as world:
+        wire = world.connect(leader := world.leader(1))
+        other = wire.create("other", partitions=1)
+        queue = wire.create("q", partitions=1)
+        wire.publish(other, [b"old"])
+        for number in range(3):
+            wire.publish(queue, [b"%d" % number])
+        save(world, tmp_path)
+    alone = tmp_path / leader
+    with pytest.raises(Corrupted, match="give the data directories of all nodes"):
+        from_files(alone)
+    assert column(from_files(alone, "other")) == [b"old"]
+    assert column(from_files(alone, onError="row")) == [b"0", b"1"]
+    assert column(from_files(alone, view="physical"), "kind") == ["message", "message", "uncommitted"]
+    assert column(from_files(tmp_path)) == [b"0", b"1", b"2"]
 
 
 def test_a_deleted_queue_is_judged_by_its_last_state(tmp_path):

@@ -44,11 +44,12 @@ from raftq.spark.logs.batch_copies import choose
 from raftq.spark.logs.event_scan import EventScan
 from raftq.spark.logs.log_rows import BatchRow, EntryRow, batch_rows, entry_rows, with_runs
 from raftq.spark.logs.log_source import BatchPortion, LogSource, TableTask
+from raftq.spark.logs.node_source import NodeSource
 from raftq.spark.source_options import DataSourceOptions
 from raftq.spark.source_paths import open_source
 from raftq.spark.table_schemas import BATCHES, ENTRIES, EVENTS, MESSAGES, REPLICAS, arrow_schema, columns_of, schema_of
 from raftq.spark.view.archive_view import kinds_in_archive, kinds_within
-from raftq.spark.view.directory_view import diverged_replicas, kinds_in_directories
+from raftq.spark.view.directory_view import diverged_replicas, kinds_in_directories, undecided_batches
 from raftq.spark.view.message_kinds import ALL_MESSAGES, Kind, OnDamage, PartitionKinds, kinds_in_backup, saved_offsets
 
 _RUNS: Final = frozenset(("run_offset", "run_count", "run_digest", "batches"))
@@ -344,8 +345,24 @@ def _node_tasks(options: FileOptions, schema: pa.Schema) -> list[TableTask]:
         return log_tasks(source, options, schema)
     shown = ShownMessages(options, kinds_in_directories(source, _on_damage(options)), diverged_replicas(source))
     shown.check_no_loss()
+    _check_newest_are_decided(source, options)
     table = TableScan(options, schema, source.queues, source.names(), shown)
     return [partial(table.read, portion) for portion in source.portions()]
+
+
+def _check_newest_are_decided(source: NodeSource, options: FileOptions) -> None:
+    """Raise Corrupted if the read would leave out a selected message that may have been confirmed."""
+    if options.is_physical or not options.fails:
+        return
+    for stamp, log_time in undecided_batches(source):
+        is_of_queue = source.queues is None or stamp.queue in source.queues
+        is_of_partition = options.partitions is None or stamp.partition in options.partitions
+        if is_of_queue and is_of_partition and options.span.includes(log_time):
+            raise Corrupted(
+                f"these directories do not show whether offset {stamp.base_offset} of queue {stamp.queue}, partition "
+                f"{stamp.partition} was committed; give the data directories of all nodes (the option onError=row "
+                "leaves the newest messages out, and view=physical includes them)"
+            )
 
 
 def _archived_messages(source: ArchiveSource, options: FileOptions, schema: pa.Schema) -> Iterator[TableTask]:

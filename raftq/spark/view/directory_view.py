@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from raftq.base.batch import Stamp
 from raftq.base.ids import METADATA_GROUP, PartitionNumber
 from raftq.base.limits import OFFSET_MAX
 from raftq.broker.queue.commands import layout
@@ -23,7 +24,7 @@ from raftq.past.log_events import partitions_in_service
 from raftq.past.partition_routes import state_of
 from raftq.past.replica_directory import Chains, entry_at
 from raftq.spark.logs.event_scan import apply
-from raftq.spark.logs.log_rows import entry_rows, publishes
+from raftq.spark.logs.log_rows import entry_publishes, entry_rows, publishes
 from raftq.spark.logs.node_source import NodeSource
 from raftq.spark.logs.read_plan import PlannedReplica, by_group, distinct_chunks, most_recent
 from raftq.spark.view.message_kinds import Kind, OnDamage, PartitionKinds, QueueKinds, fail, kinds_in_state
@@ -92,6 +93,21 @@ def committed_through(replicas: Sequence[PlannedReplica], voters: int) -> int:
     rivals = (one for through, one in shared if through < index)
     is_contested = any(_term_at(one, one.replica.last_index) > _term_at(best, index) for one in rivals)
     return marked if is_contested else index
+
+
+def undecided_batches(source: NodeSource) -> Iterator[tuple[Stamp, int]]:
+    """The newest batches, each with its log time, of which only an absent replica could tell whether they committed."""
+    for group, replicas in by_group([*source.planned, *source.unselected]).items():
+        row = source.catalog.groups.get(group)
+        if row is None or group == METADATA_GROUP or len(replicas) >= len(row.created):
+            continue
+        # Running followers get an entry within moments. What a majority of them lacks is still being sent.
+        if 2 * sum(one.running for one in replicas) > len(row.replicas):
+            continue
+        best = most_recent(replicas)
+        for index in range(committed_through(replicas, len(row.replicas)) + 1, best.replica.last_index + 1):
+            if entry := entry_at(best.directory, best.replica, index):
+                yield from ((stamp, entry.log_time) for stamp, _, _ in entry_publishes(entry))
 
 
 def _term_at(one: PlannedReplica, index: int) -> int:
