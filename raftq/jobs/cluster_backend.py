@@ -55,7 +55,7 @@ from raftq.jobs.calls.result_records import MemberErrors
 from raftq.jobs.core.app_settings import Settings, application_with
 from raftq.jobs.core.log_access import is_granted, may_read
 from raftq.jobs.core.result_log import ResultLog
-from raftq.jobs.core.task_queues import OutgoingCall, TaskQueues, deserves_second_try
+from raftq.jobs.core.task_queues import OutgoingCall, TaskQueues, deserves_second_try, is_ordered_by_key
 from raftq.jobs.core.workload import QueueUse, new_queue
 from raftq.jobs.definitions import TaskRegistry
 from raftq.jobs.flows.flow import FlowSender
@@ -73,6 +73,9 @@ _LOOK_SECONDS_MIN: Final = 2.0
 
 _LAST_LOOK_SECONDS: Final = 0.5
 """The time for finding out, after the timeout, what the job is doing."""
+
+_EARLY_ACK_SECONDS: Final = 2.0
+"""How long the ack that a running task has made itself may take to reach the cluster."""
 
 _READS_MAX: Final = 128
 """Thousands of jobs can end together. Reading all their results at once would hold up enqueues."""
@@ -457,6 +460,31 @@ class ClusterJobs:
 
     async def previous_step(self, flow: InFlow, job_of: JobOf) -> list[Job[Any]]:
         return await self._previous.jobs_before(flow, lambda record: job_of(EndedJob(record, self.find)))
+
+    async def is_held_up_by(self, job_id: str, *, running_id: str) -> bool:
+        awaited, running = JobId.parse(job_id), JobId.parse(running_id)
+        is_same_partition = awaited.queue == running.queue and awaited.partition == running.partition
+        if is_same_partition and awaited.offset >= running.offset:
+            with suppress(RaftqError, MalformedTask):
+                return await self._is_held_up_by(awaited, running)
+        return False
+
+    async def _is_held_up_by(self, awaited: JobId, running: JobId) -> bool:
+        """Judge by what the cluster stores now, so that no cached option refuses a wait that can end."""
+        if awaited != running and not is_ordered_by_key(await self._client.get_queue(running.queue)):
+            return False
+        first = await _message_at(self._client, running)
+        later = await _message_at(self._client, awaited)
+        if first is None or later is None or first.message.key != later.message.key:
+            return False
+        if JobId.of(decode(first.message.body), first.message) != running:  # The task is of another cluster.
+            return False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_EARLY_ACK_SECONDS):
+                await self._waiting.messages.finished(awaited.queue, later.receipt)
+        [first_status] = await self._client.message_status(running.queue, first.receipt)
+        [later_status] = await self._client.message_status(awaited.queue, later.receipt)
+        return first_status.state == "in_flight" and later_status.state in UNFINISHED
 
     async def _prepare(self, outgoing: OutgoingCall) -> None:
         queue_name = outgoing.queue_name

@@ -2,8 +2,8 @@
 
 `cluster_backend.py` implements `JobBackend` and `JobTracker` for a real cluster, and `testing.py` in memory.
 
-A task that waits for the result of another job gets a warning.
-Such a wait occupies a worker slot that the other job may need, so it can deadlock.
+A task that waits without a timeout for a job that cannot end before the task does is refused. Any other wait in a task
+gets a warning: it occupies a worker slot that the other job may need, and only another worker could then end it.
 """
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -16,7 +16,7 @@ from raftq import MessageStatus
 from raftq.base.failure_texts import without_given_up
 from raftq.base.limits import SECOND
 from raftq.base.text.parsing import Duration, duration_us
-from raftq.errors import RaftqError
+from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.calls.aborts import WAIT_SECONDS
 from raftq.jobs.calls.flows.flow_plan import FlowPlan
 from raftq.jobs.calls.format import InFlow
@@ -119,6 +119,10 @@ class JobBackend(Protocol):
         """Return the jobs of the step before this one, which is not the first. Callers may share the list."""
         ...
 
+    async def is_held_up_by(self, job_id: str, *, running_id: str) -> bool:
+        """Return whether a job cannot end before the running one has, whatever the workers. In doubt, it can."""
+        ...
+
     async def find(self, job_id: str) -> JobTracker:
         """Return the tracker of the job with this id. Raises: JobNotFound."""
         ...
@@ -168,6 +172,7 @@ class Job(Generic[Result_co]):
             timeout: The most seconds to wait. None has no limit, and 0 checks once.
 
         Raises:
+            InvalidArgument: A task would wait without a timeout for its own job, or for a later one of its key.
             JobFailed: The job is dead or was discarded, or its value cannot be stored or read.
             JobNotFound: raftq no longer has the outcome, or the task is annotated to return a value
                 and lacks `keep_result`.
@@ -175,7 +180,7 @@ class Job(Generic[Result_co]):
         """
         seconds = _seconds(timeout)
         self._warn_if_waiting(seconds)
-        return self._value(self._backend.run(self._tracker.wait(seconds)))
+        return self._value(self._backend.run(self._wait(seconds, running_job.get(None))))
 
     async def aresult(self, timeout: Duration | None = None) -> Result_co:  # noqa: ASYNC109
         """The async form of `result`.
@@ -185,7 +190,7 @@ class Job(Generic[Result_co]):
         """
         seconds = _seconds(timeout)
         self._warn_if_waiting(seconds)
-        return self._value(await self._backend.run_async(self._tracker.wait(seconds)))
+        return self._value(await self._backend.run_async(self._wait(seconds, running_job.get(None))))
 
     def cancel(self) -> bool:
         """Cancel the job if it is waiting, also for a retry, and return whether it is cancelled.
@@ -250,6 +255,16 @@ class Job(Generic[Result_co]):
     async def _status(self) -> MessageStatus:
         status = await self._tracker.status()
         return replace(status, error=without_given_up(status.error))
+
+    async def _wait(self, seconds: float | None, caller: Any) -> FinishedJob:
+        """Wait for the job's end. `caller` is the `Context` of the task that waits, or None."""
+        may_deadlock = caller is not None and seconds is None and not self._tracker.has_ended
+        if may_deadlock and await self._backend.is_held_up_by(self.id, running_id=caller.id):
+            raise InvalidArgument(
+                f"the task {caller.task!r} would wait for ever: the job {self.id} is its own job or a later one of "
+                "its key, so it cannot end before this task does. Use `jobs.flow()`, or give that job another key"
+            )
+        return await self._tracker.wait(seconds)
 
     def _warn_if_waiting(self, seconds: float | None) -> None:
         if not self._tracker.has_ended:

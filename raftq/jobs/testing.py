@@ -617,6 +617,10 @@ class RecordingBackend:
         records = [job.outcome.encode() for job in jobs if job.outcome is not None]
         return [job_of(EndedJob(record, self.find)) for record in records]
 
+    async def is_held_up_by(self, job_id: str, *, running_id: str) -> bool:
+        del job_id, running_id  # No wait blocks here.
+        return False
+
     def send_blocking(self, outgoing: OutgoingCall) -> _RecordedJob:
         return self.run(self.send(outgoing))
 

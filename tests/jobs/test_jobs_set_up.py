@@ -10,6 +10,7 @@ import pytest
 from support.waiting import until
 
 import raftq
+from raftq.errors import Timeout
 from raftq.jobs import JobFailed, Jobs, Retry, current
 
 cluster, prefix, create, jobs = world.cluster, world.prefix, world.create, world.jobs
@@ -277,6 +278,51 @@ def test_waiting_for_a_result_inside_a_task_warns_once(jobs, caplog, is_async):
         parent.enqueue().result(60)
         parent.enqueue().result(60)
     assert caplog.text.count("can stop the worker") == 1
+
+
+@both_tasks
+def test_an_endless_wait_for_a_later_job_of_the_same_key_is_refused(jobs, is_async):
+    child = jobs.task(name="child", key="{account}")(lambda account: None)
+
+    def waits(account):
+        child.enqueue(account).result()
+
+    async def awaits(account):
+        await (await child.aenqueue(account)).aresult()
+
+    parent = jobs.task(name="parent", key="{account}", delivery_limit=1)(awaits if is_async else waits)
+    with world.working(jobs, concurrency=2), pytest.raises(JobFailed, match="would wait for ever"):
+        parent.enqueue("ada").result(20)
+
+
+def test_an_endless_wait_for_the_own_job_is_refused(jobs):
+    task = jobs.task(name="own", delivery_limit=1)(lambda: jobs.get(current().id).result())
+    with world.working(jobs), pytest.raises(JobFailed, match="would wait for ever"):
+        task.enqueue().result(20)
+
+
+@pytest.mark.parametrize("way_out", ["other key", "no key", "timeout", "early ack"])
+def test_a_wait_that_can_end_is_not_refused(create, way_out):
+    def version():
+        jobs = create()
+        child = jobs.task(name="child", key=None if way_out == "no key" else "{account}")(lambda account: None)
+
+        @jobs.task(name="parent", key=None if way_out == "no key" else "{account}", delivery_limit=1, keep_result=True)
+        def parent(account):
+            job = child.enqueue("bob" if way_out == "other key" else account)
+            if way_out == "early ack":
+                current().message.ack()
+            with pytest.raises(Timeout) if way_out == "timeout" else nullcontext():
+                job.result(0.1 if way_out == "timeout" else None)
+            ended.set()
+
+        return jobs, parent
+
+    ended = threading.Event()
+    (first, parent), (second, _) = version(), version()
+    with world.working(first), world.working(second):
+        parent.enqueue("ada")
+        assert ended.wait(30)
 
 
 def test_a_plain_job_whose_thread_has_a_running_loop_waits_for_a_newer_worker(create):
