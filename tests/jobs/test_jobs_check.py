@@ -168,8 +168,16 @@ def test_a_changed_class_is_found_in_an_encrypted_queue(create, prefix):
     assert names(version("total").check()) == ["arguments"]
     for key in None, b"x" * 32:
         report = version("total", key).check()
-        assert (report.problems, report.jobs_read, report.jobs_total) == ([], 0, 1)
-        assert "jobs" in names(report, "unchecked")
+        assert (names(report), report.jobs_read, report.jobs_total) == (["jobs"], 0, 1)
+
+
+def test_the_encrypted_jobs_of_another_service_fail_no_check(create, prefix):
+    billing = create(encryption_keys={f"{prefix}refunds": b"k" * 32})
+    declare(billing, "billing.refund", queue="refunds").enqueue()
+    shop = create()
+    declare(shop)
+    report = shop.check()
+    assert (names(report), names(report, "unchecked")) == ([], ["jobs"])
 
 
 def test_another_service_may_share_a_queue_or_the_prefix(create):
@@ -238,7 +246,7 @@ def test_a_key_that_is_missing_among_others_stops_the_check_and_the_worker(creat
     assert not same_key.check().problems
     jobs = create(encryption_keys={f"{prefix}other": b"x" * 32})
     declare(jobs)
-    assert names(jobs.check()) == ["encryption"]
+    assert names(jobs.check()) == ["encryption", "jobs"]
     with pytest.raises(raftq.AccessDenied):
         jobs.worker().run()
 
@@ -316,7 +324,7 @@ def test_the_grants_that_it_asks_for_are_those_that_a_worker_needs(tmp_path):
             admin.grant("worker", ["receive"], queues="default~default")
             report = jobs.check(**login)
             assert (report.jobs_read, report.jobs_total) == (0, 1)
-            assert "jobs" in names(report, "unchecked")
+            assert "jobs" in names(report)
             assert grant_remedies(report.problems) == {("send", "failures")}
             admin.grant("worker", ["receive"], queues="default")
             granted = grant_remedies(jobs.check(**login).problems)

@@ -96,6 +96,7 @@ class DjangoDeployment(Deployment):
                 for body in rows.bodies(name) if self._expects_table(rows) else ():
                     backlog.add_body(opened(self.settings, body), self, lambda call: call.id)
             except (db.Error, RaftqError) as error:  # The table may have yet to be created, or a key be missing.
+                backlog.must_be_read = isinstance(error, RaftqError)
                 backlog.refusal = describe(error)
             backlogs.append(backlog)
         return backlogs

@@ -207,13 +207,17 @@ async def _read_all(
     for queue, backlog in zip(queues, backlogs, strict=True):
         if not backlog.total:
             continue
+        # Any other queue may be that of another service, with keys and grants of its own.
+        is_consumed = deployment.settings.queue_name(queue.name) in deployment.work.queue_names
         if user is None or not isinstance(client, BaseClient):
             backlog.refusal = "it is federated; check each cluster with its own URL"
         elif deployment.subscription != DEFAULT_SUBSCRIPTION:
             backlog.refusal = f"a check reads only the subscription {DEFAULT_SUBSCRIPTION!r}"
         elif not user.may("receive", queue.name):  # A denied request would count towards an alert.
+            backlog.must_be_read = is_consumed
             backlog.refusal = _NEEDS_RECEIVE
         else:
+            backlog.must_be_read = is_consumed
             with _noting_refusal(backlog):
                 held = await MessageWalker.open(client, queue.name)
                 await _read(held, queue, deployment, backlog, keeps=_is_alive, report=report)

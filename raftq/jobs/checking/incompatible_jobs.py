@@ -32,7 +32,7 @@ from raftq.jobs.calls.format import Call, MalformedTask, decode
 from raftq.jobs.calls.job_messages import JobId
 from raftq.jobs.checking.deployment import Deployment, Incompatibility
 from raftq.jobs.core.app_settings import application_with
-from raftq.jobs.core.findings import Finding
+from raftq.jobs.core.findings import Finding, Kind
 
 _GROUPS_MAX: Final = 200
 """Names come from messages, so there can be as many as jobs. Further tasks share one group."""
@@ -65,6 +65,8 @@ class Backlog:
     unreadable: int = 0
     refusal: str = ""
     """Why the reading has not begun, or has ended early."""
+    must_be_read: bool = False
+    """Whether the worker's login and keys should suffice to read the jobs. Unread ones then fail the check."""
     has_promised_result: bool = False
     is_outbox: bool = False
     """Whether the jobs are rows of Django's outbox that have yet to be sent to the queue."""
@@ -116,6 +118,7 @@ class Backlog:
                 "without a call of a task, which no version of the code can run"
             )
             yield Finding("note", "not_a_job", self.queue, text)
+        unread: Kind = "problem" if self.must_be_read else "unchecked"
         if self.unreadable:
             jobs = counted(self.unreadable, "job", grouped=True)
             text = f"{jobs} in the queue {self.queue!r} cannot be decrypted or decoded"
@@ -123,10 +126,10 @@ class Backlog:
                 "Give the check and the worker every encryption key that senders have used. "
                 "A worker exits at a job whose key it lacks"
             )
-            yield Finding("unchecked", "jobs", self.queue, text, remedy)
+            yield Finding(unread, "jobs", self.queue, text, remedy)
         if self.refusal:
             text = f"the jobs in {self._location} cannot be read: {self.refusal}"
-            yield Finding("unchecked", "jobs", self.queue, text)
+            yield Finding(unread, "jobs", self.queue, text)
 
     def _finding(self, group: IncompatibleJobs) -> Finding:
         misfit = group.misfit
