@@ -97,6 +97,7 @@ class JobHandler(SupervisedHandler):
         self._plan = plan  # The queues that the worker consumes, and the schedules that it sends.
         self._attempts: dict[BaseMessage, _JobAttempt] = {}
         self._results: ResultLog | None = None
+        self._queues_with_results: list[str] = []  # Those for which the worker has checked the log of results.
         # Raises on a thread that runs an embedded node, which must not wait for that node.
         self._check_blocking: Callable[[], None] = lambda: None
         self._notes: NoteWriters | None = None  # Records schedules and failures for tools.
@@ -147,6 +148,7 @@ class JobHandler(SupervisedHandler):
         self._results = ResultLog(client, queues, self._tasks.queues_with_results)
         with_results = [name for name in work.queue_names if any(task.keep_result for task in self._tasks.on(name))]
         await prepare_results(queues, self._results, with_results)
+        self._queues_with_results = with_results
         for name in work.queue_names:
             # A unique task cannot merge its calls if another task has keys in the same queue.
             for unique, other in shared_keys(self._tasks, name, queues.known(name)):
@@ -263,7 +265,7 @@ class JobHandler(SupervisedHandler):
             return None
         # Reported `details` prove that the task keeps its result, even if only a handler process knows the task.
         keeps_result = ending.details is not None or self._tasks.keeps_result(call)
-        if not keeps_result:
+        if not keeps_result and not self._may_be_awaited(call, message):
             return None
         outcome = self._outcome(call, message)
         details = ending.details or b""
@@ -279,6 +281,15 @@ class JobHandler(SupervisedHandler):
         return self._results.write_until_stored(
             queue_name, token, record, lambda _: without_shape(record), outcome.encode_short
         )
+
+    def _may_be_awaited(self, call: Call, message: BaseMessage) -> bool:
+        """Return whether a caller in another language may wait for the record of this call of an unknown task.
+
+        Only a queue with results counts. Elsewhere the worker may lack the log, and the job would stay in flight.
+        """
+        if not call.is_foreign or not call.id or self._tasks.get(call.task) is not None:
+            return False
+        return self._settings.queue_name(message.queue) in self._queues_with_results
 
     # --- Where the tasks run -----------------------------------------------------------------
 

@@ -101,7 +101,8 @@ FORMS = [
 
 
 def test_typed_arguments_and_mistakes_on_a_queue_with_keys(tmp_path):
-    with closing(Site(tmp_path)) as site, closing(Jobs(site.url, queue_prefix="app-", unknown_task_timeout=0)) as jobs:
+    at_once = {"unknown_task_timeout": 0, "queue_options": {"delivery_limit": 1}}
+    with closing(Site(tmp_path)) as site, closing(Jobs(site.url, queue_prefix="app-", **at_once)) as jobs:
         failed = []
 
         @jobs.task(name="report")
@@ -160,6 +161,7 @@ def test_typed_arguments_and_mistakes_on_a_queue_with_keys(tmp_path):
     assert records.pop("plain")["value"] == repr(["abcd", "7", [date(2030, 1, 31)], None])
     assert records.pop("day-31")["value"] == 31
     assert "does not fit" in records.pop("invalid")["error"]
+    assert records.pop("unknown")["error"].startswith("UnknownTask")
     values = {name: record["value"] or record["error"] for name, record in records.items()}
     assert values == {type(value).__name__: repr(value) for _, value in FORMS}
     assert failed == [date(2030, 1, 31)]
