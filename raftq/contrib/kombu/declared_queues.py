@@ -47,6 +47,8 @@ class DeclaredQueues:
         """The temporary queues that this connection has consumed."""
         self._owned: dict[str, int] = {}
         """The ids of this connection's exclusive queues. A later queue of the same name is not its own."""
+        self._ownerless: dict[str, int] = {}
+        """The ids of the exclusive queues that this connection has opened after their owners had gone."""
         self._settings: dict[str, tuple[float, QueueSettings]] = {}
         self.relay_queue = self.stored_name("kombu.dead-letters")
         """The queue in which dead letters wait to be routed to their exchange."""
@@ -169,8 +171,10 @@ class DeclaredQueues:
                 )
 
     async def open(self, queue: str, *, is_consumer: bool) -> QueueSettings:
-        """Note that this connection takes messages from the queue, and return its settings."""
+        """Note that this connection takes messages from the queue, and return its settings. Raises: ResourceLocked."""
         settings = await self.settings(queue)
+        if settings.lifetime == "exclusive" and queue not in self._owned:
+            await self._refuse_if_owned(queue)
         if not settings.may_expire or queue in self._consumed:
             return settings
         if not is_consumer:
@@ -183,6 +187,18 @@ class DeclaredQueues:
                     await self._lifetimes.set_expiry(queue, MIN_EXPIRY_SECONDS)
         self._consumed.add(queue)
         return settings
+
+    async def _refuse_if_owned(self, queue: str) -> None:
+        """Keep this connection from taking the messages of another's exclusive queue. Raises: ResourceLocked.
+
+        A queue whose owner has gone stays open, because this may be the owner's new connection after an outage.
+        """
+        found = await self.describe(queue)
+        if self._ownerless.get(queue) == found.id:  # This connection's own receives would look like an owner's.
+            return
+        if await self._lifetimes.is_locked(queue):
+            raise ResourceLocked(f"queue {queue!r} is exclusive to another connection")
+        self._ownerless[queue] = found.id
 
     async def purge(self, queue: str) -> int:
         return await self._client.purge_queue(self.stored_name(queue))
@@ -207,7 +223,7 @@ class DeclaredQueues:
 
     def _forget(self, queue: str) -> None:
         self._consumed.discard(queue)
-        for table in (self._declared, self._owned, self._settings):
+        for table in (self._declared, self._owned, self._ownerless, self._settings):
             table.pop(queue, None)
 
     async def maintain(self) -> None:

@@ -220,7 +220,7 @@ class Comparison:
         return self.random.choice(found) if found else None
 
     def user_of(self, queue):
-        # `exclusive` queues: raftq would let another connection consume.
+        # `exclusive` queues: raftq would let another connection purge or delete it.
         return queue.declarer if queue.is_exclusive else self.random.randrange(2)
 
     def holds(self, connection, queue):

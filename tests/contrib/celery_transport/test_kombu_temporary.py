@@ -190,3 +190,25 @@ def test_an_exclusive_queue_refuses_any_declaration_of_another_connection(connec
     declare(connect(), "q", exclusive=True)
     with pytest.raises(ResourceLocked):
         declare(connect(), "q")
+
+
+def test_only_its_owner_takes_messages_from_an_exclusive_queue(connect):
+    queue = declare(connect(), "q", exclusive=True)
+    queue.channel.Producer().publish("private", routing_key=queue.name)
+    other = connect().default_channel
+    with pytest.raises(ResourceLocked):
+        other.basic_get(queue.name, no_ack=True)
+    with pytest.raises(ResourceLocked):
+        other.basic_consume(queue.name, no_ack=True, callback=print, consumer_tag="other")
+    assert drain(queue) == ["private"]
+
+
+def test_an_owner_that_has_connected_again_gets_the_messages_of_its_exclusive_queue(connect, node, prefix):
+    owner = connect()
+    queue = declare(owner, "q", exclusive=True)
+    for body in "first", "second":
+        queue.channel.Producer().publish(body, routing_key="q")
+    owner.transport._broker._abort()
+    with node.client() as client:
+        until(lambda: not client.consumers(f"{prefix}q"))
+    assert drain(Queue("q")(connect())) == ["first", "second"]
