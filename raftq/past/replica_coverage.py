@@ -84,22 +84,25 @@ class Evidence(NamedTuple):
                 unknown.append(number)
         return unknown
 
-    def without_fetching(self) -> "Evidence":
+    def without_fetching(self, *, whole_cluster: bool = True) -> "Evidence":
         """Count the replicas that are still catching up as missing, because what they lack would pass for a loss.
 
         One stays if its group has no intact replica to fetch from, because the loss is then real.
+        If only one node was read, any peer may be intact.
         """
         intact_groups = {
             files.group
             for files in self.replicas
             if files.replica.condition is Condition.OK and files.replica.last_index
         }
+        if not whole_cluster:
+            intact_groups |= {number for number, group in self.catalog.groups.items() if len(group.replicas) > 1}
         replicas = []
         missing = []
         for files in self.replicas:
             if files.is_fetching and files.group in intact_groups:
                 where = f"node {files.node.label}, group {files.group}"
-                missing.append(f"{where}: the replica is still catching up; audit again when it has finished")
+                missing.append(f"{where}: the replica is still catching up; check again when it has finished")
             else:
                 replicas.append(files)
         return self._replace(replicas=replicas, coverage=self.coverage.plus(Coverage(missing=tuple(missing))))

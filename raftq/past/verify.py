@@ -98,7 +98,10 @@ def verify(paths: list[Path]) -> Verification:
     coverage = Coverage(missing=tuple(lost_tails(lone_replicas)))
     if nodes:
         is_one_node = len(roots) == 1 and roots[0] == nodes[0].directory
-        evidence = assess(nodes, node_replicas, whole_cluster=not is_one_node)
+        found = assess(nodes, node_replicas, whole_cluster=not is_one_node)
+        evidence = found.without_fetching(whole_cluster=not is_one_node)
+        fetching = {files.directory for files in found.replicas} - {files.directory for files in evidence.replicas}
+        node_replicas = [files for files in node_replicas if files.directory not in fetching]
         coverage = coverage.plus(evidence.coverage)
         if is_one_node:
             note = "only this node was checked; give all data directories to check the cluster"

@@ -298,7 +298,10 @@ def test_a_new_replica_is_no_violation_while_it_catches_up(tmp_path):
         report = audit_with(None, stage, ledger=tmp_path / "ledger")
         assert violations(report) == []
         assert report.verdict == "incomplete"
+        assert verify([stage]).verdict(allow_partial=False) == "incomplete"
+        assert verify([stage / "n3"]).verdict(allow_partial=False) == "incomplete"
     assert audit_with(None, tmp_path / "finished", ledger=tmp_path / "ledger").verdict == "passed"
     for name in "n1", "n2":  # Now it has nowhere to fetch from.
         LOSSES["all"](tmp_path / f"stage-1/{name}/group-2")
     assert "n3" in {each.node for each in violations(audit_with(None, tmp_path / "stage-1"))}
+    assert verify([tmp_path / "stage-1"]).verdict(allow_partial=True) == "failed"

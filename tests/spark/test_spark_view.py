@@ -27,6 +27,7 @@ from raftq.errors import Corrupted, InvalidArgument, OffsetOutOfRange, ProtocolE
 from raftq.sim.backups.copy_sites import MemoryStore
 from raftq.spark.cluster_connection import Connection, PipelineClient
 from raftq.spark.pipeline import live
+from raftq.spark.pipeline.recordings.recording_sources import open_recording
 from raftq.spark.source import RaftqDataSource
 
 URL = f"raftq://n1:{CLIENT_PORT}"
@@ -389,6 +390,14 @@ def test_too_few_directories_never_leave_out_a_confirmed_message_silently(tmp_pa
     assert column(from_files(alone, onError="row")) == [b"0", b"1"]
     assert column(from_files(alone, view="physical"), "kind") == ["message", "message", "uncommitted"]
     assert column(from_files(tmp_path)) == [b"0", b"1", b"2"]
+
+    # Exports and replays read a filtered recording.
+    with pytest.raises(OffsetOutOfRange, match="queue 'q' were committed; give the data directories of all nodes"):
+        open_recording(alone).filtered()
+    [gap] = open_recording(alone, allow_gaps=True).filtered().gaps
+    assert "the newest messages of queue 'q'" in gap
+    assert open_recording(alone, "other").filtered().gaps == []
+    assert open_recording(tmp_path).filtered().gaps == []
 
 
 def test_a_deleted_queue_is_judged_by_its_last_state(tmp_path):

@@ -56,7 +56,7 @@ from raftq.spark.pipeline.recordings.recording import (
 )
 from raftq.spark.time_span import ALL_TIME, TimeSpan
 from raftq.spark.view.archive_view import kinds_in_archive
-from raftq.spark.view.directory_view import kinds_in_directories
+from raftq.spark.view.directory_view import kinds_in_directories, undecided_batches
 from raftq.spark.view.message_kinds import QueueKinds, fail, kinds_of_queue
 
 _WINDOW_BYTES: Final = MIB
@@ -338,7 +338,8 @@ def recording_of(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) 
     kept = list(distinct_kept(source.planned))
     splits = [_with_kept(split, kept) for split in group_splits(source, names, queues)]
     namesakes = [text for text, _deleted_at in earlier_namesakes(catalog, names, ALL_TIME)]
-    return Recording(where, queues, splits, gaps=namesakes, is_secured=catalog.is_secured)
+    undecided = sorted({names[stamp.queue] for stamp, _log_time in undecided_batches(source) if stamp.queue in names})
+    return Recording(where, queues, splits, gaps=namesakes, undecided=undecided, is_secured=catalog.is_secured)
 
 
 def open_log_archive(

@@ -20,7 +20,7 @@ from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.client.partitions import PartitionClient, Stretch
 from raftq.client.reading.absent_offsets import NO_OFFSETS, NOTHING_ABSENT, AbsentOffsets, OffsetSet, united
 from raftq.client.transport.router_cache import QueueInfo
-from raftq.errors import ConnectionFailed, QueueNotFound, RaftqError
+from raftq.errors import ConnectionFailed, OffsetOutOfRange, QueueNotFound, RaftqError
 from raftq.spark.cluster_connection import Connection
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.unfiltered import Unfiltered
@@ -190,6 +190,8 @@ class Recording:
     """False if the splits are a log archive's intervals. A partition is then in many, so no cursor is used."""
     gaps: Sequence[str] = ()
     """What a recording of logs lacks: an archive's gaps, if they are allowed, and other queues of the same names."""
+    undecided: Sequence[str] = ()
+    """The queues whose newest messages only a missing data directory could show to be committed."""
     has_deliveries: bool = True
     """Whether its source also records what consumers did, as a log does and a copy of messages does not."""
     is_secured: bool = False
@@ -200,12 +202,21 @@ class Recording:
     """Whether a read of files leaves out what a trim or retention has removed, as a read of the cluster does."""
 
     def filtered(self) -> "Recording":
-        """The recording without duplicates, and without cancelled and erased messages."""
+        """The recording without duplicates, and without cancelled, erased and uncommitted messages.
+
+        Raises: OffsetOutOfRange if that could leave out confirmed messages, and gaps are not allowed.
+        """
+        doubts = [
+            f"{self.name} cannot show whether the newest messages of queue {name!r} were committed"
+            for name in self.undecided
+        ]
+        if doubts and not self.allow_gaps:
+            raise OffsetOutOfRange(f"{doubts[0]}; give the data directories of all nodes, or {GAP_ADVICE}")
         queues = {}
         for name, queue in self.queues.items():
             more = {n: with_left_out(self.absent_in((name, n)), kinds) for n, kinds in queue.kinds.items()}
             queues[name] = queue._replace(absent={**queue.absent, **more})
-        return replace(self, queues=queues, is_filtered=True)
+        return replace(self, queues=queues, gaps=[*self.gaps, *doubts], undecided=(), is_filtered=True)
 
     @property
     def messages(self) -> int | None:
