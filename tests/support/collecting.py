@@ -21,9 +21,9 @@ class ProductFinder:
         return PathFinder.find_spec(name, path, target)
 
 
-def pytest_configure(config):
-    sys.meta_path.insert(0, ProductFinder)
-    config.add_cleanup(lambda: sys.meta_path.remove(ProductFinder))
+# `pytest_configure` is too late: the `conftest.py` of a directory on the command line imports raftq before it.
+# A rewritten assert has another message, so an audit's findings would differ from those of Spark's workers.
+sys.meta_path.insert(0, ProductFinder)
 
 
 @pytest.hookimpl(wrapper=True)
