@@ -18,7 +18,7 @@ Rules:
    Otherwise a job from before a deploy, which no worker can run, would absorb the calls that fit.
 6. If one message key can have several unique values, they share the key's tokens, which then show its newest job.
 7. A sender may not have imported the other tasks with keys, so it looks for them in the messages behind the job.
-   If those are too many to search, the job absorbs nothing, and the call makes the key's newest job.
+   If it may not read those, or they are too many, the job absorbs nothing, and the call makes the key's newest job.
 8. An aborted job can wait for a while, as after its worker's crash. It absorbs nothing.
 9. The calls of a batch take each step together. A call that meets another sender's new token, or an unsuitable
    job, starts over by itself. That is safe after any step, as after a sender's crash (rule 1).
@@ -74,7 +74,7 @@ from raftq.jobs.coalescing_rules import (
 )
 from raftq.jobs.core.app_settings import application_with
 from raftq.jobs.core.call_verdicts import judge_call
-from raftq.jobs.core.log_access import may_read
+from raftq.jobs.core.log_access import CachedPermission, may_read
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.core.task_queues import OutgoingCall, TaskQueues, is_ordered_by_key
 from raftq.jobs.definitions import TaskDefinition, TaskRegistry
@@ -354,7 +354,7 @@ class UniqueSender:
         self._results = results  # The log queue that stores jobs' results.
         self._tokens = TokenLog(client, results.name)
         self._grants = CheckedGrants(client, "enqueueing a unique task")
-        self._unreadable_queues: set[str] = set()
+        self._may_receive: dict[str, CachedPermission] = {}
         self._searches: dict[tuple[int | None, int, str], _OtherJobSearch] = {}
         """By the queue's id, the partition and the unique task."""
         # The log of requests to abort running jobs.
@@ -523,17 +523,18 @@ class UniqueSender:
         """
         outgoing, receipt = absorbed
         queue = self._queues.settings.queue(outgoing.queue_name)
-        if queue in self._unreadable_queues:
-            return True
+        if queue not in self._may_receive:
+            self._may_receive[queue] = CachedPermission(self._client, "receive", queue)
+        if not await self._may_receive[queue].is_given():
+            return False
         place = receipt.queue_id, receipt.partition, outgoing.call.task
         if place not in self._searches:
             stored = StoredBodies(self._client, queue, receipt.partition)
             self._searches[place] = _OtherJobSearch(stored, outgoing.call.task)
         try:
             is_complete, other = await self._searches[place].behind(receipt.offset, key)
-        except AccessDenied:
-            self._unreadable_queues.add(queue)
-            return True
+        except AccessDenied:  # The grant has just been revoked.
+            return False
         if other is not None and other.task is not None:
             self._tasks.add_given_key(other.task, outgoing.queue_name)
         return is_complete and other is None

@@ -341,3 +341,15 @@ def test_a_sender_whose_grant_is_revoked_adds_no_more_tokens(site):
     with pytest.raises(AccessDenied):
         once.enqueue(2)
     assert stored(site) == before
+
+
+def test_a_sender_that_may_not_read_its_queue_keeps_the_order_of_a_key(site):
+    book = site.app_of("admin").jobs.task(name="book", queue="ledger", key="{account}")(lambda account: None)
+    sender = site.app_of("sender")
+    site.grant("sender", "manage send", "ledger")
+    site.grant("sender", "manage send receive", "raftq-results")
+    total = sender.jobs.task(name="sum", queue="ledger", key="{account}", unique="{account}")(lambda account: None)
+    ids = [task.enqueue(7).id for task in (total, book, total)]
+    offsets = [int(each.split(":")[2]) for each in ids]
+    assert offsets[0] < offsets[1] < offsets[2]
+    assert site.refusals() == []
