@@ -192,7 +192,7 @@ def failure_call(on_failure: OnFailure, call: Call, tasks: TaskRegistry, *, is_e
     failed = tasks.get(call.task)
     if not other.is_remote and failed is not None and misfit_of_names(failed, call) is None:
         own = other.call_with(call.args, call.kwargs)
-        copy = replace(copy, argument_names=own.argument_names, other_parameters=own.other_parameters)
+        copy = replace(copy, argument_names=own.argument_names, other_parameters=own.other_parameters, names=None)
     return OutgoingCall(
         queue_name=on_failure.queue_name,
         call=copy,

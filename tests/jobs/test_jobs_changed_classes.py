@@ -25,7 +25,7 @@ from typing_extensions import TypedDict
 
 from raftq.errors import MessageTooLarge
 from raftq.jobs import InvalidCall, JobFailed
-from raftq.jobs.calls.format import decode, encode_stored
+from raftq.jobs.calls.format import decode, encode_short
 from raftq.jobs.core.typed_calls import read_arguments
 from raftq.jobs.outcomes import JobOutcome, without_shape
 from raftq.jobs.values.hints import TypeHint
@@ -766,7 +766,7 @@ def test_a_shape_makes_no_result_too_large_and_is_never_left_out_of_a_new_call(c
 
 def test_stored_work_without_room_for_its_shapes_is_guarded_by_their_digest():
     body = body_of(Old.REMIND, Old)
-    guarded = decode(encode_stored(decode(body), len(body) - 1))
+    guarded = decode(encode_short(decode(body)))
     assert read_arguments(guarded, taking(Old)).args == [Old.REMIND]
     with pytest.raises(InvalidCall, match="its classes have changed"):
         read_arguments(guarded, taking(New))

@@ -15,6 +15,8 @@ from support.waiting import until
 
 import raftq
 from raftq.jobs import JobFailed, current
+from raftq.jobs.calls.format import decode, encode_short
+from raftq.jobs.core.call_verdicts import judge_call
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
 create, jobs = world.create, world.jobs
@@ -258,6 +260,39 @@ def test_a_job_that_an_earlier_release_stored_without_room_for_names_gets_its_on
     with working(jobs):
         until(lambda: ran)
     assert ran[0]["user"] == "x" * 700
+
+
+@pytest.mark.parametrize(("then", "runs"), [("{0}, purge=0, added=0", True), ("purge, {0}", False)])
+def test_an_on_failure_without_room_for_its_names_never_gets_swapped_arguments(create, client, prefix, then, runs):
+    def version(signature, note=lambda _: None):
+        jobs = create(unknown_task_timeout=0, queue_options={"max_message_bytes": 1_024, "delivery_limit": 1})
+        undo = jobs.task(name="undo", queue="undoing")(taking(signature.format("long" * 100), note))
+        clean(jobs, signature.format("long" * 100), lambda _: 1 / 0, on_failure=undo)
+        return jobs
+
+    old, ran = version("{0}, purge=0"), []
+    old.worker(burst=True).run()
+    client.send(f"{prefix}default", json.dumps({"task": "clean", "args": ["x" * 700, False]}).encode())
+    old.worker("default", burst=True).run()
+    new = version(then, ran.append)
+    assert ("for other parameters" not in texts(new)) == runs
+    new.worker("undoing", burst=True).run()
+    assert [each["purge"] for each in ran] == ([False] if runs else [])
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "decorate"),
+    [
+        ("user, *rest", "user, notify, *rest", lambda function: function),
+        ("*rest", "user, *rest", lambda function: function),
+        ("session, user, notify, purge=0", "session, notify, user, purge=0", with_session),
+    ],
+)
+def test_a_digest_of_names_tells_a_task_from_its_next_version(create, old, new, decorate):
+    sender, changed = (create().task(name="t")(decorate(taking(each)))._definition for each in (old, new))
+    call = decode(encode_short(sender.call_with(["ada", True], {})))
+    assert judge_call(sender, call).wait_reason is None
+    assert "for other parameters" in judge_call(changed, call).wait_reason
 
 
 def quoting(jobs, field):

@@ -5,7 +5,6 @@ worker's `Schedule` objects. `RaftqTask` adds raftq's options for one task, such
 Django's `@task(...)` decorator.
 """
 
-import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from functools import cached_property
@@ -96,10 +95,6 @@ class BackendOptions(Settings):
             raise InvalidArgument(f"OPTIONS is a dict, not {type(given).__name__}")
         _check_schedule_names(given.get("schedules"))
         return super().read(with_keys(given))
-
-    @property
-    def log(self) -> logging.Logger:
-        return logging.getLogger("raftq.django")
 
     @property
     def is_federated(self) -> bool:

@@ -8,6 +8,7 @@ import hashlib
 import json
 import math
 from collections.abc import Iterable
+from itertools import takewhile
 from typing import Annotated, Any, Final, TypedDict
 
 import msgspec
@@ -36,6 +37,7 @@ _OPTIONAL_FIELDS: Final = (
     "types",
     "argument_names",
     "other_parameters",
+    "names",
     "is_foreign",
 )
 
@@ -87,7 +89,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     shapes: list[dict[str, Any]] | None = None
     """The *shape*, a description of the sender's annotation, of each typed argument and then each hinted one."""
     types: str | None = None
-    """The `joint_digest` of the shapes, in a call that an earlier release has sent without them."""
+    """The `joint_digest` of the shapes, in a call that has no room for them."""
     argument_names: Any = None
     """The parameters of the first `args` in the sender's code."""
     other_parameters: Any = None
@@ -96,6 +98,8 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     If a decorator hides which of them the `args` reach, there are no `argument_names`.
     Earlier releases list only those that are not in `argument_names`.
     """
+    names: str | None = None
+    """The `joint_digest` of the parameters that the `args` are for, in a call that has no room for their names."""
     is_foreign: bool | None = None
     """Whether another program than raftq has written the call, as one in another language does. `decode` sets it."""
 
@@ -168,23 +172,35 @@ def _well_formed(names: object) -> tuple[str, ...]:
     return ()
 
 
-def joint_digest(digests: Iterable[str]) -> str:
-    """Return one short digest for all of a call's `shapes`."""
-    return hashlib.sha256(" ".join(digests).encode()).hexdigest()[:6]
+def joint_digest(parts: Iterable[str]) -> str:
+    """Return one short digest for all of a call's `shapes`, or for the names of its parameters."""
+    return hashlib.sha256(" ".join(parts).encode(errors="backslashreplace")).hexdigest()[:6]
 
 
-def encode_stored(call: Call, bytes_max: int) -> bytes:
-    """Encode a call that continues stored work, leaving out as much as this size demands.
+def encode_short(call: Call) -> bytes:
+    """Encode a call with digests in place of its names and shapes, for stored work that has no room for those.
 
-    Earlier releases have accepted jobs and flows whose later calls have no room for their shapes or names.
+    The digests are never left out: a deploy could then give the values to other parameters or members unnoticed.
     """
     fields = {name: value for name, value in _fields(call).items() if value}
     if call.shapes and not call.is_extended and not any(shape.get("is_inferred") for shape in call.shapes):
         fields["types"] = joint_digest(shape["digest"] for shape in fields.pop("shapes"))
-    optional = ["other_parameters", "argument_names", "types", *([] if call.is_extended else ["shapes"])]
-    while len(body := _ENCODER.encode(fields).encode()) > bytes_max and optional:
-        fields.pop(optional.pop(0), None)
-    return body
+    fields.pop("argument_names", None)
+    fields.pop("other_parameters", None)
+    if meant := _meant_parameters(call):
+        fields["names"] = joint_digest(meant)
+    return _ENCODER.encode(fields).encode()
+
+
+def _meant_parameters(call: Call) -> list[str]:
+    """Return the parameters that the `args` reach in the sender's code, or all that they may reach."""
+    names = argument_names(call)
+    others = other_parameters(call)
+    if len(names) == len(call.args):
+        return names
+    if names:
+        return names + [name for name in others if name.startswith("*")][:1]
+    return list(takewhile(lambda name: name not in call.kwargs, others))
 
 
 def decode(body: bytes) -> Call:
@@ -198,7 +214,7 @@ def decode(body: bytes) -> Call:
 
 
 def _is_foreign(call: Call, body: bytes) -> bool:
-    if call.other_parameters or call.flow or call.annotated_by:  # `encode_stored` may have left out the mark.
+    if call.other_parameters or call.names or call.flow or call.annotated_by:  # `encode_short` leaves out the mark.
         return False
     try:
         return _MARK_DECODER.decode(body).run_after is msgspec.UNSET

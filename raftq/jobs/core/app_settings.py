@@ -3,7 +3,6 @@
 `Jobs` builds them from its arguments. The Django backend extends the class, and reads its `OPTIONS`.
 """
 
-import logging
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
@@ -31,8 +30,6 @@ _CLIENT_OPTIONS: Final = tuple(
     name for name in ClientOptions.__annotations__ if name not in {"outside", "dead_letter_queue"}
 )
 """A client's `dead_letter_queue` would take the calls of a queue that has yet to be created."""
-
-_log = logging.getLogger("raftq.jobs")
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -72,10 +69,6 @@ class Settings:
                 settings, results_options={"retain_seconds": settings.results_ttl, **settings.results_options}
             )
         return settings
-
-    @property
-    def log(self) -> logging.Logger:
-        return _log
 
     @property
     def is_federated(self) -> bool:

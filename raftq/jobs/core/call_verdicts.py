@@ -18,7 +18,7 @@ from itertools import takewhile, zip_longest
 from typing import Any, NamedTuple
 
 from raftq.errors import InvalidCall
-from raftq.jobs.calls.format import Call, argument_names, other_parameters
+from raftq.jobs.calls.format import Call, argument_names, joint_digest, other_parameters
 from raftq.jobs.core.binding import Reading, TaskParameters, binding_error, is_collector
 from raftq.jobs.core.task_options import DeclaredTask
 from raftq.jobs.core.typed_calls import InvalidValue, read_arguments, with_classes_listed
@@ -84,6 +84,8 @@ def misfit_of_names(task: DeclaredTask, call: Call) -> str | None:
 
 
 def _other_name(own: TaskParameters, call: Call) -> str | None:
+    if call.names is not None:
+        return _other_digest(own, call)
     meant, others = tuple(argument_names(call)), _listed(own, call)
     if not meant and others and not is_collector(others[0]):
         return _other_order(own, call)
@@ -96,6 +98,17 @@ def _other_name(own: TaskParameters, call: Call) -> str | None:
             target = "no parameter" if reached is None else f"the parameter {reached!r}"
             return f"the argument for {name!r:.200} would reach {target}"
     return None
+
+
+def _other_digest(own: TaskParameters, call: Call) -> str | None:
+    """Judge a call that has only a digest of its parameters."""
+    fitting = [own.positional[:count] for count in range(1, len(own.positional) + 1)]
+    for reading in own.readings(len(call.args), tuple(call.kwargs)):
+        if _was_supplied(own, reading, call):
+            fitting.append(tuple(dict.fromkeys(reading.names)))  # The digest has a "*rest" once.
+    if call.names in map(joint_digest, fitting):
+        return None
+    return f"its arguments are for other parameters than {own.positional!r}"
 
 
 def _listed(own: TaskParameters, call: Call) -> tuple[str, ...]:

@@ -11,7 +11,6 @@ can pass the sender's trace to the worker, in the headers of a job.
 """
 
 import asyncio
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -35,7 +34,7 @@ from raftq.client.internal.setting_checks import MARKED_OVERHEAD_BYTES, check_ki
 from raftq.client.internal.stored_messages import StoredBodies
 from raftq.client.options import MessageOptions
 from raftq.errors import AccessDenied, InvalidArgument, MessageTooLarge, QueueExists, QueueNotFound, RaftqError
-from raftq.jobs.calls.format import Call, MalformedTask, decode, encode_stored, level_of, scoped_dedup_id
+from raftq.jobs.calls.format import Call, MalformedTask, decode, encode_short, level_of, scoped_dedup_id
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
 from raftq.jobs.calls.log_setup import accept_as_it_is, must_encrypt, once_created
 from raftq.jobs.core.app_settings import Settings
@@ -281,7 +280,7 @@ class TaskQueues:
             options["delay"], options["deliver_at"], options["ttl"] = _timing(queue, outgoing)
         if outgoing.dedup_id is not None:
             options["dedup_id"] = outgoing.dedup_id
-        body = _body_in(queue, outgoing, self.settings.log)
+        body = _body_in(queue, outgoing)
         return OneMessage(body, _key_in(queue, outgoing), outgoing.headers, options)
 
     async def send_many(self, queue_name: str, calls: Sequence[OutgoingCall]) -> list[Receipt | RaftqError]:
@@ -345,7 +344,7 @@ class TaskQueues:
             timings = [each.as_delay() for each in timings]
         return await self.client.send_many(
             queue.name,
-            [_body_in(queue, each, self.settings.log) for each in calls],
+            [_body_in(queue, each) for each in calls],
             keys=_column([_key_in(queue, each) for each in calls]),
             headers=_column([each.headers for each in calls]),
             priority=[level_in(queue, each.call.priority) for each in calls],
@@ -603,7 +602,7 @@ def check_delay(outgoing: OutgoingCall, queue: str, options: Mapping[str, Any]) 
         )
 
 
-def _body_in(queue: QueueSummary, outgoing: OutgoingCall, log: logging.Logger) -> bytes:
+def _body_in(queue: QueueSummary, outgoing: OutgoingCall) -> bytes:
     """Return the call's body. A new call is never shortened: its queue refuses it if it is too large."""
     if not outgoing.is_stored_work:
         return outgoing.body
@@ -611,13 +610,7 @@ def _body_in(queue: QueueSummary, outgoing: OutgoingCall, log: logging.Logger) -
     bytes_max = limit - (MARKED_OVERHEAD_BYTES if queue.config.get("encrypted") else 0)
     if len(outgoing.body) <= bytes_max:
         return outgoing.body
-    log.warning(
-        "a stored call of %s has no room for all names of its parameters and classes, so a deploy that changes "
-        "them could change its values; raise max_message_bytes of the queue %r",
-        outgoing.call.task,
-        queue.name,
-    )
-    return encode_stored(outgoing.call, bytes_max)
+    return encode_short(outgoing.call)
 
 
 def level_in(queue: QueueSummary, priority: int) -> int:
