@@ -1,7 +1,7 @@
 """A federation's worker obeys the aborts that a tool writes to any of its clusters, in the simulator."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 from federation_world import simulate, until
@@ -124,5 +124,32 @@ def test_an_abort_works_in_a_cluster_that_was_down_when_the_worker_started():
             await until(lambda: jobs)
             await asyncio.sleep(2)
             assert await abort(world, "b", "one") == "cancelled"
+
+    simulate(scenario, members="ab")
+
+
+@pytest.mark.parametrize("is_worker_new", [False, True])
+def test_an_abort_stays_in_effect_after_its_queue_has_moved(is_worker_new):
+    async def scenario(world, client):
+        await client.create_queue(QUEUE, clusters=["a"])
+        async with working(world):
+            await asyncio.sleep(2)  # It lets tools find the application's prefix.
+        await enqueue(world, "a", "one")
+        job_id = f"{QUEUE}:0:0:one"
+        async with AsyncExitStack() as stack:
+            held = await client.receive(QUEUE, visibility_timeout=30)  # As by a worker that has crashed.
+            jobs = None if is_worker_new else await stack.enter_async_context(working(world))
+            async with world.direct("a") as direct:
+                found = await find_job(direct, job_id, None)
+                assert await abort_job(direct, found.seen, seconds=0) == "requested"
+            await client.move_queue(QUEUE, "b")
+            await asyncio.sleep(20)
+            await client.nack(held)
+            if jobs is None:
+                jobs = await stack.enter_async_context(working(world))
+            await asyncio.sleep(10)
+            assert jobs == []
+        async with world.direct("b") as direct:
+            assert (await find_job(direct, job_id, None)).state == "cancelled"
 
     simulate(scenario, members="ab")

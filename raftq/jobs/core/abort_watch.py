@@ -63,8 +63,8 @@ class AbortWatch:
         self._tail = LogTail(log)
         self._pending: dict[MessageLocation, JobRef] = {}
         """By `place` (queue, partition and offset). A `JobRef` adds a digest of the call, as places are reused."""
-        self._remembered: dict[JobRef, None] = {}
-        """The latest aborts, also of jobs that have left their queues (rule 7)."""
+        self._remembered: dict[MessageLocation, JobRef] = {}
+        """The latest aborts, also of jobs that have left their queues (rule 7), or whose queues have moved away."""
         self._is_forbidden = False
         self._is_missing = False
         self._found_at = math.inf
@@ -78,11 +78,14 @@ class AbortWatch:
                 await self._is_ready.wait()
 
     def is_aborted(self, message: BaseMessage) -> bool:
-        job = self._pending.get(place_of(message)) if self._pending else None
+        if not self._remembered:
+            return False
+        place = place_of(message)
+        job = self._pending.get(place) or self._remembered.get(place)
         if job is not None and job == JobRef.of_message(message):
             return True
-        is_copy = bool(self._remembered) and FIRST_JOB_HEADER in message.headers
-        return is_copy and first_job(message) in self._remembered
+        first = first_job(message) if FIRST_JOB_HEADER in message.headers else None
+        return first is not None and self._remembered.get(first.place) == first
 
     async def follow(self, on_abort: Callable[[], None]) -> None:
         while True:
@@ -122,7 +125,7 @@ class AbortWatch:
                 async for record, _ in records:
                     if record.job.place.queue in self._queues:
                         self._pending[record.job.place] = record.job
-                        self._remembered[record.job] = None
+                        self._remembered[record.job.place] = record.job
                         if len(self._remembered) > _REMEMBERED_MAX:
                             del self._remembered[next(iter(self._remembered))]
                         self._has_new_abort.set()

@@ -14,12 +14,13 @@ Rules:
    which would start a long job over.
 5. A copy never replaces another job's record at the position that it names, because any sender can name one.
 
-A federation's worker uses the abort log of each cluster that has a part of its queues (`FederatedMonitor`).
+A federation's worker uses the abort log of each cluster that has or had a part of its queues (`FederatedMonitor`).
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq import BlockingFederatedMessage, FederatedMessage, QueueSummary
@@ -28,11 +29,12 @@ from raftq.base.task_groups import together
 from raftq.client.internal.control_requests import BaseClient
 from raftq.client.internal.message_copies import BaseMessage
 from raftq.errors import Conflict, QueueInStandby, QueueNotFound, RaftqError
-from raftq.federation.internal.worker_client import MemberClient, WorkerClient
+from raftq.federation.internal.worker_client import MemberClient, WorkerClient, members_with, registered_members
 from raftq.jobs.calls.aborts import abort_log
 from raftq.jobs.calls.job_logs import JobRef
 from raftq.jobs.calls.job_progress import ProgressLog, ProgressRecord, first_job, progress_log, progress_owner
 from raftq.jobs.calls.job_summary import MessageLocation
+from raftq.jobs.calls.log_names import ABORTS_LOG
 from raftq.jobs.calls.log_setup import may_exist
 from raftq.jobs.core.abort_watch import AbortWatch
 from raftq.jobs.core.app_settings import Settings, application_with
@@ -43,6 +45,8 @@ from raftq.worker.control import Report
 from raftq.worker.monitoring import AbortNack, ProgressStore
 
 _FOLLOW_SECONDS: Final = 0.5
+_SEARCH_SECONDS: Final = 3.0
+"""How long a cluster without a part may hold up a worker's start. It is asked again after as long."""
 
 _Result = TypeVar("_Result")
 
@@ -247,46 +251,57 @@ class FederatedMonitor:
     1. No call waits for a cluster that is down. That would stall the jobs of the others.
     2. An abort in any cluster counts, and the job is cancelled wherever it is. Its queue may have moved since the
        delivery. A record names the call, so it does not affect another job at the same position.
+    3. A queue that moves leaves its aborts behind. So a worker keeps following a cluster that its queues have left,
+       and a new worker follows every cluster that has the application's log. An aborted job would otherwise restart.
     """
 
     def __init__(self, client: WorkerClient, settings: Settings, queue_names: Sequence[str]) -> None:
         self._client = client
         self._settings = settings
         self._queue_names = queue_names
-        self._members_by_queue: dict[str, list[MemberClient]] = {}
         self._monitors: dict[MemberClient, ApplicationMonitor] = {}
         self._has_started = asyncio.Event()
 
     async def run(self, on_abort: Callable[[], None]) -> None:
-        """Start and stop the clusters' monitors as the queues move."""
-        tasks: dict[MemberClient, list[asyncio.Task[None]]] = {}
+        """Start the clusters' monitors as the queues move."""
         async with asyncio.TaskGroup() as group:
+
+            def follow(member: MemberClient) -> None:
+                if member not in self._monitors:
+                    self._monitors[member] = ApplicationMonitor(member, self._settings, self._queue_names)
+                    group.create_task(self._monitors[member].run(on_abort))
+
+            search = group.create_task(self._search_clusters(follow))
+            holders: set[MemberClient] = set()
             while True:
-                queues_by_member = await self._locate_queues()
-                for member in [each for each in tasks if each not in queues_by_member]:
-                    for task in tasks.pop(member):
-                        task.cancel()
-                    del self._monitors[member]
-                for member, queues in queues_by_member.items():
-                    if member not in tasks:
-                        monitor = ApplicationMonitor(member, self._settings, self._queue_names)
-                        self._monitors[member] = monitor
-                        tasks[member] = [
-                            group.create_task(monitor.run(on_abort)),
-                            group.create_task(show_prefix(member, self._settings, queues)),
-                        ]
-                self._has_started.set()
+                for member, queues in (await self._locate_queues()).items():
+                    follow(member)
+                    if member not in holders:
+                        holders.add(member)
+                        group.create_task(show_prefix(member, self._settings, queues))
+                if not self._has_started.is_set():
+                    await asyncio.wait([search], timeout=_SEARCH_SECONDS)
+                    self._has_started.set()
                 await asyncio.sleep(_FOLLOW_SECONDS)
 
     async def _locate_queues(self) -> dict[MemberClient, list[str]]:
-        """Return the queues of each cluster. One that cannot be looked up stays where it was last seen."""
+        """Return the queues of each cluster, except those that cannot be looked up."""
         found: dict[MemberClient, list[str]] = {}
         for queue in map(self._settings.queue, self._queue_names):
             with suppress(RaftqError):
-                self._members_by_queue[queue] = await self._client.members_with(queue)
-            for member in self._members_by_queue.get(queue, ()):
-                found.setdefault(member, []).append(queue)
+                for member in await members_with(self._client, queue):
+                    found.setdefault(member, []).append(queue)
         return found
+
+    async def _search_clusters(self, follow: Callable[[MemberClient], None]) -> None:
+        """Follow each cluster that has the log of aborts (rule 3). One that refuses the worker is asked only once."""
+
+        async def search(member: MemberClient) -> None:
+            if await _through_outage(partial(may_exist, member, self._settings.queue_prefix + ABORTS_LOG)):
+                follow(member)
+
+        members = await _through_outage(partial(registered_members, self._client))
+        await together(map(search, members or ()))
 
     async def wait_until_ready(self) -> None:
         await self._has_started.wait()
@@ -296,7 +311,8 @@ class FederatedMonitor:
         return any(monitor.is_aborted(message) for monitor in self._monitors.values())
 
     async def look_up(self, message: BaseMessage) -> bool:
-        return await self._on_own(message, lambda monitor: monitor.look_up(message)) or False
+        monitors = list(self._monitors.items())
+        return any(await together(_unless_down(member, monitor.look_up(message)) for member, monitor in monitors))
 
     async def choose_nack(self, message: BaseMessage) -> AbortNack:
         chosen = await self._on_own(message, lambda monitor: monitor.choose_nack(message))
@@ -328,3 +344,14 @@ async def _unless_down(member: MemberClient, work: Coroutine[Any, Any, _Result])
     with suppress(RaftqError):
         return await member.run(work)
     return None
+
+
+async def _through_outage(request: Callable[[], Awaitable[_Result]]) -> _Result | None:
+    """Repeat a request until it is answered. Return None if it is refused."""
+    while True:
+        try:
+            return await request()
+        except RaftqError as error:
+            if not error.retriable:
+                return None
+        await asyncio.sleep(_SEARCH_SECONDS)

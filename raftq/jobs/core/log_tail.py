@@ -175,7 +175,8 @@ class RecordRenewer(Generic[Record]):
     async def _renew(self, found: QueueSummary, record: Record, letters: ForwardedJobs, *, may_remove: bool) -> None:
         is_runnable = await runnable_job(self._log.client, record.live_job) is not None
         if not is_runnable and not (self._follows_letters and await letters.has(record)):
-            if may_remove:
+            # A queue that is missing may have moved to another cluster, with the job.
+            if may_remove and await may_exist(self._log.client, record.live_job.place.queue):
                 await self._log.remove(record)
             return
         latest, version = await self._log.read(record.job.place)
