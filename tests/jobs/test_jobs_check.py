@@ -329,6 +329,9 @@ def test_the_grants_that_it_asks_for_are_those_that_a_worker_needs(tmp_path):
             admin.grant("worker", ["receive"], queues="default")
             granted = grant_remedies(jobs.check(**login).problems)
             assert granted == {("manage", "failures"), ("send", "raftq-results")}
+            [problem] = jobs.check(**login).problems
+            assert "receive on 'raftq-flows'" in problem.remedy
+            admin.grant("worker", ["receive"], queues="raftq-flows")
             report = jobs.check(**login)
             assert (report.problems, report.jobs_read) == ([], 1)
             jobs.worker(burst=True, **login).run()

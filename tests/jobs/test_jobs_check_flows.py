@@ -74,6 +74,15 @@ def test_a_dead_flow_needs_the_task_of_its_failed_member(create):
     assert (report.jobs_read, report.jobs_total) == (1, 1)
 
 
+def test_a_flow_that_cannot_be_decrypted_is_a_problem(create, prefix):
+    old = create(encryption_keys={"*": b"k" * 32})
+    with old.flow() as flow:
+        flow.add(declare(old, "removed"))
+    new = create()
+    declare(new, "other")
+    assert [(each.name, each.queue) for each in new.check().problems] == [("jobs", f"{prefix}raftq-flows")]
+
+
 def test_a_journal_with_retention_is_a_problem(jobs, client, prefix):
     with jobs.flow() as flow:
         flow.add(declare(jobs, "mail"))
@@ -112,10 +121,17 @@ def test_the_grants_for_flows_are_named_until_a_worker_has_them(secured):
             found = [each for each in findings if each.name == "grant" and "flows" in each.text]
             return {(each.kind, each.queue) for each in found}
 
+        def unread():
+            return [each.queue for each in jobs.check(url=secured("worker")[0]).problems if each.name == "jobs"]
+
         assert lacking_after(["receive"], "default") == {("note", "raftq-flows")}
+        assert unread() == ["raftq-flows"]
+        admin.grant("worker", ["send"], queues="raftq-flows")
+        assert unread() == ["raftq-flows"]
         assert lacking_after(["send", "receive"], "raftq-flows") == {
             *(("problem", name) for name in ("raftq-journal", "raftq-results", "default")),
             ("note", "raftq-journal"),
         }
         assert lacking_after(["send", "receive"], "*") == {("note", "raftq-journal")}
         assert lacking_after(["manage"], "raftq-journal") == set()
+        assert unread() == []

@@ -93,10 +93,10 @@ class DjangoDeployment(Deployment):
             # A tally of the calls that were checked.
             backlog = Backlog(self.settings.queue(name), is_outbox=True)
             try:
+                backlog.must_be_read = rows.has_table()  # A table that has yet to be created has no rows.
                 for body in rows.bodies(name) if self._expects_table(rows) else ():
                     backlog.add_body(opened(self.settings, body), self, lambda call: call.id)
-            except (db.Error, RaftqError) as error:  # The table may have yet to be created, or a key be missing.
-                backlog.must_be_read = isinstance(error, RaftqError)
+            except (db.Error, RaftqError) as error:  # The database may be down, or a key be missing.
                 backlog.refusal = describe(error)
             backlogs.append(backlog)
         return backlogs

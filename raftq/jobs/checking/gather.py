@@ -1,14 +1,15 @@
 """Reads the queues, grants and waiting jobs that the pre-deploy check (`--check`) needs from the cluster.
 
 It only looks up queues and reads logs. It opens no consumer or producer, so it creates no queue or
-subscription, and no job gets a delivery. An outage raises, because a check that saw nothing must not pass.
+subscription, and no job gets a delivery. A check must not pass calls that it has not seen. So an outage raises, and it
+is a problem if the jobs of the worker's queues, or the flows that may send to them, cannot be read.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from raftq import QueueClient, QueueDescription, QueueSummary
 from raftq.base.endings import FORMER_DEAD_LETTERS
@@ -20,6 +21,7 @@ from raftq.client.internal.control_requests import BaseClient, list_schedule_rec
 from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
 from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
+from raftq.federation.internal.worker_client import BaseFederatedClient, members_with
 from raftq.jobs.calls.job_summary import died_as_job, origin_of
 from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.checking.deployment import Deployment
@@ -30,6 +32,7 @@ Progress = Callable[[int, int], None]
 """Takes the number of jobs that were read so far, and their total."""
 
 _NEEDS_RECEIVE: Final = "that needs the permission receive on the whole queue"
+_NO_GRANT: Final = "the user has no grant on it"
 
 
 @dataclass
@@ -49,6 +52,14 @@ class DeploymentFacts:
     """The tallies of dead jobs and of results, which do not count as unfinished jobs."""
 
 
+class _Part(NamedTuple):
+    """A queue in one cluster, and the check's user there. Only a federated queue has several."""
+
+    cluster: BaseClient[Any]
+    user: User
+    queue: QueueDescription
+
+
 async def gather(client: QueueClient[Any], deployment: Deployment, progress: Progress) -> DeploymentFacts:
     """Read everything that `assess` needs. Raises: RaftqError."""
     facts = DeploymentFacts()
@@ -63,20 +74,29 @@ async def gather(client: QueueClient[Any], deployment: Deployment, progress: Pro
                 facts.queues[name] = await client.get_queue(name)
             except QueueNotFound:
                 facts.missing.add(name)
-    described = []
+    parts = []
     for name in map(deployment.settings.queue, deployment.work.queue_names):
         if name in facts.queues:
-            described.append(await client.describe_queue(name))
+            parts += await _parts_of(client, name)
         elif name not in facts.missing:
-            facts.backlogs.append(Backlog(name, refusal="the user has no grant on it"))
-    described += facts.abandoned
-    facts.backlogs += await _read_all(client, facts.user, deployment, described, progress)
+            facts.backlogs.append(Backlog(name, refusal=_NO_GRANT))
+    if isinstance(client, BaseClient):
+        assert facts.user is not None
+        parts += [_Part(client, facts.user, queue) for queue in facts.abandoned]
+    facts.backlogs += await _read_all(deployment, parts, progress)
     if isinstance(client, BaseClient):
         if deployment.subscription == DEFAULT_SUBSCRIPTION:
-            await _gather_dead(client, deployment, facts, described)
+            await _gather_dead(client, deployment, facts, [part.queue for part in parts])
         if deployment.has_flows:
             await _gather_flows(client, deployment, facts, progress)
     return facts
+
+
+async def _parts_of(client: QueueClient[Any], name: str) -> list[_Part]:
+    if isinstance(client, BaseClient):
+        return [_Part(client, await client.whoami(), await client.describe_queue(name))]
+    assert isinstance(client, BaseFederatedClient)
+    return [part for member in await members_with(client, name) for part in await _parts_of(member, name)]
 
 
 async def _gather_dead(
@@ -156,7 +176,10 @@ async def _gather_flows(
     facts.optional_backlogs.append(results)
     flows = deployment.settings.queue_prefix + FLOWS_QUEUE
     journal = deployment.settings.queue_prefix + JOURNAL_LOG
+    if flows in facts.missing:
+        return
     if flows not in facts.queues:
+        facts.backlogs.append(FlowBacklog(flows, refusal=f"{_NO_GRANT}, and cannot see whether there are any"))
         return
     described = await client.describe_queue(flows)
     plain = {name for name, queue in facts.queues.items() if not queue.config.get("encrypted")}
@@ -192,35 +215,27 @@ def _queues_to_look_up(deployment: Deployment) -> Iterator[str]:
         yield settings.queue(RESULTS_LOG)
 
 
-async def _read_all(
-    client: QueueClient[Any],
-    user: User | None,
-    deployment: Deployment,
-    queues: list[QueueDescription],
-    progress: Progress,
-) -> list[Backlog]:
+async def _read_all(deployment: Deployment, parts: list[_Part], progress: Progress) -> list[Backlog]:
     backlogs = [
-        Backlog(queue.name, _depth(queue, deployment.subscription), is_encrypted=bool(queue.config.get("encrypted")))
-        for queue in queues
+        Backlog(
+            queue.name,
+            _depth(queue, deployment.subscription),
+            is_encrypted=bool(queue.config.get("encrypted")),
+            # Any other queue may be that of another service, with keys and grants of its own.
+            must_be_read=deployment.settings.queue_name(queue.name) in deployment.work.queue_names,
+        )
+        for _, _, queue in parts
     ]
     report = partial(_report, progress, backlogs)
-    for queue, backlog in zip(queues, backlogs, strict=True):
+    for (cluster, user, queue), backlog in zip(parts, backlogs, strict=True):
         if not backlog.total:
             continue
-        # Any other queue may be that of another service, with keys and grants of its own.
-        is_consumed = deployment.settings.queue_name(queue.name) in deployment.work.queue_names
-        if user is None or not isinstance(client, BaseClient):
-            backlog.refusal = "it is federated; check each cluster with its own URL"
-        elif deployment.subscription != DEFAULT_SUBSCRIPTION:
-            backlog.refusal = f"a check reads only the subscription {DEFAULT_SUBSCRIPTION!r}"
-        elif not user.may("receive", queue.name):  # A denied request would count towards an alert.
-            backlog.must_be_read = is_consumed
+        if not user.may("receive", queue.name):  # A denied request would count towards an alert.
             backlog.refusal = _NEEDS_RECEIVE
-        else:
-            backlog.must_be_read = is_consumed
-            with _noting_refusal(backlog):
-                held = await MessageWalker.open(client, queue.name)
-                await _read(held, queue, deployment, backlog, keeps=_is_alive, report=report)
+            continue
+        with _noting_refusal(backlog):
+            held = await MessageWalker.open(cluster, queue.name, subscription=deployment.subscription)
+            await _read(held, queue, deployment, backlog, keeps=_is_alive, report=report)
     return backlogs
 
 
@@ -254,11 +269,17 @@ async def _read(
     Jobs in flight count too, because an old worker requeues those that it has not finished.
     """
     for each in queue.partitions:
-        offsets = range(each.next_offset)
-        async for step in held.walk(each.partition, offsets, tried=tried, keeps=keeps):
+        if deployment.subscription in queue.subscriptions:
+            steps = held.walk(each.partition, range(each.next_offset), tried=tried, keeps=keeps)
+        else:  # Its first worker will get the retained jobs.
+            offsets = await held.retained(each.partition)
+            rows = [MessageStateRange(offsets.start, offsets.stop, "unknown")] if offsets else []
+            steps = held.read(each.partition, rows)
+        async for step in steps:
             backlog.unreadable += step.unreadable
-            # Leave out dead letters that were returned to another subscription.
-            messages = [found.message for found in step.found if not found.is_for_others]
+            # Leave out dead letters that were returned to another subscription than the default one.
+            is_default = deployment.subscription == DEFAULT_SUBSCRIPTION
+            messages = [found.message for found in step.found if not (is_default and found.is_for_others)]
             backlog.total -= len(step.found) - len(messages)
             # Validators and imports are the application's code, which may block or use this client.
             await offload(backlog.add, messages, deployment)

@@ -42,7 +42,7 @@ _PLAIN_NAME: Final = re.compile(r"\w[\w.:/<>-]{0,199}")
 """Only such a name goes into a command, because any sender can choose one."""
 
 _JOURNALS_AT_ONCE: Final = 16
-_NEWER: Final = Incompatibility("unchecked", "jobs", "its plan needs a later release of raftq")
+_NEWER: Final = Incompatibility("problem", "jobs", "its plan needs a later release of raftq", "Deploy that release")
 
 
 @dataclass(slots=True)
@@ -65,8 +65,8 @@ class Backlog:
     unreadable: int = 0
     refusal: str = ""
     """Why the reading has not begun, or has ended early."""
-    must_be_read: bool = False
-    """Whether the worker's login and keys should suffice to read the jobs. Unread ones then fail the check."""
+    must_be_read: bool = True
+    """Whether the worker may have to run the jobs. Unread ones then fail the check."""
     has_promised_result: bool = False
     is_outbox: bool = False
     """Whether the jobs are rows of Django's outbox that have yet to be sent to the queue."""
@@ -129,7 +129,12 @@ class Backlog:
             yield Finding(unread, "jobs", self.queue, text, remedy)
         if self.refusal:
             text = f"the jobs in {self._location} cannot be read: {self.refusal}"
-            yield Finding(unread, "jobs", self.queue, text)
+            yield Finding(unread, "jobs", self.queue, text, self._grant_remedy())
+
+    def _grant_remedy(self) -> str:
+        if self.is_outbox or not self.must_be_read:
+            return ""
+        return f"Check with a login that has the permission receive on {self.queue!r}"
 
     def _finding(self, group: IncompatibleJobs) -> Finding:
         misfit = group.misfit

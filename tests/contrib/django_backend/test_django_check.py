@@ -65,27 +65,37 @@ def test_it_reads_a_queue_that_has_left_the_settings(configured, client, prefix)
         check("--queue=default", fails=False)
 
 
-def test_the_jobs_of_another_subscription_are_unchecked(configured, client, prefix):
+def test_the_jobs_of_another_subscription_are_checked(configured, client, prefix):
     with configured():
         book.enqueue(1)
         client.subscribe(f"{prefix}default", "audit")
-        book.enqueue(2)
-        report = check("--subscription=audit", fails=False)
-    assert report["jobs_read"] == 0 < report["jobs_total"]
-    assert [each["name"] for each in report["unchecked"]] == ["jobs"]
+        assert check("--subscription=audit", fails=False)["unchecked"] == []
+        book.enqueue()
+        client.ack(client.receive(f"{prefix}default", max_messages=2))
+        check(fails=False)
+        assert [each["name"] for each in check("--subscription=audit", fails=True)["problems"]] == ["arguments"]
 
 
-def test_a_federation_is_checked_as_far_as_its_home_tells(configured, raftq_cluster):
+def test_a_new_subscription_is_checked_for_the_retained_jobs(configured):
+    with configured(queue_options={"retain": "log"}):
+        book.enqueue()
+        assert [each["name"] for each in check("--subscription=audit", fails=True)["problems"]] == ["arguments"]
+
+
+def test_the_jobs_of_a_federation_are_checked(configured, raftq_cluster):
     with raftq.FederatedClient(raftq_cluster.url) as federated:
         federated.add_cluster("east", raftq_cluster.url)
     options = {"url": raftq_cluster.url, "federation": True, "queue_options": {"clusters": ["east"]}}
     with configured(**options):
-        book.enqueue()
+        book.enqueue(1)
         report = check(fails=False)
-    assert (report["jobs_read"], report["jobs_total"]) == (0, 1)
-    assert [each["name"] for each in report["unchecked"]] == ["grant", "jobs"]
+    assert (report["jobs_read"], report["jobs_total"]) == (1, 1)
+    assert [each["name"] for each in report["unchecked"]] == ["grant"]
     with configured(**options, tasks={book.module_path: {"key": "{account}"}}):
         check(fails=True)
+    with configured(**options):
+        book.enqueue()
+        assert [each["name"] for each in check(fails=True)["problems"]] == ["arguments"]
 
 
 def test_a_plain_result_log_suits_an_encrypted_queue(configured, client, prefix):

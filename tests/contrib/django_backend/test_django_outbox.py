@@ -807,9 +807,9 @@ def test_the_deploy_check_reads_the_rows_and_leaves_them(with_outbox, capsys):
         assert "Read 2 of 2 jobs" in output
         assert "job cancel" not in output
         assert rows.count() == 2
-        with failing(OutboxRows, "bodies", db.OperationalError("no such table")):
+        with failing(OutboxRows, "bodies", db.OperationalError("disk I/O error")), pytest.raises(CommandError):
             call_command("raftq_worker", "--check")
-        assert re.search("unchecked: .* no such table", capsys.readouterr().out)
+        assert re.search("problem: .* disk I/O error", capsys.readouterr().out)
 
 
 def test_a_row_keeps_the_parameters_of_the_code_that_has_enqueued_it(with_outbox, client, prefix):
