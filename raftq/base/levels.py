@@ -239,6 +239,8 @@ SESSIONS_END: Final = Rule(10, "ending a dashboard login with its password")
 """Setting a password deletes the tokens that the dashboard has created for the user's logins."""
 MEMBER_ENCRYPTION: Final = Rule(10, "asking which queues are encrypted")
 """A node tells a flow's sender which of its application's queues are encrypted. No state changes."""
+ONLY_ENCRYPTED: Final = Rule(10, "refusing plain text")
+"""A leader refuses a sender's plain bodies while the queue's SQS attributes ask for encryption. No state changes."""
 HISTORY_MARKS: Final = Rule(10, "marking the history for a standby")
 """The metadata records a mark after each cut, and a standby stores the mark of its checkpoint."""
 UNHANDLED_ORIGINALS: Final = Rule(10, "remembering that a dedup id's message was cancelled")

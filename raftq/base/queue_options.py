@@ -398,11 +398,20 @@ def labels_of(config: Mapping[str, Any]) -> dict[str, str]:
     return {name.removeprefix(LABEL_PREFIX): text for name, text in config.items() if name.startswith(LABEL_PREFIX)}
 
 
+ENCRYPTION_MARK: Final = b"\xffraftq\0\1"
+"""Begins an encrypted body in a queue that also has plain ones. It is not UTF-8, so no SQS client can send it."""
+
+
 def wants_marked_bodies(config: Mapping[str, Any]) -> bool:
     """Whether SQS attributes ask for encryption, which a queue without `encrypted` leaves to its senders."""
-    is_managed = config.get(LABEL_PREFIX + SQS_LABEL_PREFIX + "SqsManagedSseEnabled") == "true"
-    has_kms_key = bool(config.get(LABEL_PREFIX + SQS_LABEL_PREFIX + "KmsMasterKeyId"))
-    return (is_managed or has_kms_key) and not config.get("encrypted")
+    return not config.get("encrypted") and labels_ask_for_encryption(config, prefix=LABEL_PREFIX)
+
+
+def labels_ask_for_encryption(labels: Mapping[str, Any], *, prefix: str = "") -> bool:
+    """Whether the SQS attributes among labels, whose names have this prefix, ask for encryption."""
+    is_managed = labels.get(prefix + SQS_LABEL_PREFIX + "SqsManagedSseEnabled") == "true"
+    has_kms_key = bool(labels.get(prefix + SQS_LABEL_PREFIX + "KmsMasterKeyId"))
+    return is_managed or has_kms_key
 
 
 def filter_bits(config: Mapping[str, Any]) -> int:

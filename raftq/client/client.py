@@ -326,10 +326,11 @@ class BaseClient(Administration, DirectSettler, Leasing, UserAdministration, Man
         append = await arguments.prepare(self._router, self.timeout)
         try:
             return await self._commit_append(append)
-        except QueueNotFound as error:
-            if error.outcome != "not_applied":
+        except RaftqError as error:
+            is_outdated = isinstance(error, QueueNotFound) or error.reason == "not_encrypted"
+            if not is_outdated or error.outcome != "not_applied":
                 raise
-        await self._router.current_queue(log, self.timeout)  # It may have been created again.
+        await self._router.current_queue(log, self.timeout)  # It may have been created again, or be encrypted now.
         return await self._commit_append(await arguments.prepare(self._router, self.timeout))
 
     async def _commit_append(self, append: PreparedAppend) -> Receipts:

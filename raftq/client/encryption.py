@@ -38,6 +38,7 @@ from raftq.base.batch import decode_headers, encode_headers
 from raftq.base.connection_variables import KEY_BYTES
 from raftq.base.env import Entropy
 from raftq.base.env.entropy import secure_bytes
+from raftq.base.queue_options import ENCRYPTION_MARK
 from raftq.base.reserved_names import DEAD_ERROR_HEADER
 from raftq.base.wire import operations as ops
 from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolError
@@ -45,8 +46,7 @@ from raftq.errors import AccessDenied, InvalidArgument, NotInstalled, ProtocolEr
 FORMAT: Final = 1
 OVERHEAD_BYTES: Final = 45
 """How many bytes encryption adds to a body."""
-MARK: Final = b"\xffraftq\0\1"
-"""Not UTF-8, so no SQS client can send it."""
+MARK: Final = ENCRYPTION_MARK
 MARKED_OVERHEAD_BYTES: Final = len(MARK) + OVERHEAD_BYTES
 
 _ID_BYTES: Final = 4
@@ -189,7 +189,7 @@ class Keyring:
         not encrypted: the cluster's metadata must not be able to turn encryption off.
         """
         if wants_marked and self._scoped is None:
-            return partial(_marked, self._seal_of(queue))
+            return self.marking_sealer(queue)
         if not is_encrypted:
             if self.has(queue) and queue not in self._plain:
                 raise AccessDenied(
@@ -199,6 +199,10 @@ class Keyring:
                 )
             return None
         return self._seal_of(queue)
+
+    def marking_sealer(self, queue: str) -> Seal:
+        """Return the function that encrypts and marks each body that is not marked yet. Raises: AccessDenied."""
+        return partial(_marked, self._seal_of(queue))
 
     def seal_marked(self, queue: str, body: bytes) -> bytes:
         """Encrypt a body for a queue that also holds plain ones. Raises: AccessDenied."""

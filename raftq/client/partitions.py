@@ -263,18 +263,22 @@ class PartitionClient(AsyncClient):
         *,
         min_sequence: int = 0,
         first: "PartitionWriter | None" = None,
+        sends_copies: bool = True,
     ) -> "PartitionWriter":
         """Open a producer on one partition.
 
         A `name` fences earlier writers of that name and continues their sequence numbers, or
         skips ahead to `min_sequence`. With `first`, the writer of partition 0, it raises ProducerFenced instead of
-        fencing a writer that has taken the name from that one.
+        fencing a writer that has taken the name from that one. With `sends_copies`, its bodies are as another queue
+        has stored them, so a queue whose encryption was switched on takes plain ones too.
         """
         # The producer's id, epoch and next sequence number.
         identity = ProducerIdentity(self._router, queue, PartitionNumber(partition), name, min_sequence)
         if name is not None:
             await identity.take_over(self.timeout, first.identity if first else None)
-        return PartitionWriter(self._router, identity, queue, PartitionNumber(partition), self.timeout)
+        return PartitionWriter(
+            self._router, identity, queue, PartitionNumber(partition), self.timeout, sends_copies=sends_copies
+        )
 
 
 class _PinnedBatch(OutgoingBatch):
@@ -313,7 +317,14 @@ class PartitionWriter:
     """
 
     def __init__(
-        self, router: Router, identity: ProducerIdentity, queue: QueueInfo, partition: PartitionNumber, seconds: float
+        self,
+        router: Router,
+        identity: ProducerIdentity,
+        queue: QueueInfo,
+        partition: PartitionNumber,
+        seconds: float,
+        *,
+        sends_copies: bool,
     ) -> None:
         self.producer = identity.producer
         self.first_sequence = self._sequence = identity.next_sequence
@@ -335,6 +346,7 @@ class PartitionWriter:
             compression=queue.compression,
             window=SPARSE_WINDOW,
             seconds=seconds,
+            sends_copies=sends_copies,
         )
 
     async def ready(self, *, is_sparse: bool = False) -> None:

@@ -2,7 +2,7 @@
 
 import json
 import random
-from contextlib import closing
+from contextlib import closing, suppress
 from uuid import uuid4
 
 import pytest
@@ -210,7 +210,7 @@ def test_a_running_producer_follows_a_switch_of_encryption(site, sqs, name, nati
     def is_refused():
         try:
             native_send(keyless, name, b"plain")
-        except raftq.AccessDenied:
+        except raftq.AccessDenied, raftq.InvalidArgument:
             return True
         return False
 
@@ -223,11 +223,29 @@ def test_a_running_producer_follows_a_switch_of_encryption(site, sqs, name, nati
         assert not is_refused()
         assert not is_encrypted()
         apply(sqs, url, **{SSE: "true"})
-        until(is_refused)
-        until(is_encrypted)
+        assert is_refused()
+        assert is_refused()
+        with suppress(raftq.InvalidArgument):  # A transaction is not repeated by itself.
+            assert is_encrypted()
+        assert is_encrypted()
         apply(sqs, url, **{SSE: "false"})
         assert not is_refused()
         until(lambda: not is_encrypted())
+
+
+def test_running_senders_store_no_plain_text_after_a_switch_through_another_gateway(site, sqs, name):
+    url, texts = create(sqs, name), [uuid4().hex for _ in range(2)]
+    other = site.sqs(site.gateway(encryption_keys={"*": [KEY]}))
+    with raftq.Client(site.url, encryption_keys={"*": KEY}) as native:
+        for _ in range(20):  # The caller's thread borrows the connection.
+            native.send(name, b"plain")
+        send(other, name, "plain")
+        apply(sqs, url, **{SSE: "true"})
+        native.send(name, texts[0].encode())
+        send(other, name, texts[1])
+        found = [each.body.decode() for each in native.receive(name, max_messages=30)]
+    assert found == ["plain"] * 21 + texts
+    assert not any(is_on_disk(site, text) for text in texts)
 
 
 def test_a_native_producer_encrypts_the_error_of_a_dead_letter_that_it_passes_on(site, sqs, name):

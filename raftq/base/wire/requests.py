@@ -106,6 +106,7 @@ _REJECTS: Final = 2
 _PUBLISH: Final = Struct("<BBHI")
 _GAP: Final = Struct("<Q")
 _HAS_GAP: Final = 1
+_IS_COPY: Final = 2
 _PUBLISHED: Final = Struct("<IIQIBBHQQ16sI")
 _PUBLISHED_FRAME: Final = Struct(HEADER.format + _PUBLISHED.format[1:])
 _REPEATED: Final = Struct("<IQ")
@@ -136,12 +137,14 @@ class Publish(NamedTuple):
 
     The leader drops a request that has not entered the log within `timeout_ms`; 0 is no limit.
     `gap` is how many sequence numbers the producer leaves out before this batch.
+    `is_copy` says that the bodies are as another queue has stored them, so that they may be plain text in any queue.
     """
 
     acks: int
     timeout_ms: int
     batch: Buffer
     gap: int = 0
+    is_copy: bool = False
 
 
 class Published(NamedTuple):
@@ -281,27 +284,29 @@ class Settled(NamedTuple):
 
 
 def encode_publish(request: Publish) -> list[Buffer]:
+    flags = _IS_COPY if request.is_copy else 0
     if request.gap:
-        fixed = _PUBLISH.pack(request.acks, _HAS_GAP, 0, request.timeout_ms)
+        fixed = _PUBLISH.pack(request.acks, flags | _HAS_GAP, 0, request.timeout_ms)
         return [fixed + _GAP.pack(request.gap), request.batch]
-    return [_PUBLISH.pack(request.acks, 0, 0, request.timeout_ms), request.batch]
+    return [_PUBLISH.pack(request.acks, flags, 0, request.timeout_ms), request.batch]
 
 
 def decode_publish(body: memoryview) -> Publish:
     if len(body) <= _PUBLISH.size:
         raise ProtocolError("a PUBLISH without a batch")
     acks, flags, zeros, timeout_ms = _PUBLISH.unpack_from(body)
-    if acks > ACKS_QUEUE or flags > _HAS_GAP or zeros:
+    if acks > ACKS_QUEUE or flags > _HAS_GAP | _IS_COPY or zeros:
         raise ProtocolError(f"a PUBLISH asks for unknown acks {acks}, or has its reserved bytes set")
-    if not flags:
-        return tuple.__new__(Publish, (acks, timeout_ms, body[_PUBLISH.size :], 0))
+    is_copy = flags & _IS_COPY != 0
+    if not flags & _HAS_GAP:
+        return tuple.__new__(Publish, (acks, timeout_ms, body[_PUBLISH.size :], 0, is_copy))
     batch_start = _PUBLISH.size + _GAP.size
     if len(body) <= batch_start:
         raise ProtocolError("a PUBLISH without a batch")
     (gap,) = _GAP.unpack_from(body, _PUBLISH.size)
     if not gap:
         raise ProtocolError("a PUBLISH declares a gap of 0; clear the flag instead")
-    return Publish(acks=acks, timeout_ms=timeout_ms, batch=body[batch_start:], gap=gap)
+    return Publish(acks=acks, timeout_ms=timeout_ms, batch=body[batch_start:], gap=gap, is_copy=is_copy)
 
 
 def encode_published(reply: Published) -> list[Buffer]:

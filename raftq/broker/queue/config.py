@@ -31,6 +31,7 @@ from raftq.base.queue_options import (
     AllowedValues,
     Option,
     SubscriptionPolicy,
+    labels_ask_for_encryption,
 )
 from raftq.base.subscription_policy import POLICY_OPTIONS
 from raftq.base.text.rates import exact_rate, parse_rate
@@ -170,6 +171,11 @@ class QueueConfig:
             if not changed.get(rate, True):
                 changed.setdefault(burst, 0)
         return _consistent(replace(self, **changed))
+
+    @property
+    def wants_marked(self) -> bool:
+        """As `wants_marked_bodies`, which takes the stored form."""
+        return not self.encrypted and labels_ask_for_encryption(self.labels)
 
     def to_map(self) -> dict[str, str | int | bool]:
         """The flat map that the log stores: the fields that differ from their defaults."""

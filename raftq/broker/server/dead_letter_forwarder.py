@@ -40,7 +40,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from xxhash import xxh3_64_intdigest
 
-from raftq.base import batch
+from raftq.base import batch, levels
 from raftq.base.backoff import Backoff
 from raftq.base.batch import KEEPS_AGE
 from raftq.base.batch.returned import addressee_of
@@ -485,7 +485,9 @@ class _SubscriptionForwarder:
         """Send the batch, and return the error, if any. The batch may have been stored despite it."""
         producer, self._producer = self._producer, None
         assert producer is not None, "the producer was opened first"
-        parts = requests.encode_publish(requests.Publish(requests.ACKS_QUORUM, 0, data))
+        # A node has no key, so it could not encrypt a plain dead letter. Older nodes refuse the flag.
+        is_copy = levels.ONLY_ENCRYPTED.at(self._context.host.identity.level)
+        parts = requests.encode_publish(requests.Publish(requests.ACKS_QUORUM, 0, data, is_copy=is_copy))
         try:
             with _at_target():
                 await self._calls.request_as(None, FrameKind.PUBLISH, *parts)

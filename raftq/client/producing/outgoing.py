@@ -399,6 +399,11 @@ class OutgoingBatch:
         return self.is_unknown or bool(self.unanswered)
 
     @property
+    def is_of_calls(self) -> bool:
+        """Whether a `Producer` has made it. A `PartitionWriter`'s batch cannot be split or renumbered."""
+        return self.is_shared or self.is_bounded
+
+    @property
     def submitted(self) -> int:
         """The number of messages for which no call waits, so that `flush` must report their failure."""
         return (self.count or len(self.bodies)) - len(self.awaited) if self.is_shared else 0
@@ -496,6 +501,12 @@ class OutgoingBatch:
             self.bodies, self.keys, self.headers,
             self.times, self.due, self.expire, self.priorities, self.dedup, self.shared,
         )  # fmt: skip
+
+    def encrypt(self, seal: Seal) -> None:
+        """Encrypt a batch that is not in the log. It keeps its `size`, which the producer has counted."""
+        sealed = self.columns().sealed(seal)
+        self.bodies = sealed.bodies
+        self.headers = sealed.headers
 
     def split(self, shares: Sequence[Sequence[int]]) -> list["OutgoingBatch"]:
         """Return a new batch for each list of positions. This one is done when all of them are."""

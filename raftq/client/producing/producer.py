@@ -737,6 +737,8 @@ class Producer:
         if isinstance(batch.error, MessageTooLarge):  # It may have gained a filter.
             self._refresh_at = self._clock.monotonic()
             self._stale_until = self._refresh_at + REFRESH_US
+        elif isinstance(batch.error, AccessDenied):  # Its encryption may have been switched on.
+            self._follow_metadata()
         if self._waiting:
             if batch.error is None:
                 self._stored_at = self._clock.monotonic()

@@ -29,6 +29,8 @@ delay and no error, unless the server has evicted the idle producer: then the ou
 
 A batch is split if several calls share it and it is refused for its contents, or if it exceeds a lowered limit
 (`batch_splitting.py`). A new epoch first proves that it is not in the log, and that no later batch has overtaken it.
+A batch that is refused as plain text, because encryption was switched on, is encrypted after the same proof. A writer
+of copies declares them as such instead. It waits for that refusal, because older nodes do not know the flag.
 
 A send queue that is refused backs off (`transport/write_admission.py`), so that its bodies do not cross the
 network again and again, and their outcomes are known:
@@ -164,10 +166,10 @@ class LentSendQueue(NamedTuple):
     """`SendQueue.batches`, which takes the connection back."""
 
 
-def publish_parts(batch: OutgoingBatch, now: int) -> list[Buffer]:
+def publish_parts(batch: OutgoingBatch, now: int, *, is_copy: bool = False) -> list[Buffer]:
     """Return the body of the request that sends an encoded batch at this monotonic time."""
     left_ms = max(leader_timeout_us(min(batch.until - now, RETRY_US_MAX)) // 1_000, 1)
-    publish = requests.Publish(batch.shared.acks, left_ms, batch.data, batch.gap)
+    publish = requests.Publish(batch.shared.acks, left_ms, batch.data, batch.gap, is_copy)
     return requests.encode_publish(publish)
 
 
@@ -185,6 +187,7 @@ class SendQueue:
         compression: str,
         window: int,
         seconds: float,
+        sends_copies: bool = False,
     ) -> None:
         self.partition = partition
         self.open: OutgoingBatch | None = None
@@ -218,6 +221,10 @@ class SendQueue:
         """The last error to report to the caller. Sequence gaps are handled here and never reported."""
         self._silent_node: str | None = None
         """The node whose silence ended the last connection."""
+        self._sends_copies = sends_copies
+        """Whether the bodies are as another queue has stored them."""
+        self._has_met_encryption = False
+        """Whether a leader has refused plain text. Batches from before that may still be waiting."""
         self._renew = False
         self._recovery: asyncio.Task[None] | None = None
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -346,6 +353,8 @@ class SendQueue:
         try:
             if batch.refused_keys:
                 check_not_held_back(batch)
+            if self._has_met_encryption and batch.is_of_calls and identity.known_queue().wants_marked:
+                batch.encrypt(self._router.keyring.marking_sealer(identity.queue.name))
             batch.encode(self._queue, self.partition, self.compression)
         except RaftqError as error:
             hold_back_keys(batch, error)
@@ -357,7 +366,7 @@ class SendQueue:
 
     def _send(self, batch: OutgoingBatch, connection: Connection) -> bool:
         now = self._clock.monotonic()
-        parts = publish_parts(batch, now)
+        parts = publish_parts(batch, now, is_copy=self._sends_copies and self._has_met_encryption)
         callback = partial(self._on_response, batch, self._generation)
         try:
             connection.send(FrameKind.PUBLISH, parts, callback)
@@ -606,6 +615,8 @@ class SendQueue:
             # did not arrive.
             self._renew = self._renew or batch is self._outstanding[0]
             self._recover(error)
+        elif isinstance(error, RaftqError) and error.reason == "not_encrypted":
+            self._refused_as_plain(batch, error)
         elif isinstance(error, RaftqError) and self._may_be_one_calls_fault(batch, error):
             self._refused_for_contents(batch, error)
         elif isinstance(error, (NotLeader, Moved)) or error.retriable:
@@ -618,8 +629,17 @@ class SendQueue:
             self._give_up(batch, error)
 
     def _may_be_one_calls_fault(self, batch: OutgoingBatch, error: RaftqError) -> bool:
-        is_of_calls = batch.is_shared or batch.is_bounded  # A `PartitionWriter` has no others.
-        return is_of_calls and is_refused_for_contents(batch, error, self._identity.known_queue())
+        return batch.is_of_calls and is_refused_for_contents(batch, error, self._identity.known_queue())
+
+    def _refused_as_plain(self, batch: OutgoingBatch, error: RaftqError) -> None:
+        self._has_met_encryption = True
+        if batch.is_of_calls:
+            self._renew = True
+            self._recover(error)
+        elif self._sends_copies:
+            self._recover(error)
+        else:
+            self._give_up(batch, error)
 
     def _refused_for_contents(self, batch: OutgoingBatch, error: RaftqError) -> None:
         # Growing pauses after a run of such batches would time out those behind it.
@@ -779,8 +799,9 @@ class SendQueue:
 
     async def _reach(self) -> None:
         if self._renew:
-            if any(isinstance(batch.refusal, QueueFull) for batch in self._outstanding):
-                # If the limit has been raised, the batch only has to wait for space.
+            # If the limit has been raised, the batch only has to wait for space.
+            may_fit_now = any(isinstance(batch.refusal, QueueFull) for batch in self._outstanding)
+            if may_fit_now or self._has_met_encryption:
                 await self._identity.refresh_queue(self._left_seconds())
             await self._identity.renew(self._left_seconds())
             self._renew = False

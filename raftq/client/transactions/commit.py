@@ -370,6 +370,8 @@ class TransactionCommit:
                 # The queue may have been recreated, so the next transaction looks it up.
                 for queue in self.buffer.queues():
                     self._router.forget(queue)
+            elif error.reason == "not_encrypted":
+                await self.locations.refresh()  # So that the next transaction encrypts.
             raise
 
     async def _commit_somewhere(self, deadline: _CommitDeadline) -> CommitResult:

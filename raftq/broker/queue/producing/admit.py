@@ -24,6 +24,8 @@ Rules:
 9. With filters, only wanted messages count against limits, and matching is charged to the apply budget
    (`filter_admission`). A retry is recognized first, because its original may be older than a filter.
 10. The stamp says whether apply is to discard returned dead letters for other subscriptions (`filtering`).
+11. While a queue's SQS attributes ask for encryption, only copies may be plain text. Senders cache a queue's options,
+    and would otherwise store secrets in the clear after the switch.
 """
 
 from collections import deque
@@ -31,12 +33,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.batch import (
     HEADERS,
     KEEPS_AGE,
     KEYS,
     PUBLISH,
     STAMP_BYTES,
+    Batch,
     Buffer,
     Header,
     column,
@@ -56,6 +60,7 @@ from raftq.base.limits import (
     MAX_TIMED_SPANS,
     PRODUCER_WINDOW,
 )
+from raftq.base.queue_options import ENCRYPTION_MARK
 from raftq.base.text.quantities import counted
 from raftq.broker.queue import feature_level
 from raftq.broker.queue.commands import move_commands
@@ -102,6 +107,7 @@ from raftq.errors import RETRY_SOON_SECONDS, Busy, Conflict, InvalidArgument, Qu
 from raftq.log.machine import Admitted, DuplicateOf, Later, Verdict
 
 _GAP_BYTES: Final = 8
+_GAP_END: Final = STAMP_BYTES + _GAP_BYTES
 
 _Key = tuple[int, int]
 _FENCES = (Configure, Drop, Redeliver, Redrive, Subscribe, OpenProducer, Seek, SetFilter, SetMissingTarget, Sweep)
@@ -132,7 +138,12 @@ def with_gap(stamp: bytes, batch: Header, gap: int) -> bytes:
 
 def declared_gap(header: bytes) -> int:
     """Return the gap in the header of a proposed publish; 0 if it has none."""
-    return int.from_bytes(header[STAMP_BYTES:], "little")
+    return int.from_bytes(header[STAMP_BYTES:_GAP_END], "little")
+
+
+def as_copy(header: bytes) -> bytes:
+    """Return the header that proposes a copy (rule 11). A byte after the gap says so, which never enters the log."""
+    return header.ljust(_GAP_END, b"\0") + b"\1"
 
 
 def repeated_in(partition: Partition, batch: AssignedBatch, ids: memoryview) -> tuple[tuple[int, int], ...]:
@@ -238,7 +249,7 @@ class QueueAdmission:
     ) -> Verdict:
         """Admit, defer or reject one proposal.
 
-        A publish is validated from its body. Of its header, only the kind and a sequence gap are read.
+        A publish is validated from its body. Of its header, only the kind, a gap and `as_copy` are read.
         """
         if self._activation:
             return Later(self._activation)
@@ -247,7 +258,7 @@ class QueueAdmission:
         try:
             if header and header[0] == PUBLISH:
                 gap = declared_gap(header) if len(header) > STAMP_BYTES else 0
-                return self._admit_within_budget(body, index, gap)
+                return self._admit_within_budget(body, index, gap, is_copy=len(header) > _GAP_END)
             if (later := self._budget.wait()) is not None:
                 return later
             command = check(header)
@@ -402,12 +413,12 @@ class QueueAdmission:
         tail.in_flight += 1
         self._in_flight.append(_ProposedFence(index, key, tail))
 
-    def _admit_within_budget(self, body: Buffer, index: Index, gap: int) -> Verdict:
+    def _admit_within_budget(self, body: Buffer, index: Index, gap: int, *, is_copy: bool) -> Verdict:
         batch = read_header(body)
         micros = publish_us(self._state, batch)
         if micros and (later := self._budget.wait()) is not None:
             return later
-        verdict = self._admit_publish(batch, body, index, gap)
+        verdict = self._admit_publish(batch, body, index, gap, is_copy=is_copy)
         if isinstance(verdict, Admitted):
             self._conditions.note(batch, body, verdict.header, index)
             micros += self._filter_steps
@@ -415,7 +426,9 @@ class QueueAdmission:
                 self._budget.charge(micros, index)
         return verdict
 
-    def _admit_publish(self, batch: Header, body: Buffer, index: Index, gap: int = 0, *, acks: bool = False) -> Verdict:
+    def _admit_publish(
+        self, batch: Header, body: Buffer, index: Index, gap: int = 0, *, acks: bool = False, is_copy: bool = False
+    ) -> Verdict:
         key = (batch.queue, batch.partition)
         tail = self._tails.get(key)
         if tail is not None and tail.fence:
@@ -444,11 +457,29 @@ class QueueAdmission:
             verdict = self._check_producer(batch, body, partition, tail, gap)
             if verdict is not None:
                 return verdict
+        if config.labels and not is_copy and (refusal := self._check_encrypted(batch, body, partition)):
+            return refusal
         if partition.filters.matcher is not None:
             verdict = self._check_filtering(batch, body, partition)
             if verdict is not None:
                 return verdict
         return self._admit_new(batch, body, partition, index, size, acks=acks)
+
+    def _check_encrypted(self, batch: Header, body: Buffer, partition: Partition) -> RaftqError | None:
+        """Apply rule 11. An error is returned, so that a transaction is rolled back."""
+        if not partition.config.wants_marked or not self._state.has(levels.ONLY_ENCRYPTED):
+            return None
+        try:
+            bodies = Batch(body, batch).bodies()
+        except RaftqError as unreadable:
+            return unreadable
+        if all(each.startswith(ENCRYPTION_MARK) for each in bodies):
+            return None
+        return InvalidArgument(
+            f"the encryption of queue {batch.queue} has been switched on, so it takes no plain text; "
+            "send again, with raftq 0.10.0 or later and the queue's key",
+            reason="not_encrypted",
+        )
 
     def _check_filtering(self, batch: Header, body: Buffer, partition: Partition) -> Verdict | None:
         """Add the batch to `_filter_steps`. An error is returned, so that a transaction is rolled back."""
@@ -512,7 +543,7 @@ class QueueAdmission:
         """The fast path of `admit`, for an uncompressed batch without option columns: return its stamp.
 
         None means that the caller must use `admit`. That is always so without a producer, or with a size
-        limit or `index_keys`. Only a batch with headers, or a filter, needs the `body`.
+        limit or `index_keys`. Only a batch with headers, a filter or encryption needs the `body`.
         """
         key = (batch.queue, batch.partition)
         partition = self._state.partitions.get(key)
@@ -531,6 +562,8 @@ class QueueAdmission:
         if not self._state_budget.has_room(key, batch.count, index):
             return None
         if self._check_producer(batch, b"", partition, tail) is not None:
+            return None
+        if config.labels and self._check_encrypted(batch, body, partition) is not None:
             return None
         if batch.flags & HEADERS and filtering.may_have_foreign(self._state, partition, batch, body):
             return None

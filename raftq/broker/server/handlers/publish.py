@@ -32,7 +32,7 @@ from raftq.base.security.permissions import SYSTEM_QUEUES
 from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
 from raftq.broker.queue.machine import QueueMachine
-from raftq.broker.queue.producing.admit import QueueAdmission, with_gap
+from raftq.broker.queue.producing.admit import QueueAdmission, as_copy, with_gap
 from raftq.broker.queue.replies import Published
 from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.handlers.publish_pacing import (
@@ -112,11 +112,11 @@ class PublishCoalescer:
         if len(body) > _SMALL_BYTES:
             return False
         try:
-            acks, timeout_ms, publish, gap = requests.decode_publish(body)
+            acks, timeout_ms, publish, gap, is_copy = requests.decode_publish(body)
             data = bytes(publish)
             header = batch.read_header(data)
             # The flags from DUE up are per-message options. A `gap` leaves out sequence numbers.
-            if not header.producer or header.codec or header.flags >= batch.DUE or gap:
+            if not header.producer or header.codec or header.flags >= batch.DUE or gap or is_copy:
                 return False
             route = (header.queue, header.partition, acks)
             found = self._open.get(route) or self._open_route(route)
@@ -367,6 +367,8 @@ class PublishHandler:
         stamp, body = command_of(self._context, publish.batch, header, group)
         if publish.gap:
             stamp = with_gap(stamp, header, publish.gap)
+        if publish.is_copy:
+            stamp = as_copy(stamp)
         acks = publish.acks
         if acks == requests.ACKS_QUEUE:
             acks = requests.ACKS_NAMES.index(self._context.metadata.acks(header.queue))

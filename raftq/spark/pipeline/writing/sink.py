@@ -161,7 +161,7 @@ class _TaskAttempt:
             await self._fence.register(self._task)
             name, base = self._history.producer_name, self._base
         self._writers = await together(
-            self._client.writer(self._queue, partition, name, min_sequence=base)
+            self._client.writer(self._queue, partition, name, min_sequence=base, sends_copies=False)
             for partition in range(len(self._queue.groups))
         )
         await self._fence.check()
