@@ -334,7 +334,7 @@ _TABLE: Final = (
            needs=levels.DEFAULT_RETRIES, mirror="follows", replay=True),
     Option("expires_after", "Delete when unused for", _TIMING, _duration(limits.DELAY_US_MAX),
            help="Delete the queue and its messages once nobody has received from it, read it or declared it "
-                "for this long. Sends do not count.",
+                "for this long. Sends do not count, but a delayed message does until it is due.",
            needs=levels.QUEUE_EXPIRY, mirror="never", replay=False, unset="Never"),
 )
 # fmt: on

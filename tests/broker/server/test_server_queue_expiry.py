@@ -122,6 +122,11 @@ async def pause(client, seconds):
     await client.resume_queue("q", subscription="default")
 
 
+async def schedule(client, seconds):
+    await client.send("q", b"later", delay=seconds)
+    await asyncio.sleep(seconds)
+
+
 async def be_dead_letter_queue(client, seconds):
     await client.create_queue("source", dead_letter_queue="q")
     await asyncio.sleep(seconds)
@@ -129,7 +134,7 @@ async def be_dead_letter_queue(client, seconds):
 
 
 @pytest.mark.parametrize("has_elections", [False, True])
-@pytest.mark.parametrize("use", [wait, consume, follow, keep_in_flight, pause, be_dead_letter_queue])
+@pytest.mark.parametrize("use", [wait, consume, follow, keep_in_flight, pause, schedule, be_dead_letter_queue])
 def test_a_lasting_use_keeps_a_queue_until_it_ends(world, use, has_elections):
     async def with_client():
         url = "raftq://" + ",".join(f"{name}:{CLIENT_PORT}" for name in world.names)
@@ -146,6 +151,49 @@ def test_a_lasting_use_keeps_a_queue_until_it_ends(world, use, has_elections):
         world.start(name)
     world.until(outcome.done, 600)
     outcome.result()
+
+
+async def delay_a_send(client, seconds):
+    await client.send("q", b"later", delay=seconds)
+
+
+async def delay_a_retry(client, seconds):
+    await client.send("q", b"later")
+    await client.nack(await client.receive("q", wait=1), delay=seconds)
+
+
+@pytest.mark.parametrize("delay", [delay_a_send, delay_a_retry])
+def test_a_message_that_is_not_yet_due_keeps_its_queue(world, delay):
+    async def scenario(client):
+        await delay(client, 2 * EXPIRES)
+        await asyncio.sleep(3 * EXPIRES - 1)
+        assert [each.body for each in await client.receive("q", wait=1)] == [b"later"]
+
+    create(world)
+    world.carry_out(scenario)
+
+
+def test_a_cancelled_message_no_longer_keeps_its_queue(world):
+    async def scenario(client):
+        receipt = await client.send("q", b"never", delay="1d")
+        await asyncio.sleep(2 * EXPIRES)
+        assert await client.cancel("q", receipt) == 1
+        await expires_in_time(client)
+
+    create(world)
+    world.carry_out(scenario)
+
+
+def test_sends_that_wait_for_the_reorder_window_do_not_keep_a_queue(world):
+    async def scenario(client):
+        for _ in range(EXPIRES - 1):
+            await client.send("q", b"nobody receives this")
+            await asyncio.sleep(1)
+        await asyncio.sleep(4)
+        assert "q" not in await names(client)
+
+    create(world, partitions=1, ordering="timestamp", reorder_window=5)
+    world.carry_out(scenario)
 
 
 def test_the_option_can_be_added_changed_and_removed(world):

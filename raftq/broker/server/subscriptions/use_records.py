@@ -3,9 +3,9 @@
 Use is recorded about once in each renewal interval, and a receive that finds an older record waits for a new one.
 So whoever knows only the record can tell that the last use was at most one interval after it.
 
-A queue is in use if one of its subscriptions is, or a reader reads it. A group's leader notices that, and has it
-recorded in the metadata. The metadata leader asks every group before it lets a queue expire
-(`controller/queue_expiry.py`).
+A queue is in use if one of its subscriptions is, a reader reads it, or one of its messages is not yet due. A group's
+leader notices that, and has it recorded in the metadata. The metadata leader asks every group before it lets a queue
+expire (`controller/queue_expiry.py`).
 
 Rules for queues:
 
@@ -22,6 +22,7 @@ from typing import Final
 from raftq.base.ids import GroupId, Micros, QueueId
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
+from raftq.broker.queue.config import BY_TIME
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.server.context import NodeContext, machine_of
@@ -70,6 +71,14 @@ def is_occupied(subscription: Subscription) -> bool:
     # It is busy while it has messages in flight, or some that wait for the delivery rate.
     # While it is joining or paused, even live consumers get nothing from it.
     return subscription.is_busy or subscription.is_joining or subscription.config.paused
+
+
+def _awaits_delay(subscription: Subscription) -> bool:
+    """Whether a message is put off until later. It would be lost with its queue before anybody could receive it."""
+    if subscription.config.ordering == BY_TIME:
+        # Every send waits for the reorder window, so senders alone would keep the queue for ever.
+        return subscription.delayed_messages > subscription.scheduled_messages
+    return subscription.delayed_messages > 0
 
 
 @dataclass(slots=True)
@@ -177,7 +186,8 @@ class QueueUse:
         if any(is_waiting(group.group, queue) for is_waiting in self.waiters):
             return True
         partitions = machine_of(group).partitions_of(queue)
-        return any(is_occupied(each) for partition in partitions for each in partition.subscriptions.values())
+        subscriptions = (each for partition in partitions for each in partition.subscriptions.values())
+        return any(is_occupied(each) or _awaits_delay(each) for each in subscriptions)
 
     def _led(self, group: Group) -> None:
         self._leaderships[group] = _LeaderState(since=self._context.now())
