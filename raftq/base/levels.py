@@ -251,3 +251,5 @@ DEATH_REPORTS: Final = Rule(10, "reporting deaths")
 """A partition records which dead letters workers have dealt with. All earlier ones count as such."""
 QUEUE_EXPIRY: Final = Rule(10, "a queue's expires_after")
 """The metadata records when a queue was last used, and deletes it once it has been unused for that long."""
+OWN_TTL_ARRIVALS: Final = Rule(10, "recording when a message with its own ttl has arrived")
+"""A native queue records the arrivals that a switch to SQS semantics could not derive from expiry times."""

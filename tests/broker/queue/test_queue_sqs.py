@@ -6,6 +6,7 @@ from itertools import count
 import pytest
 from queue_world import DEFAULT, QUEUE, SECOND, CheckedQueue, Client, copy_of, offsets, replay
 
+from raftq.base import levels
 from raftq.base.batch import KEEPS_AGE, dedup_hash
 from raftq.broker.queue import commands
 from raftq.broker.queue.commands import lease_commands
@@ -122,6 +123,41 @@ def test_a_message_keeps_its_own_time_to_live(semantics):
     world.update(semantics="sqs", message_ttl=None)
     world.tick(100)
     assert world.received() == [0]
+
+
+def switched_with_own_ttl(level, **own):
+    """A message with a ttl of 100 s, sent 10 s before its queue became an SQS queue."""
+    world = Sqs(level=level, semantics="native", message_ttl=DAY)
+    world.publish(1, **own)
+    world.tick(10)
+    world.update(semantics="sqs")
+    return world
+
+
+@pytest.mark.parametrize("own", [{"ttl_us": 100 * SECOND}, {"expire": [100 * SECOND]}])
+@pytest.mark.parametrize("retention", [60, 1_000, 2 * DAY])
+def test_a_message_with_its_own_time_to_live_keeps_its_age_in_a_switch(own, retention):
+    world = switched_with_own_ttl(levels.OWN_TTL_ARRIVALS.level, **own)
+    world.update(message_ttl=retention)
+    world.tick(min(retention, 100) - 11)
+    assert world.counts == (1, 0, 0, 0)
+    world.tick(1)
+    assert world.counts == (0, 0, 0, 0)
+
+
+def test_below_its_level_a_switch_takes_an_own_time_to_live_for_an_old_age():
+    world = switched_with_own_ttl(levels.OWN_TTL_ARRIVALS.level - 1, ttl_us=100 * SECOND)
+    world.update(message_ttl=1_000)
+    world.tick()
+    assert world.counts == (0, 0, 0, 0)
+
+
+def test_a_former_retention_does_not_shorten_an_own_time_to_live():
+    world = Sqs(level=levels.OWN_TTL_ARRIVALS.level, message_ttl=60)
+    world.update(semantics="native", message_ttl=DAY)
+    world.publish(1, ttl_us=100 * SECOND)
+    world.tick(99)
+    assert world.counts == (1, 0, 0, 0)
 
 
 def test_a_backlog_of_unknown_age_counts_as_new():

@@ -9,6 +9,7 @@ Rules:
 2. With per-key ordering, a change of `delay` applies to the messages that were never delivered.
 3. A native queue records expiry times, not arrivals. When it becomes an SQS queue, the arrivals are derived
    from those. A message whose arrival cannot be derived counts as new, so that it does not expire early.
+   One whose own time to live is shorter than the queue's has its arrival recorded (`producing.delivery_options`).
 4. When an SQS queue becomes a native one, its messages keep the retention that they have then.
 5. One command does all this, so the metadata leader refuses such a change above `MAX_RECONFIGURED_MESSAGES`.
 """

@@ -96,7 +96,7 @@ def apply_options(
     stale = _stale(partition, expiries, arrivals, now) if ends_at_once else ()
     partition.timers.lifetimes.add([run for run in expiries if run[0] > now] if stale else expiries)
     dues = _dues(partition, header, body, base, clock)
-    partition.timers.arrivals.add(arrivals)
+    partition.timers.arrivals.add(arrivals or _underivable_arrivals(state, partition, expiries, now))
     ready_until = _ready_until(state, partition, now)
     partition.timers.scheduled.add([run for run in dues if run[0] > ready_until])
     state.apply_cost += (len(expiries) + len(dues)) // 2
@@ -231,6 +231,22 @@ def _arrivals(header: Header, body: Buffer, base: int, clock: _BatchClock) -> li
     return _runs([min(due, clock.now) or clock.now for due in clock.log_times(dues)], base)
 
 
+def _underivable_arrivals(
+    state: QueueGroupState, partition: Partition, expiries: list[_TimedRange], now: int
+) -> list[_TimedRange]:
+    """The arrivals of a native queue's new messages that expire before its `message_ttl`.
+
+    A switch to SQS semantics subtracts that from each expiry time. It would take these messages for older than
+    they are, and a shorter retention would then end them early.
+    """
+    queue_ttl = partition.config.message_ttl_us
+    if not (queue_ttl and state.has(levels.OWN_TTL_ARRIVALS)):
+        return []
+    if partition.timers.retention_us:  # It is left from SQS semantics, and would apply to these arrivals.
+        return []
+    return [(now, start, stop) for expiry, start, stop in expiries if now < expiry < now + queue_ttl]
+
+
 def _expiries(config: QueueConfig, header: Header, body: Buffer, base: int, clock: _BatchClock) -> list[_TimedRange]:
     """The expiry time of each message: the earliest of its own, its batch's and a native queue's."""
     if config.is_sqs:
@@ -335,6 +351,7 @@ def apply_together(state: QueueGroupState, partition: Partition, batches: Sequen
     if partition.traits.levels is not None:
         partition.traits.levels.append(priorities)
     partition.timers.lifetimes.add_each(expiries)
+    partition.timers.arrivals.add_each(_underivable_arrivals(state, partition, expiries, now))
     partition.timers.scheduled.add_each(dues)
     state.apply_cost += min(len(expiries), len(dues))
     state.watch_schedules(partition)

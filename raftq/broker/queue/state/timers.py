@@ -21,7 +21,7 @@ class PartitionTimers:
         self.lifetimes = empties.SCHEDULE
         """When messages expire. With SQS semantics, only by their own time to live."""
         self.arrivals = empties.SCHEDULE
-        """When messages arrived, recorded only with SQS semantics."""
+        """When messages arrived. A native queue records only those that their expiry times do not tell."""
         self.retention_us = retention_us
         """The messages in `arrivals` expire at this age; 0 is never."""
 
