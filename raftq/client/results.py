@@ -118,7 +118,7 @@ class Outlook:
 
     Attributes:
         waiting_consumers: Consumers that are waiting for messages.
-        oldest_ready_age: The age of the oldest ready message, in seconds.
+        oldest_ready_age: Seconds since the first ready message was sent, or became due if it was scheduled.
         next_deadline: When the next delay or visibility timeout ends, in seconds since 1970.
     """
 

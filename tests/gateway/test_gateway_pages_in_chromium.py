@@ -314,7 +314,11 @@ def test_the_subscription_that_is_ten_minutes_behind_stands_out(site, page, visi
     client.ack(others)
     assert standing_out(page, visit, "clicks") == {""}
     # Only `c` has the first message unfinished.
-    monkeypatch.setattr(lag, "age_us", lambda _group, _partition, offset: 600_000_000 * (offset == first.offset))
+
+    def published_at(group, _partition, offset):
+        return group.raft.log_time() - 600_000_000 * (offset == first.offset)
+
+    monkeypatch.setattr(lag, "_published_at", published_at)
     assert standing_out(page, visit, "clicks") == {"c"}
     visit("?q=clicks")
     assert page.locator(".badge.warn").all_inner_texts() == ["10 min behind"]

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raftq.base.batch import STAMP_BYTES, Stamp, read_stamp
+from raftq.base.batch import HEADER_BYTES, HEADER_STRUCT, STAMP_BYTES, Header, Stamp, read_stamp
 from raftq.base.ids import Index, Micros, Offset, PartitionNumber, QueueId
 from raftq.errors import Corrupted, RaftqError
 from raftq.log.raft.entry import BODY_IS_DIGEST, ENTRY_HEADER_BYTES, HEADER
@@ -247,6 +247,18 @@ class LogLookup:
             return self._times.of(queue, partition, found) if found else None
         except Corrupted:
             return None
+
+    def batch_header(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Header | None:
+        """The unverified header of the batch in the log that holds `offset`. Statistics need not read the rest."""
+        found = self._contents.batches.first_from(queue, partition, offset)
+        if found is None or found.base_offset > offset:
+            return None
+        start = found.location.position
+        try:
+            data = self._files.read(found.location.segment, start, start + HEADER_BYTES)
+        except Corrupted:
+            return None
+        return Header._make(HEADER_STRUCT.unpack(data))
 
     def index_of(self, queue: QueueId, partition: PartitionNumber, offset: Offset) -> Index | None:
         """The index of the entry whose batch holds `offset`, or else has the next higher offset."""

@@ -7,7 +7,7 @@ import asyncio
 
 import pytest
 from support.secured_world import SecuredWorld
-from support.server_world import ServerCluster
+from support.server_world import SECOND, ServerCluster
 
 from raftq import AccessDenied, Lag
 
@@ -55,6 +55,74 @@ def test_a_message_is_lag_in_every_unfinished_state_once_it_is_due(world):
         assert await lag(client) == (20, 1)
         await client.nack(await client.receive("q", wait=20), reject=True)
         assert await lag(client) == (0, 0)
+
+    world.carry_out(scenario)
+
+
+async def send_with_delay(client, now):
+    await client.send("q", b"x", delay=60)
+
+
+async def send_with_due_time(client, now):
+    await client.send("q", b"x", deliver_at=now + 60)
+
+
+async def send_with_former_queue_delay(client, now):
+    await client.update_queue("q", delay=60)
+    await client.send("q", b"x")
+    await client.update_queue("q", delay=5)
+
+
+async def send_to_reorder_window(client, now):
+    await client.delete_queue("q")
+    await client.create_queue("q", partitions=1, ordering="timestamp", reorder_window=60)
+    await client.send("q", b"x")
+
+
+@pytest.mark.parametrize(
+    "send", [send_with_delay, send_with_due_time, send_with_former_queue_delay, send_to_reorder_window]
+)
+def test_a_scheduled_message_lags_from_when_it_is_due(world, send):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1)
+        await send(client, world.client_environment.clock.wall() / SECOND)
+        await asyncio.sleep(70)
+        assert await lag(client) == (10, 1)
+        assert round((await client.describe_queue("q")).outlook.oldest_ready_age) == 10
+        [oldest] = [each.facts["oldest"] for each in await client.why("q") if "oldest" in each.facts]
+        assert round(oldest["age_us"] / SECOND) == 10
+
+    world.carry_out(scenario)
+
+
+def test_measuring_lag_reads_no_bodies(world, monkeypatch):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1)
+        await client.send("q", b"later", delay=5)
+        await client.send("q", b"now")
+        await asyncio.sleep(10)
+        monkeypatch.delattr("raftq.broker.server.stats.lag.batch_at")
+        assert await lag(client) == (10, 2)
+
+    world.carry_out(scenario)
+
+
+@pytest.mark.parametrize("state", ["scheduled", "ready", "in_flight", "delayed"])
+def test_messages_that_have_just_become_due_hide_no_older_lag(world, state):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1, visibility_timeout=HOUR)
+        await client.send_many("q", [b"later"] * (1 if state == "scheduled" else 20), delay=60)
+        await client.send("q", b"done")
+        await client.ack(await client.receive("q", wait=1))
+        await client.send("q", b"stuck", delay=10 if state == "scheduled" else None)
+        if state in {"in_flight", "delayed"}:
+            stuck = await client.receive("q", wait=1)
+            await client.send("q", b"done")
+            await client.ack(await client.receive("q", wait=1))
+            if state == "delayed":
+                await client.nack(stuck, delay=HOUR)
+        await asyncio.sleep(62)
+        assert await lag(client) == ((52, 2) if state == "scheduled" else (62, 21))
 
     world.carry_out(scenario)
 

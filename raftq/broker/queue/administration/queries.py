@@ -31,6 +31,7 @@ RELEASED: Final = "released"
 """The state of a message below the truncation point, of which only totals remain."""
 
 _RANGES_SEARCHED: Final = 256
+_SAMPLED: Final = 8
 
 
 class SubscriptionStats(NamedTuple):
@@ -396,16 +397,41 @@ def due(partition: Partition, subscription: Subscription) -> Unfinished | None:
     messages = subscription.unfinished - subscription.scheduled_messages
     if not messages:
         return None
-    unfinished = subscription.finished.missing(subscription.start, partition.next_offset)
-    for start, stop in islice(unfinished, _RANGES_SEARCHED):
-        for offset, _ in partition.timers.scheduled.waiting.missing(start, stop):
-            return Unfinished(offset, messages)
+    for offset in _due_from(partition, subscription, subscription.start):
+        return Unfinished(offset, messages)
     # So many scheduled messages come first that each state is asked for its oldest instead.
-    offsets = [span.start for span in islice(subscription.in_flight.spans(), _RANGES_SEARCHED)]
-    offsets += [span.start for _, span in islice(subscription.delayed, 1)]
+    offsets = _first_in_each_state(partition, subscription, _RANGES_SEARCHED)
+    return Unfinished(min(offsets), messages) if offsets else None
+
+
+def due_samples(partition: Partition, subscription: Subscription) -> list[int]:
+    """A few ascending offsets among which to look for the message that has been due for longest.
+
+    It need not have the lowest offset, because a scheduled message is sent before others that are due earlier.
+    """
+    offsets = _first_in_each_state(partition, subscription, _SAMPLED)
+    offsets += islice(_due_from(partition, subscription, subscription.start), _SAMPLED)
+    # A backlog that the consumers have not reached begins after the last message that they have finished.
+    offsets += islice(_due_from(partition, subscription, subscription.finished.end), _SAMPLED)
+    return sorted({offset for offset in offsets if not subscription.finished.overlaps(offset, offset + 1)})
+
+
+def _due_from(partition: Partition, subscription: Subscription, first: int) -> Iterator[int]:
+    """Yield the unfinished offsets from `first` on that are not scheduled for later. It may stop early."""
+    first = min(max(first, subscription.start), partition.next_offset)
+    unfinished = subscription.finished.missing(first, partition.next_offset)
+    for part in islice(unfinished, _RANGES_SEARCHED):
+        for start, stop in partition.timers.scheduled.waiting.missing(*part):
+            yield from range(start, stop)
+
+
+def _first_in_each_state(partition: Partition, subscription: Subscription, most: int) -> list[int]:
+    """Offsets from the earliest deliveries, the next retries and the ready messages."""
+    offsets = [span.start for span in islice(subscription.in_flight.spans(), most)]
+    offsets += [span.start for _, span in islice(subscription.delayed, _SAMPLED)]
     if (ready := first_ready(partition, subscription)) is not None:
         offsets.append(ready)
-    return Unfinished(min(offsets), messages) if offsets else None
+    return offsets
 
 
 def untaken(subscription: Subscription) -> Unfinished | None:

@@ -84,7 +84,7 @@ def apply_options(
 ) -> tuple[tuple[tuple[int, int], ...], tuple[Effect, ...]]:
     """Enqueue a new batch; return (position, offset of the original) of each duplicate, and the effects."""
     # `lead` is how far the group's log time is ahead of the wall clock.
-    end, clock = base + header.count, _BatchClock(now, state.shared.lead, header.base_time)
+    end, clock = base + header.count, BatchClock(now, state.shared.lead, header.base_time)
     _note_traits(partition, header, body, clock)
     times = partition.traits.times
     oldest = now - partition.config.reorder_window_us
@@ -180,7 +180,7 @@ def _forget_finished(state: QueueGroupState, partition: Partition, count: int) -
             schedule.forget_some(partition.is_gone, min(_SCANNED_MIN + 2 * count, _SCANNED_MAX))
 
 
-class _BatchClock(NamedTuple):
+class BatchClock(NamedTuple):
     """Converts the times in a batch to log time."""
 
     now: int
@@ -209,7 +209,7 @@ def _runs(values: Iterable[int], start: int) -> list[_TimedRange]:
     return runs
 
 
-def _dues(partition: Partition, header: Header, body: Buffer, base: int, clock: _BatchClock) -> list[_TimedRange]:
+def _dues(partition: Partition, header: Header, body: Buffer, base: int, clock: BatchClock) -> list[_TimedRange]:
     """The due time of each delayed message."""
     config, end = partition.config, base + header.count
     if partition.traits.times is not None:  # It is ordered by timestamp.
@@ -223,7 +223,7 @@ def _dues(partition: Partition, header: Header, body: Buffer, base: int, clock: 
     return _runs([due or usual for due in clock.log_times(dues)], base)
 
 
-def _arrivals(header: Header, body: Buffer, base: int, clock: _BatchClock) -> list[_TimedRange]:
+def _arrivals(header: Header, body: Buffer, base: int, clock: BatchClock) -> list[_TimedRange]:
     """When each message's retention starts. A forwarded dead letter may keep its age."""
     dues = column(body, header, "due") if header.ttl == KEEPS_AGE else None
     if dues is None:
@@ -247,7 +247,7 @@ def _underivable_arrivals(
     return [(now, start, stop) for expiry, start, stop in expiries if now < expiry < now + queue_ttl]
 
 
-def _expiries(config: QueueConfig, header: Header, body: Buffer, base: int, clock: _BatchClock) -> list[_TimedRange]:
+def _expiries(config: QueueConfig, header: Header, body: Buffer, base: int, clock: BatchClock) -> list[_TimedRange]:
     """The expiry time of each message: the earliest of its own, its batch's and a native queue's."""
     if config.is_sqs:
         lifetimes = [header.ttl] if header.ttl not in {0, KEEPS_AGE} else []
@@ -261,7 +261,7 @@ def _expiries(config: QueueConfig, header: Header, body: Buffer, base: int, cloc
     return _runs([min(end, usual) if end and usual else end or usual for end in log_times], base)
 
 
-def _note_traits(partition: Partition, header: Header, body: Buffer, clock: _BatchClock) -> None:
+def _note_traits(partition: Partition, header: Header, body: Buffer, clock: BatchClock) -> None:
     """Store the columns that the ordering uses."""
     traits, count = partition.traits, header.count
     if traits.keys is not None:

@@ -35,12 +35,12 @@ from raftq.broker.server.routing.server_call import ServerCall
 from raftq.broker.server.stats.consumer_activity import LeaseActivity, busy_clients, facts_of
 from raftq.broker.server.stats.hosted_partitions import check_available, frozen, hosted
 from raftq.broker.server.stats.lag import (
+    DueTimes,
     MeasuredLag,
     add_lags,
     cursor_lags,
     furthest_behind,
     log_status,
-    published_at,
     subscription_lag,
 )
 from raftq.broker.server.stats.message_rates import RateCounters, wanted_rate
@@ -88,8 +88,10 @@ def subscription_statuses(
             # "paused", the name of the option that keeps ready messages waiting, or "".
             limit = holding_limit(subscription, now + lead) if subscription else ""
             lag = MeasuredLag()
+            oldest_ready_at = None
             if partition and subscription:
                 lag = subscription_lag(group, partition, subscription, queue_name)
+                oldest_ready_at = DueTimes(group, partition).of(status.first_ready)
             found.setdefault(counts.name, []).append(
                 {
                     "now": now,
@@ -114,7 +116,7 @@ def subscription_statuses(
                     # its limit.
                     "unscanned": _unscanned(subscription) if subscription else 0,
                     "is_window_full": _is_window_full(subscription) if subscription else False,
-                    "oldest_ready_at": wall(published_at(group, stats.queue, stats.partition, status.first_ready)),
+                    "oldest_ready_at": wall(oldest_ready_at),
                     "lag": lag,
                     "next_due": wall(status.next_due),
                     "next_expiry": wall(status.next_expiry),

@@ -37,10 +37,10 @@ def oldest_message(
 ) -> ops.OldestMessage | None:
     """Describe the message that determines the lag of the subscription `name`."""
     candidates = [
-        (lag.age_us(group, partition, found.oldest), found.oldest, partition)
+        (found.lag.age_us, found.offset, partition)
         for partition in partitions
         if name in partition.subscriptions
-        and (found := lag.unfinished(partition, partition.subscriptions[name], queue_name))
+        and (found := lag.oldest_due(group, partition, partition.subscriptions[name], queue_name))
     ]
     if not candidates:
         return None

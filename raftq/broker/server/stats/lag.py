@@ -1,9 +1,9 @@
 """Measures lag: how old the oldest unfinished message of a subscription or cursor is, and how many follow.
 
 Everything that shows a lag gets it from here. A message is unfinished while it is ready, in flight or waiting for
-a retry. One that is scheduled for later counts once it is due. Its age runs from its publish, so a subscription
-that seeks back a day is a day behind. A log's "default" has no lag until somebody asks for it, which only the sum
-over its partitions shows.
+a retry. Its age runs from its publish, so a subscription that seeks back a day is a day behind. One that is scheduled
+for later counts and ages only from when it is due. A log's "default" has no lag until somebody asks for it, which
+only the sum over its partitions shows.
 
 A queue with retain="log" retains settled messages, like a Kafka topic. Its readers store their positions as cursors.
 What such a partition stores, and who has yet to read it, is reported here too. The queue's status and metrics use
@@ -11,21 +11,30 @@ these figures, and so does a trim, which must not delete what is still unread.
 """
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from heapq import nlargest
 from typing import NamedTuple
 
 from raftq.base import levels
+from raftq.base.batch import DUE, column, read_header
 from raftq.base.endings import FILTERED, RETENTION
-from raftq.base.ids import Micros, Offset, PartitionNumber, QueueId
+from raftq.base.ids import Micros, Offset
 from raftq.base.limits import MAX_CURSORS
 from raftq.base.reserved_names import is_internal_cursor, is_long_running
 from raftq.base.wire import operations as ops
 from raftq.broker.queue.administration import queries
+from raftq.broker.queue.administration.undelivered import queue_delays
+from raftq.broker.queue.producing.delivery_options import BatchClock
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.structures.ranges import RangeSet
+from raftq.broker.server.context import machine_of
+from raftq.broker.server.stats.hosted_partitions import batch_at
+from raftq.errors import RaftqError
 from raftq.log.host import Group
+from raftq.log.machine import NO_LEAD
+from raftq.log.storage.file_reads import StoredBatch
 
 
 class MeasuredLag(NamedTuple):
@@ -39,31 +48,90 @@ class MeasuredLag(NamedTuple):
         return MeasuredLag(max(self.age_us, other.age_us), self.messages + other.messages)
 
 
-def published_at(group: Group, queue: QueueId, partition: PartitionNumber, offset: int | None) -> Micros | None:
+class OldestDue(NamedTuple):
+    """A subscription's lag in one partition, and the message that determines its age."""
+
+    lag: MeasuredLag
+    offset: int
+
+
+def _published_at(group: Group, partition: Partition, offset: int) -> Micros | None:
     """When a message was published, if this replica can read its entry."""
-    if offset is None:
-        return None
-    return group.log.extent.published_at(queue, partition, Offset(offset))
+    return group.log.extent.published_at(partition.queue, partition.number, Offset(offset))
+
+
+def _time_since(group: Group, time: int | None) -> int:
+    return 0 if time is None else max(group.raft.log_time() - time, 0)
 
 
 def age_us(group: Group, partition: Partition, offset: int) -> int:
     """The time since a message was published; 0 if this replica cannot read its entry."""
-    since = published_at(group, partition.queue, partition.number, offset)
-    return 0 if since is None else max(group.raft.log_time() - since, 0)
+    return _time_since(group, _published_at(group, partition, offset))
 
 
-def unfinished(partition: Partition, subscription: Subscription, queue_name: str) -> queries.Unfinished | None:
-    """The messages that count as the subscription's lag. A flow is meant to stay in flight, so that is no lag."""
-    if is_long_running(queue_name):
-        return queries.untaken(subscription)
-    return queries.due(partition, subscription)
+class DueTimes:
+    """Works out from their batches when a partition's messages became due. The state forgets that as they do."""
+
+    def __init__(self, group: Group, partition: Partition) -> None:
+        self._group = group
+        self._partition = partition
+        self._last: StoredBatch | None = None
+
+    def of(self, offset: int | None) -> Micros | None:
+        """When a message that is no longer scheduled became due, if this replica can read its entry."""
+        published = None if offset is None else _published_at(self._group, self._partition, offset)
+        if offset is None or published is None:
+            return None
+        due: int = published
+        with suppress(RaftqError, OSError):
+            due = max(self._scheduled_for(Offset(offset), published), published)
+        return Micros(min(due, self._group.raft.log_time()))  # It may have been woken early.
+
+    def _scheduled_for(self, offset: Offset, published: int) -> int:
+        partition = self._partition
+        if partition.traits.times is not None:  # It is ordered by timestamp.
+            timestamp = max((time for _, _, time in partition.traits.times.runs(offset, offset + 1)), default=0)
+            return timestamp + partition.config.reorder_window_us
+        header = self._group.log.extent.batch_header(partition.queue, partition.number, offset)
+        if header is None or header.flags & DUE:
+            stored = self._batch(offset)
+            header = read_header(stored.data)
+            dues = column(stored.data, header, "due")
+            if dues is not None and (due := dues[offset - stored.base_offset]):
+                clock = BatchClock(published, machine_of(self._group).lead or NO_LEAD, header.base_time)
+                return clock.log_times([due])[0]
+        queue_delay = next((delay for stop, delay in queue_delays(partition) if offset < stop), 0)
+        return published + (header.delay or queue_delay)
+
+    def _batch(self, offset: Offset) -> StoredBatch:
+        last = self._last
+        if last is None or not 0 <= offset - last.base_offset < last.count:
+            last = self._last = batch_at(self._group, self._partition.queue, self._partition.number, offset)
+        return last
+
+
+def oldest_due(group: Group, partition: Partition, subscription: Subscription, queue_name: str) -> OldestDue | None:
+    """Find the subscription's message that has been due for longest. Among many scheduled ones, it is an estimate."""
+    runs_long = is_long_running(queue_name)  # A flow is meant to stay in flight, so that is no lag.
+    found = queries.untaken(subscription) if runs_long else queries.due(partition, subscription)
+    if found is None:
+        return None
+    due_times = DueTimes(group, partition)
+    oldest = found.oldest
+    since = due_times.of(oldest)
+    if since is not None and not runs_long and since != _published_at(group, partition, oldest):
+        # It was scheduled, and must not hide a later message that has waited for longer.
+        for offset in queries.due_samples(partition, subscription):
+            due = due_times.of(offset)
+            if due is not None and due < since:
+                oldest = offset
+                since = due
+    return OldestDue(MeasuredLag(_time_since(group, since), found.messages), oldest)
 
 
 def subscription_lag(group: Group, partition: Partition, subscription: Subscription, queue_name: str) -> MeasuredLag:
-    found = unfinished(partition, subscription, queue_name)
-    if found is None:
-        return MeasuredLag()
-    return MeasuredLag(age_us(group, partition, found.oldest), found.messages)
+    found = oldest_due(group, partition, subscription, queue_name)
+    return MeasuredLag() if found is None else found.lag
 
 
 def reader_cursors(partition: Partition, queue_name: str) -> dict[str, int]:
