@@ -247,6 +247,8 @@ UNHANDLED_ORIGINALS: Final = Rule(10, "remembering that a dedup id's message was
 """A partition knows for its whole dedup window which of the ids' messages have ended unhandled."""
 SCHEDULES: Final = Rule(10, "remembering the ticks of schedules")
 """The metadata has a record of each schedule of recurring messages."""
+HELD_CHANGES: Final = Rule(10, "recording deleted keys")
+"""The log names each deleted key by its digest. A partition keeps those, and its cancellations, for its mirrors."""
 DEATH_REPORTS: Final = Rule(10, "reporting deaths")
 """A partition records which dead letters workers have dealt with. All earlier ones count as such."""
 QUEUE_EXPIRY: Final = Rule(10, "a queue's expires_after")

@@ -79,6 +79,31 @@ def test_a_restarted_mirror_finishes_a_cancellation_that_the_source_has_forgotte
     simulate(scenario, members="", outsiders="ab", tuning=FORGETFUL)
 
 
+@pytest.mark.parametrize("is_copied", [False, True])
+@pytest.mark.parametrize("delay", [None, 600])
+def test_a_stopped_mirror_gets_a_cancellation_however_far_the_source_compacts(is_copied, delay):
+    async def scenario(world, client):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", partitions=1, audit_retention=0)
+            await Mirror(a, b, "q").run(once=True)
+            receipt = await a.send("q", b"cancelled", delay=delay)
+            if is_copied:
+                await Mirror(a, b, "q").run(once=True)
+            assert await a.cancel("q", receipt, ready=True) == 1
+            await a.send("q", b"next")
+            await a.create_queue("traffic", audit_retention=0)
+            for _ in range(40):
+                await a.send("traffic", bytes(1_000))
+                await a.ack(await a.receive("traffic"))
+            await asyncio.sleep(3)
+            assert (await a.bounds(await a.queue_info("q")))[0].start == int(is_copied)
+            await Mirror(a, b, "q").run(once=True)
+            assert bodies(await take_all(b)) == [b"next"]
+            assert (await b.describe_queue("q")).subscriptions["default"].delayed == 0
+
+    simulate(scenario, members="", outsiders="ab", tuning=FORGETFUL)
+
+
 @RETAIN
 def test_a_mirror_cancels_its_own_copies_only(retain):
     async def scenario(world, client):

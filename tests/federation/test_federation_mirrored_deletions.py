@@ -11,10 +11,14 @@ from support.sparse_world import LOG, SparseWorld
 from support.standby_world import Sites, roll_back
 
 from raftq.base.jumps import FIRST_FLOOR
+from raftq.base.wire import operations as ops
 from raftq.broker.queue.commands.recovery_commands import encode_jump
+from raftq.broker.server.admin import offset_operations
+from raftq.broker.server.keys.key_removal import DeleteKeyOperation
 from raftq.client.reading import queue_reads
-from raftq.errors import AccessDenied, InvalidArgument
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument
 from raftq.federation.member_client import ClusterClient
+from raftq.federation.mirrors.key_deletions import HeldDeletions
 from raftq.federation.mirrors.queue_mirror import Mirror
 from raftq.federation.mirrors.retention_holds import list_holds
 
@@ -95,6 +99,123 @@ def test_a_key_goes_although_its_last_value_was_never_copied(world):
     world.play(scenario)
 
 
+async def copied_and_trimmed(client, keys, **options):
+    await client.create_queue("log", partitions=1, **LOG, **options)
+    for key in keys:
+        await client.send("log", b"old", key=key)
+    await sync(client)
+    await client.trim("log", before=len(keys), force=True)
+
+
+@pytest.mark.parametrize("options", [{}, {"forget_keys": True}], ids=str)
+def test_a_key_goes_although_the_source_has_nothing_left_of_it(world, monkeypatch, options):
+    async def scenario(client):
+        await copied_and_trimmed(client, [b"a", b"b", b"c", b"a", b"kept"], **options)
+        await world.compact(client, range(5))
+        for key in (b"a", b"b", b"c"):
+            assert await client.delete_key("log", key) == 0
+        await sync(client)
+        assert await contents(client, "copy") == [(b"kept", b"old")]
+        await client.send("copy", b"local", key=b"a")
+        await client.send("log", b"new", key=b"a")
+        await sync(client)
+        assert await contents(client, "copy") == [(b"a", b"local"), (b"a", b"new"), (b"kept", b"old")]
+        assert not world.leading("log")[1].held_changes
+
+    monkeypatch.setattr(offset_operations, "PAGE_DELETED_KEYS", 2)
+    world.play(scenario)
+
+
+def test_a_key_goes_although_the_source_has_settled_it(world):
+    async def scenario(client):
+        for name in ("log", "copy"):
+            await client.create_queue(name, partitions=1, index_keys=True, audit_retention=0)
+        await client.send_many("log", [b"deleted", b"kept"], keys=[b"a", b"b"])
+        await sync(client)
+        await client.ack(await client.receive("log", max_messages=2))
+        await world.compact(client, range(2))
+        await client.delete_key("log", b"a")
+        await sync(client)
+        assert [message.body for message in await client.receive("copy", max_messages=2)] == [b"kept"]
+
+    world.play(scenario)
+
+
+@pytest.mark.parametrize("before", range(7))
+def test_the_copy_keeps_the_messages_from_the_bound_on(world, monkeypatch, before):
+    async def scenario(client):
+        await client.create_queue("log", partitions=1, **LOG)
+        for bodies in ([b"0"], [b"1", b"2", b"3"], [b"4"], [b"5"]):
+            await client.send_many("log", bodies, keys=[b"a"] * len(bodies))
+            await sync(client)
+            await client.send("copy", b"local")
+        await client.trim("log", before=6, force=True)
+        await client.delete_key("log", b"a", before=before)
+        await sync(client)
+        copies = [int(each.body) async for each in client.reader("copy", follow=False) if each.key]
+        assert copies == list(range(before, 6))
+
+    monkeypatch.setattr(queue_reads, "READ_BYTES", 1)
+    world.play(scenario)
+
+
+@pytest.mark.parametrize("later", ["none", "same key", "behind a gap"])
+def test_a_dead_letter_goes_that_no_reader_of_the_copy_gets(world, later):
+    async def scenario(client):
+        await copied_and_trimmed(client, [b"a"])
+        [message] = await client.receive("copy", wait=1)
+        await message.nack(reject=True)
+        await client.trim("copy", before=1, force=True)
+        await client.delete_key("log", b"a")
+        if later == "behind a gap":
+            await client.send("log", b"never copied", key=b"b")
+            await client.delete_key("log", b"b")
+        if later != "none":
+            await client.send("log", b"new", key=b"a" if later == "same key" else b"c")
+        await sync(client)
+        assert (await client.describe_queue("copy")).subscriptions["default"].dead == 0
+        assert await contents(client, "copy") == await contents(client, "log")
+
+    world.play(scenario)
+
+
+def test_a_deletion_outlasts_mirrors_that_stop_between_the_copy_and_it(world):
+    async def scenario(client):
+        await copied_and_trimmed(client, [b"a"])
+        await client.delete_key("log", b"a")
+        await client.send("log", b"new", key=b"b")
+        for _ in range(2):
+            with patch.object(HeldDeletions, "pass_on", side_effect=ConnectionFailed), pytest.raises(ConnectionFailed):
+                await sync(client)
+        await sync(client)
+        assert await contents(client, "copy") == [(b"b", b"new")]
+
+    world.play(scenario)
+
+
+def test_a_source_at_level_9_has_its_retained_keys_deleted():
+    async def scenario(client):
+        await client.create_queue("log", partitions=1, **LOG)
+        await client.send_many("log", [b"deleted", b"kept"], keys=[b"a", b"b"])
+        await sync(client)
+        await client.delete_key("log", b"a")
+        await sync(client)
+        assert await contents(client, "copy") == [(b"b", b"kept")]
+
+    with SparseWorld(max_feature_level=9) as world:
+        world.play(scenario)
+
+
+@pytest.mark.parametrize("names", [{}, {"key": b"a", "key_digest": bytes(16)}])
+def test_a_deletion_names_its_key_in_one_way(world, names):
+    async def scenario(client):
+        await client.create_queue("log", partitions=1, **LOG)
+        with pytest.raises(InvalidArgument, match="either a key or a key_digest"):
+            await client.call(ops.DELETE_KEY(name="log", partition=0, key_hash=1, before=1, start=0, **names))
+
+    world.play(scenario)
+
+
 def test_a_superseded_message_keeps_its_dead_letter_on_the_target(world):
     async def scenario(client):
         await client.create_queue("log", partitions=1, keep_last=1, **LOG)
@@ -120,7 +241,7 @@ def test_a_deletion_that_the_target_denies_stops_the_mirror(world, monkeypatch):
         await sync(client)
         await client.delete_key("log", b"a")
         with monkeypatch.context() as denying:
-            denying.setattr(client, "delete_key", deny)
+            denying.setattr(DeleteKeyOperation, "_delete_page", deny)
             with pytest.raises(AccessDenied):
                 await sync(client)
         await sync(client)

@@ -226,14 +226,18 @@ def test_an_archive_keeps_superseded_values_but_none_of_an_erased_key(tmp_path):
     assert len(from_files(tmp_path / "archive", payload="none")) == 4
 
 
-def test_an_archive_hides_a_deleted_key_that_had_left_the_cluster(tmp_path):
+@pytest.mark.parametrize("forgets", [False, True])
+def test_an_archive_hides_a_deleted_key_that_had_left_the_cluster(tmp_path, forgets):
     async def scenario(client):
-        await client.create_queue("q", partitions=1, retain="log", index_keys=True)
+        await client.create_queue("q", partitions=1, retain="log", index_keys=True, forget_keys=forgets)
         await client.send_many("q", [b"old", b"new", b"other"], keys=[b"erased", b"erased", b"kept"])
         await client.trim("q", before=3, force=True)
+        async with asyncio.timeout(600):
+            while forgets and (await client.read_key("q", b"erased")).version is not None:  # noqa: ASYNC110
+                await asyncio.sleep(1)
         assert await client.delete_key("q", b"erased") == 0
         for _ in range(60):
-            await client.send("q", b"later")
+            await client.send("q", b"later", key=b"erased")
 
     with ServerCluster("n1", groups=1) as world, following(world, store := MemoryStore()) as job:
         world.carry_out(scenario)

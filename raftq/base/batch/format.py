@@ -63,6 +63,7 @@ Rule 7. A `due` or `expire` value up to DELAY_US_MAX is relative to when the bat
 import sys
 from array import array
 from collections.abc import Sequence
+from hashlib import blake2b
 from struct import Struct, calcsize
 from typing import Final, Literal, NamedTuple
 
@@ -160,6 +161,11 @@ def columns_bytes(flags: int, count: int) -> int:
 def key_hash(key: bytes) -> int:
     """A key's value in the `key_hash` column, which also selects its partition."""
     return xxh3_64_intdigest(key)
+
+
+def key_digest(key: bytes) -> bytes:
+    """Names a deleted key without storing it again. Unlike with `key_hash`, nobody can craft a collision."""
+    return blake2b(key, digest_size=16).digest()
 
 
 def dedup_hash(identifier: bytes) -> bytes:

@@ -89,6 +89,7 @@ The first byte of a header is its kind; `commands.layout` has the rest. A featur
     95 OPEN_AT_FLOOR       [10] a command that opens a partition, which then begins with a jump
     96 ANNOUNCE_DEATH      [10] count the next death of a message as reported (`administration.death_reports`)
     97 REPORT_DEATHS       [10] record which dead letters their consumers have dealt with
+    104 NOTE_DELETED_KEY   [10] tell mirrors and log archives of a finished `delete_key`
 
 Rules
 -----

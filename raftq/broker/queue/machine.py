@@ -127,6 +127,7 @@ _PLAIN: Final[dict[int, Callable[[QueueGroupState, Meta, Any], Result[object]]]]
     layout.DISCARD_LOST: lost_messages.discard_lost,
     layout.RELEASE_PAST: truncation.truncate_history,
     layout.REMOVE_MESSAGES: removal.remove_messages,
+    layout.NOTE_DELETED_KEY: removal.note_deleted_key,
     layout.FORGET_KEYS: removal.forget_keys,
     layout.SET_ERASURE: removal.set_erasure,
     layout.SET_FILTER: subscription_changes.set_filter,

@@ -1,14 +1,15 @@
 """Repeats the source's calls of `delete_key` on a mirror's target.
 
-The source records which offsets it has removed, but neither their keys nor the reason. So the mirror looks for copies
-of those offsets that the target retains, and takes the keys from there. It stores nothing, and after a restart finds
-whatever it has missed.
+The source keeps each call for as long as a hold needs it (`broker/queue/state/held_changes.py`), and `HeldDeletions`
+repeats those. It keeps none below feature level 10, or for a mirror without a hold. So `KeyDeletions` also looks for
+copies of removed offsets that the target retains, and takes the keys from there. Neither stores anything, and after a
+restart both find what they have missed.
 
 Rules:
 
 1. A removal waits until all that the source had before it is copied. Otherwise the target would lose a key's old
    messages before it has the one that replaces them.
-2. A key is deleted only up to its last removed copy, so later messages stay.
+2. A key is deleted only among the copies of what the call has covered, so later messages stay.
 3. What `keep_last` has superseded is left to the target. A deletion would also purge the key's dead letters.
 4. The source's messages of the key must fit a deletion, and a jump is none. After a recovery or a restore, the target
    may have the only copy of the messages at those offsets.
@@ -20,6 +21,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from raftq.base import levels
 from raftq.base.batch import KEYS, Batch, key_hash
 from raftq.base.ids import PartitionNumber
 from raftq.base.task_groups import together
@@ -31,6 +33,88 @@ from raftq.federation.mirrors.republishing import RepublishingCopy, Side
 _REPEAT_SECONDS: Final = 2.0
 _PAUSE_FACTOR: Final = 20
 """A pause is this much longer than the search before it. A busy log with `keep_last` always has removals."""
+
+
+class HeldDeletions:
+    """Repeats the deletions that one partition has kept, during one session of a mirror. Methods raise RaftqError."""
+
+    def __init__(self, source: Side, target: Side, copy: RepublishingCopy) -> None:
+        self._source, self._from = source
+        self._target, self._to = target
+        self._copy = copy
+        self._last_end = 0
+        self._done_at_last_end = 0
+
+    async def pass_on(self) -> None:
+        """Repeat the deletions that the copy has reached. Call it while nothing is being copied."""
+        while self._copy.has_deleted_keys and self._to.config.get("index_keys"):
+            request = ops.DELETED_KEYS(
+                name=self._from.name,
+                id=self._from.id,
+                partition=self._copy.partition,
+                end=self._last_end,
+                skip=self._done_at_last_end,
+            )
+            deletions = (await self._source.call(request))["deletions"]
+            if not deletions:
+                return
+            can_delete = await self._check_target()
+            for end, before, hashed, digest in deletions:
+                if end > self._copy.position:  # Rule 1.
+                    return
+                if can_delete:
+                    await self._delete(hashed, digest, before=await self._target_bound(hashed, before))
+                self._done_at_last_end = self._done_at_last_end + 1 if end == self._last_end else 1
+                self._last_end = end
+
+    async def _check_target(self) -> bool:
+        """Return whether the target can delete a key by its digest, and warn if not."""
+        if levels.HELD_CHANGES.at((await self._target.status())["feature_level"] or 0):
+            return True
+        log.warning(
+            "queue %r has deleted keys, and its copy %r may keep their older messages; upgrade the target's cluster",
+            self._from.name,
+            self._to.name,
+        )
+        return False
+
+    async def _target_bound(self, hashed: int, before: int) -> int:
+        """Translate a deletion's bound into an offset of the target (rule 2)."""
+        bound = await self._copy.end_of_copies_below(before)
+        if bound is not None:
+            return bound
+        # The target can still have unreadable copies, as dead letters or in a backlog beyond its retention.
+        request = ops.READ_KEY(
+            name=self._from.name,
+            id=self._from.id,
+            partition=self._copy.partition,
+            key_hash=hashed,
+            start=0,
+            stop=0,
+            limit=0,
+            reverse=False,
+        )
+        version = (await self._source.call(request))["version"]
+        may_have_later_messages = version is None or version >= before
+        return 0 if may_have_later_messages else self._copy.copies_end
+
+    async def _delete(self, hashed: int, digest: bytes, *, before: int) -> None:
+        partition = PartitionNumber(self._copy.partition)
+        start = 0
+        while start < before:
+            request = ops.DELETE_KEY(
+                name=self._to.name,
+                id=self._to.id,
+                partition=partition,
+                key_digest=digest,
+                key_hash=hashed,
+                before=before,
+                start=start,
+                dead_letters=True,
+            )
+            page = await self._target.reads(self._to).key_page(partition, request)
+            start = page["next"]
+            before = page["before"]
 
 
 class _CopiedBatch(NamedTuple):

@@ -32,7 +32,7 @@ from raftq.client.transport.routing import fetch_pages
 from raftq.errors import InvalidArgument, OffsetOutOfRange, QueueNotEmpty, QueueNotFound, RaftqError, SequenceGap
 from raftq.federation.copy_checks import TargetCheck, require_live_level
 from raftq.federation.member_client import ClusterClient, log
-from raftq.federation.mirrors.key_deletions import KeyDeletions, follow_deletions
+from raftq.federation.mirrors.key_deletions import HeldDeletions, KeyDeletions, follow_deletions
 from raftq.federation.mirrors.republishing import Continuity, RepublishingCopy, Side, open_copies
 from raftq.federation.mirrors.retention_holds import (
     HoldStatus,
@@ -156,6 +156,7 @@ class _MirrorSession:
     queue: QueueInfo
     target_queue: QueueInfo
     copies: list[RepublishingCopy]
+    deletions: list[HeldDeletions]
     hold: RetentionHold
     lineage: MirrorLineage
     """Records on the target which queues are mirrored into it, to detect a loop."""
@@ -368,15 +369,20 @@ class Mirror:
             elif not await self._copy(session, behind):
                 return False
             if checks:
-                is_delayed = await has_delayed(self._target, self._target_queue)
-                await together(copy.copy_cancellations(may_be_scheduled=is_delayed) for copy in session.copies)
-                await self._confirm_source(session)
-                await session.hold.advance(session.positions)
+                await self._advance_hold(session)
             if once:
                 return await self._catch_up(session)
             if is_outdated():
                 break
         return False
+
+    async def _advance_hold(self, session: _MirrorSession) -> None:
+        """Repeat the source's cancellations and deletions, and only then move the hold, which keeps them too."""
+        is_delayed = await has_delayed(self._target, self._target_queue)
+        await together(copy.copy_cancellations(may_be_scheduled=is_delayed) for copy in session.copies)
+        await self._confirm_source(session)
+        await together(each.pass_on() for each in session.deletions)
+        await session.hold.advance(session.positions)
 
     async def _confirm_source(self, session: _MirrorSession) -> None:
         """Call it before the hold advances, which would release the messages at reused offsets."""
@@ -394,7 +400,7 @@ class Mirror:
             if not await self._copy(session, [copy]):
                 return False
         if overtaken:
-            await session.hold.advance(session.positions)
+            await self._advance_hold(session)
         return True
 
     async def _secure(self, session: _MirrorSession) -> None:
@@ -575,7 +581,8 @@ class Mirror:
                 await copy.start_at(stored.start)
         self._stored = {copy.partition: copy.position for copy in copies}
         self._opened = queue, other
-        return _MirrorSession(queue, other, copies, hold, lineage, first_pass)
+        deletions = [HeldDeletions((source, queue), (target, other), copy) for copy in copies]
+        return _MirrorSession(queue, other, copies, deletions, hold, lineage, first_pass)
 
     async def _finish_cancellations(self, copies: list[RepublishingCopy]) -> None:
         """Cancel what an interrupted session has copied only to cancel it."""

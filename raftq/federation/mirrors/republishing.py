@@ -242,6 +242,10 @@ class RepublishingCopy:
         self._cancellations = Cancellations(self._source, self._from.name, partition)
         self.superseding_end = 0
         """The messages that have superseded those that this copy left out are below this source offset."""
+        self.has_deleted_keys = False
+        """Whether the source has kept any calls of `delete_key` for its mirrors, when it was last asked."""
+        self.copies_end = 0
+        """The target's offset after the last copy, or 0 if that is unknown."""
         self._spooled: AsyncGenerator[Stretch] | None = None
         self._fetched_duplicates: deque[set[int]] = deque()
         """The duplicates of each `Stretch` (a range of offsets with its batches) that is not copied yet."""
@@ -257,6 +261,7 @@ class RepublishingCopy:
         deciding = None if first is None else first._writer  # noqa: SLF001
         self._writer = await self._target.writer(self.target_queue, self.partition, self._name, first=deciding)
         self.position = self._writer.first_sequence
+        self.copies_end = self._writer.previous_offset + 1
         return self
 
     async def watch_source(self, on_step_back: Callable[[int], None], known: CopiedMessage | None = None) -> None:
@@ -373,6 +378,7 @@ class RepublishingCopy:
     def note_source_state(self, page: ops.Unsettled) -> None:
         """Take note of the source's response to `unsettled`. Call it before copying up to its end."""
         self._cancellations.note(page)
+        self.has_deleted_keys = "has_deleted_keys" in page
 
     async def copy_cancellations(self, *, may_be_scheduled: bool) -> None:
         """Cancel the copies of messages that the source has cancelled since.
@@ -448,6 +454,31 @@ class RepublishingCopy:
             searches.append((wanted, range(span.start, middle)))
         return found
 
+    async def end_of_copies_below(self, stop: int) -> int | None:
+        """The target's offset after its copies of the source offsets below `stop`; None if it cannot be read there."""
+        if stop >= self.position and self.copies_end:
+            return self.copies_end
+        end = None
+        next_copy = None
+        spans = list((await self._target.extent(self.target_queue, self.partition)).parts)
+        while spans:
+            span = spans.pop()
+            if not span:
+                continue
+            middle = span[len(span) // 2]
+            copies = await self._first_copies(range(middle, span.stop))
+            for base, source in copies:
+                if source.start < stop:
+                    end = base + min(len(source), stop - source.start)
+                elif source.start == stop:
+                    next_copy = base
+            if not copies or copies[0][1].start >= stop:
+                spans.append(range(span.start, middle))
+                continue
+            base, source = copies[-1]
+            spans = [range(base + len(source), span.stop)] if source.stop < stop else []
+        return end or next_copy
+
     async def _first_copies(self, span: range) -> Sequence[tuple[int, range]]:
         """The first few copied batches in `span`, each as its offset and its source offsets."""
         async with aclosing(self._target.raw_batches(self.target_queue, self.partition, span)) as responses:
@@ -488,7 +519,7 @@ class RepublishingCopy:
                 columns = _mark_duplicates(columns, self.position, duplicates)
             copied = range(self.position, self.position + last - first)
             on_ack = partial(self._note_copied, copied, follows_gap=bool(gap))
-            self._writer.write(self._schedule(columns), on_ack, gap=gap)
+            self._writer.write(self._schedule(columns), on_ack, on_stored=self._note_stored, gap=gap)
             self.position = copied.stop
             self.continuity.last = CopiedMessage.of(batch, last - 1, copied[-1])
 
@@ -503,6 +534,9 @@ class RepublishingCopy:
                 f"it has gained partitions, so the ordered target {self.target_queue.name!r} would have that key in "
                 "two partitions; use a target without ordering, or `raftq replay`, which routes by key"
             )
+
+    def _note_stored(self, offsets: range) -> None:
+        self.copies_end = max(self.copies_end, offsets.stop)
 
     def _note_copied(self, offsets: range, *, follows_gap: bool) -> None:
         if follows_gap:

@@ -5,6 +5,7 @@ A hold keeps stored data and has no effect on consumers.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import starmap
 from typing import Any, Final
 
 from xxhash import xxh3_64_hexdigest
@@ -86,11 +87,14 @@ class RetentionHold:
         self._has_no_subscription = False
 
     async def secure(self, config: Mapping[str, Any], positions: list[int]) -> None:
-        """Keep the messages from `positions` on. Call it before reading the ends to copy up to."""
+        """Keep the messages from `positions` on. Call it before reading the ends to copy up to.
+
+        It advances no hold. An earlier run may have stopped before it repeated the changes that the hold keeps.
+        """
         if self._positions is not None:
             return
         try:
-            await self._set(positions)
+            await self._set(await together(starmap(self._at_most_held, enumerate(positions))))
         except AccessDenied:
             # A log keeps its messages without a hold, so permission to receive is enough to mirror it.
             if config.get("retain") != "log":
@@ -99,8 +103,12 @@ class RetentionHold:
         else:
             self.is_denied = False
 
+    async def _at_most_held(self, partition: int, position: int) -> int:
+        holds = (await partition_state(self._source, self._queue, partition))["holds"]
+        return min([position, *(offset for name, offset, _ in holds if name == self.name)])
+
     async def advance(self, positions: list[int]) -> None:
-        """Move the hold up to `positions`. Everything below them must be on the target."""
+        """Move the hold up to `positions`. The messages below them, and the changes so far, must be on the target."""
         if self._positions is not None and positions != self._positions:
             await self._set(positions)
 

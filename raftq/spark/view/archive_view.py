@@ -7,8 +7,8 @@ Rules:
 
 1. An interval is replayed only if the next snapshot has forgotten messages that were not settled at its start.
 2. A state does not say why a message was removed, so the commands are read for a queue that may have removed any.
-3. `delete_key` names the messages that the cluster still has, or else the key's last one. So the keys
-   of the erased messages are looked up, and everything before them with the same key counts as erased.
+3. `delete_key` logs its key's digest once it has finished, and from feature level 10 only. So the keys of the messages
+   that it has removed are looked up too, and everything before them with the same key counts as erased.
 """
 
 from collections import defaultdict
@@ -24,7 +24,7 @@ from raftq.base.endings import CANCELLED, KEY_DELETED, REPEATED
 from raftq.broker.queue.administration.skipped_offsets import skipped
 from raftq.broker.queue.administration.undelivered import queue_delays, recorded_kinds
 from raftq.broker.queue.commands import layout
-from raftq.broker.queue.commands.retention_commands import read_remove_messages
+from raftq.broker.queue.commands.retention_commands import read_note_deleted_key, read_remove_messages
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.client.reading.absent_offsets import NOTHING_ABSENT, OffsetSet
@@ -62,9 +62,10 @@ def kinds_in_archive(source: ArchiveSource, on_damage: OnDamage = fail) -> Queue
             collector.add_group(parts[present[0] :], len(parts) if reads_to_end else len(present))
         elif reads_to_end:
             collector.add_group(parts, len(parts))
-    erased_keys = _erased_keys(source, collector.of_kind(Kind.ERASED), on_damage)
+    for key, message_key, offset in _erased_messages(source, collector.of_kind(Kind.ERASED), on_damage):
+        collector.add_erased_key(key, batch.key_digest(message_key), before=offset + 1)
     found: QueueKinds = {}
-    for key in collector.ranges.keys() | collector.delays.keys():
+    for key in collector.ranges.keys() | collector.delays.keys() | collector.erased_keys.keys():
         listed = collector.ranges[key]
         for explained in (Kind.SUPERSEDED, Kind.ERASED, Kind.SKIPPED):
             for part in listed[explained]:
@@ -74,7 +75,7 @@ def kinds_in_archive(source: ArchiveSource, on_damage: OnDamage = fail) -> Queue
             ranges[Kind.SKIPPED] = more | OffsetSet(list(listed[Kind.SKIPPED]))
         runs = groupby(sorted(collector.delays[key].items()), itemgetter(1))
         delays = [max(run) for _, run in runs]
-        found[key] = PartitionKinds(ranges, erased_keys=erased_keys.get(key, {}), delays=delays)
+        found[key] = PartitionKinds(ranges, erased_keys=collector.erased_keys[key], delays=delays)
     return found
 
 
@@ -104,6 +105,7 @@ class _Collector:
         self.ranges: dict[_Key, dict[Kind, RangeSet]] = defaultdict(lambda: defaultdict(RangeSet))
         self.delays: dict[_Key, dict[int, int]] = defaultdict(dict)
         """The queue's `delay`, by the offset up to which a state has seen it."""
+        self.erased_keys: dict[_Key, dict[bytes, int]] = defaultdict(dict)
         self._queues = queues
         self._on_damage = on_damage
 
@@ -112,6 +114,10 @@ class _Collector:
 
     def of_kind(self, kind: Kind) -> dict[_Key, RangeSet]:
         return {key: listed[kind] for key, listed in self.ranges.items() if listed[kind]}
+
+    def add_erased_key(self, key: _Key, digest: bytes, *, before: int) -> None:
+        erased = self.erased_keys[key]
+        erased[digest] = max(erased.get(digest, 0), before)
 
     def add_group(self, parts: Sequence[IntervalPart], selected: int) -> None:
         """Read the first `selected` parts, and later ones until the messages of those are settled."""
@@ -201,28 +207,29 @@ class _Collector:
                     kind = Kind.ERASED if command.reason == KEY_DELETED else Kind.SUPERSEDED
                     for each in command.ranges if self.is_wanted(command.queue) else ():
                         self.ranges[command.queue, command.partition][kind].include(*each)
+            elif header[0] == layout.NOTE_DELETED_KEY:
+                deleted = read_note_deleted_key(header)
+                if self.is_wanted(deleted.queue):
+                    self.add_erased_key((deleted.queue, deleted.partition), deleted.key_digest, before=deleted.before)
 
 
 def _headers(entry: Entry) -> list[bytes]:
     return [header for header, _body in commands(entry) if header] if entry.kind == COMMANDS else []
 
 
-def _erased_keys(
+def _erased_messages(
     source: ArchiveSource, erased: dict[_Key, RangeSet], on_damage: OnDamage
-) -> dict[_Key, dict[bytes, int]]:
-    """By partition, each erased key with the offset after its last erased message (rule 3)."""
-    found: dict[_Key, dict[bytes, int]] = {key: {} for key in erased}
+) -> Iterator[tuple[_Key, bytes, int]]:
+    """Yield the partition, key and offset of each erased message (rule 3)."""
     for group in source.intervals() if erased else ():
         for part, stored in with_indexed_offsets(source.parts_from_start(group)):
             if stored is None or any(
                 erased.get((each.queue, each.partition), RangeSet()).overlaps(each.start, each.stop) for each in stored
             ):
                 try:
-                    for key, message_key, offset in _messages_at(part, erased):
-                        found[key][message_key] = max(found[key].get(message_key, 0), offset + 1)
+                    yield from _messages_at(part, erased)
                 except Corrupted as error:
                     on_damage(error)
-    return found
 
 
 def _messages_at(part: IntervalPart, wanted: dict[_Key, RangeSet]) -> Iterator[tuple[_Key, bytes, int]]:

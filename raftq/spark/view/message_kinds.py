@@ -13,7 +13,7 @@ from typing import Final
 import numpy as np
 import pyarrow as pa
 
-from raftq.base.batch import NO_DEDUP
+from raftq.base.batch import NO_DEDUP, key_digest
 from raftq.broker.queue.administration.removal import withheld_below
 from raftq.broker.queue.administration.skipped_offsets import skipped
 from raftq.broker.queue.administration.undelivered import complete_from, queue_delays, recorded_kinds
@@ -71,7 +71,7 @@ class PartitionKinds:
     end: int | None = None
     """The end of the committed offsets; None if the source has no others."""
     erased_keys: Mapping[bytes, int] = field(default_factory=dict)
-    """All messages of each key are erased below its offset, even those that the cluster had dropped by then."""
+    """By key digest, the offset below which the key is erased, even if the cluster had dropped it by then."""
     unexplained: OffsetSet = NO_OFFSETS
     """Discarded below feature level 3, for a reason that is lost. Those with a dedup id count as duplicates."""
     lost: OffsetSet = NO_OFFSETS
@@ -139,7 +139,8 @@ class PartitionKinds:
             mark(Kind.DUPLICATE, _are_in(near, offsets) & has_id & (positions == 0))
         if self.erased_keys:
             keys = block["key"].dictionary_encode(null_encoding="encode")
-            limits = np.array([self.erased_keys.get(key, 0) for key in keys.dictionary.to_pylist()], np.int64)
+            digests = [key and key_digest(key) for key in keys.dictionary.to_pylist()]
+            limits = np.array([self.erased_keys.get(digest, 0) for digest in digests], np.int64)
             mark(Kind.ERASED, offsets < limits[keys.indices.to_numpy()])
         if self.end is not None and self.end < spanned.stop:
             mark(Kind.UNCOMMITTED, offsets >= self.end)

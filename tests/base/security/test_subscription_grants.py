@@ -33,7 +33,7 @@ VERDICTS = {
         whoami create_token list_tokens revoke_token""",
     ("neither", "any"): """put_federation_queue close_queue unsettled undelivered set_hold remove_hold
         subscribe_partition create_queue update_queue update_labels delete_queue message_details
-        unreported_deaths report_deaths announce_death
+        unreported_deaths report_deaths announce_death deleted_keys
         find_original trim cancel message_status await_messages read_key delete_key skipped_offsets
         removed_offsets offsets_at cursors commit_cursor drop_cursor open_producer wait_for_room
         find_schedule put_schedule member_encryption set_password wake read_keys message_kinds complete_from""",

@@ -139,6 +139,7 @@ SHIPMENT = DeadLetterShipment(9, 1, 2**33)
 
 PAST = RELEASE._replace(ranges=(ReleasedRange(7, 2, 0, 9, OUTCOMES, 2**41, 3),), passes=True)
 REMOVAL = retention_commands.RemoveMessages(7, 3, 2, "key_deleted", 4, 2**40, 2**41, ((5, 9), (2**40, 2**41)))
+DELETED_KEY = retention_commands.NoteDeletedKey(7, 3, 2, 2**40, 2**63, bytes(range(16)))
 NINE = ("default", *"abcdefgh")
 POLICY = SubscriptionPolicy(2, '{"paused":true}')
 SET_POLICY = SetPolicy(7, 3, "a", 2**40, SubscriptionPolicy(1, '{"backoff_us":5}'), POLICY)
@@ -201,6 +202,7 @@ HEADERS = {
         SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6))
     ),
     "set_policy": encode_set_policy(SET_POLICY),
+    "note_deleted_key": retention_commands.encode_note_deleted_key(DELETED_KEY),
     "announce_death": encode_announce_death(ANNOUNCE),
     "report_deaths": encode_report_deaths(REPORT),
     "subscribe_with_policy": with_policy(
@@ -280,6 +282,7 @@ MEANINGS = {
     "set_filter": SetFilter(7, 3, SubscriptionSpec("a", 0, '{"h":[1]}', 2, (5, 6)), FilterPrecondition(2**40, 1, 6)),
     "set_policy": SET_POLICY,
     "announce_death": ANNOUNCE,
+    "note_deleted_key": DELETED_KEY,
     "report_deaths": REPORT,
     "subscribe_with_policy": commands.Subscribe(commands.SESSIONLESS, 7, 3, "a", "earliest", policy=POLICY),
     "skip": SKIP,

@@ -6,7 +6,14 @@ from queue_world import QUEUE, SECOND, CheckedQueue, Client, copy_of, items_of
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration.truncation import MAX_HOLDS
 from raftq.broker.queue.commands.core import encode_activate_level
-from raftq.broker.queue.commands.retention_commands import SetHold, encode_set_hold
+from raftq.broker.queue.commands.layout import SESSIONLESS
+from raftq.broker.queue.commands.offset_commands import encode_cancel
+from raftq.broker.queue.commands.retention_commands import (
+    NoteDeletedKey,
+    SetHold,
+    encode_note_deleted_key,
+    encode_set_hold,
+)
 from raftq.errors import InvalidArgument, UnsupportedVersion
 
 
@@ -50,6 +57,53 @@ def test_a_hold_keeps_settled_messages_stored_until_it_moves_or_goes():
         assert next(world.machine.kept()).needed_from == kept_from
     hold(world, None, "other")
     assert world.release((0, 10)).messages == 6
+
+
+def cancel(world, offset):
+    world.apply(encode_cancel(SESSIONLESS, queue=QUEUE, partition=0, offsets=[offset], ready=True))
+
+
+@pytest.mark.parametrize("level", [9, 10])
+def test_a_cancellation_outlasts_its_message_until_every_hold_has_passed_the_end_of_that_time(level):
+    world = at_level(level)
+    world.publish(3)
+    hold(world, 3)
+    hold(world, 3, "other")
+    cancel(world, 1)
+    world.publish(1)
+    hold(world, 4)
+    cancel(world, 2)
+    consume(world)
+    world.release((0, 3))
+    assert page(world)["cancelled"] == ([(1, 2), (2, 3)] if level == 10 else [])
+    hold(world, 4, "other")
+    assert page(world).get("withdrawn", []) == ([(2, 3)] if level == 10 else [])
+    hold(world, None)
+    hold(world, None, "other")
+    assert page(world)["cancelled"] == []
+
+
+def test_a_deleted_key_is_kept_only_while_a_hold_needs_it():
+    def delete(number):
+        world.apply(encode_note_deleted_key(NoteDeletedKey(QUEUE, 0, 0, 0, number, bytes(16))))
+
+    def kept(end=0, skip=0):
+        changes = copy_of(world.machine).partition_state(QUEUE, 0).held_changes
+        return [each.key_hash for each in changes.deleted_keys(end=end, skip=skip, most=9)]
+
+    world = at_level(10, configure=False)
+    world.configure(index_keys=True)
+    delete(1)
+    hold(world, 0)
+    delete(2)
+    world.publish(1)
+    delete(3)
+    delete(4)
+    assert (kept(), kept(1, 1)) == ([2, 3, 4], [4])
+    hold(world, 1)
+    assert kept() == kept(0, 1) == [3, 4]
+    hold(world, None)
+    assert "has_deleted_keys" not in page(world)
 
 
 def test_a_logs_retention_overrides_a_hold():

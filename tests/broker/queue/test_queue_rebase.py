@@ -26,6 +26,7 @@ FIELDS = {
         "dedup evicted producers subscriptions timers traits",
         (
             "arrival available backlog config cursors digest epoch examined_to filters folding holds is_fair "
+            "held_changes "
             "is_opted_in is_plain is_untouched journal last_move lease_keys limits bounds missing_target "
             "in_flight_limited number origins queue saved sealed sizes strongest_codec version versions "
             "forwards_from reported_forwards unhandled"

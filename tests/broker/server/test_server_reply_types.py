@@ -132,8 +132,11 @@ async def use_queues(client):
     await call(ops.REMOVED_OFFSETS(name="indexed", partition=0, start=0, stop=1))
     await call(ops.MESSAGE_KINDS(name="indexed", partition=0, start=0, stop=1))
     await call(ops.COMPLETE_FROM(name="indexed", partition=0))
+    await call(ops.SET_HOLD(name="indexed", hold="mirror", target="copy", offsets=[]))
     await client.delete_key("indexed", b"other")
-    await client.trim("indexed", before=1)
+    await call(ops.UNSETTLED(name="indexed", partition=0, start=0))
+    await call(ops.DELETED_KEYS(name="indexed", partition=0, end=0, skip=0))
+    await client.trim("indexed", before=1, force=True)
     await client.delete_queue("indexed", force=True)
     for name in ("q", "keyed"):
         await client.describe_queue(name)

@@ -300,6 +300,7 @@ class Unsettled(TypedDict):
     withdrawn: NotRequired[list[OffsetRange]]
     folded: NotRequired[list[OffsetRange]]
     folded_below: NotRequired[int]
+    has_deleted_keys: NotRequired[bool]
     next_expiry: int | None
     unreadable: NotRequired[int]
 
@@ -312,7 +313,8 @@ null where they are unknown. `folded` lists finished messages, all below
 `folded_below`, that may have been duplicates or cancelled. `withdrawn` is `cancelled` without a log's expired
 messages. It is present only if ready messages of the partition may have been cancelled. `next_expiry` is the
 earliest log time at which a time to live has yet to be ended. `unreadable` is the first dead letter or redriven
-message that the queue keeps although retention has removed it for readers."""
+message that the queue keeps although retention has removed it for readers. `has_deleted_keys` is present if
+`deleted_keys` would list any."""
 
 
 class Undelivered(TypedDict):

@@ -836,7 +836,8 @@ def unpack_key_reads(fields: ReadKeys) -> list[ReadKey]:
 
 class DeleteKey(KnownQueue):
     partition: PartitionField
-    key: Annotated[bytes, Field(low=1, high=MAX_KEY_BYTES)]
+    key: NotRequired[Annotated[bytes, Field(low=1, high=MAX_KEY_BYTES)]]
+    key_digest: NotRequired[Annotated[bytes, Field(low=16, high=16)]]
     key_hash: int
     before: int
     start: NotRequired[int | None]
@@ -856,7 +857,32 @@ DELETE_KEY = Operation("delete_key", DeleteKey, KeyDeleted, "manage", "partition
 many it has `removed`. Without `start` it removes nothing, and only lowers `before` to the log's end. Begin with
 that, and then repeat with the returned `before`, and with `next` as `start`, until `next` has reached `before`.
 With `dead_letters` it also purges the key's dead letters. Of the key's messages in [`start`, `next`), subscriptions
-still have `dead` as dead letters, and `unsettled` in flight or redriven."""
+still have `dead` as dead letters, and `unsettled` in flight or redriven. A mirror gives the `key_digest` in place
+of the key, which is its BLAKE2b hash of 16 bytes."""
+
+
+class GetDeletedKeys(KnownQueue):
+    partition: PartitionField
+    end: int
+    skip: int
+
+
+class DeletedKeys(TypedDict):
+    deletions: list[Annotated[tuple[int, int, int, bytes], "end, before, key_hash, key_digest"]]
+
+
+DELETED_KEYS = Operation(
+    "deleted_keys",
+    GetDeletedKeys,
+    DeletedKeys,
+    "receive",
+    "partition leader",
+    linearizable=True,
+    needs=levels.HELD_CHANGES,
+)
+"""One page of the calls of `delete_key` that are kept for mirrors, oldest first. Each has the partition's `end` at its
+time, and is kept until every hold is beyond that. The page begins at the request's `end`, after the first `skip`
+deletions with that end. An empty page is the last."""
 
 
 class GetSkipped(KnownQueue):

@@ -122,6 +122,8 @@ def _discard(state: QueueGroupState, partition: Partition, start: int, stop: int
         for span in state.withdraw(partition, subscription, start, stop):
             partition.discard(subscription, span.start, span.stop, CANCELLED)
             partition.annul(span.start, span.stop)  # No later subscription gets them.
+            if partition.holds and state.has(levels.HELD_CHANGES):
+                partition.own_held_changes().note_cancelled(span.start, span.stop, end=partition.next_offset)
             has_discarded = True
     return has_discarded
 

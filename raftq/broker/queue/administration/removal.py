@@ -1,4 +1,4 @@
-"""Applies REMOVE_MESSAGES, FORGET_KEYS and SET_ERASURE, which implement `keep_last`, `delete_key` and erasure.
+"""Applies the commands that implement `keep_last`, `delete_key`, `forget_keys` and erasure.
 
 A removal is the group's decision that chosen messages are no longer retained. The leader chooses them, because
 only it can compare keys. The state records the offsets in `OffsetBounds.removed`, so that every replica agrees on
@@ -35,11 +35,12 @@ from raftq.base.reserved_names import WITHHELD_CURSOR
 from raftq.broker.queue.administration import folding
 from raftq.broker.queue.commands.layout import SESSIONLESS
 from raftq.broker.queue.commands.offset_commands import encode_set_cursor
-from raftq.broker.queue.commands.retention_commands import ForgetKeys, RemoveMessages, SetErasure
+from raftq.broker.queue.commands.retention_commands import ForgetKeys, NoteDeletedKey, RemoveMessages, SetErasure
 from raftq.broker.queue.effects import Result
 from raftq.broker.queue.ordering.ready_queue import FifoQueue
 from raftq.broker.queue.replies import Forgotten, Removed, no_partition
 from raftq.broker.queue.state.group import QueueGroupState
+from raftq.broker.queue.state.held_changes import DeletedKey
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.errors import RETRY_SOON_SECONDS, Busy, InvalidArgument, RaftqError
@@ -151,7 +152,9 @@ def _discard_waiting(
         partition.discard_all(subscription, waiting, reason)
 
 
-def _planned_partition(state: QueueGroupState, command: RemoveMessages | ForgetKeys) -> Partition | RaftqError:
+def _planned_partition(
+    state: QueueGroupState, command: RemoveMessages | ForgetKeys | NoteDeletedKey
+) -> Partition | RaftqError:
     """The partition for which the leader has planned the command, or else the refusal."""
     partition = state.partitions.get((command.queue, command.partition))
     if partition is None:
@@ -200,6 +203,20 @@ def forget_keys(state: QueueGroupState, _: Meta, command: ForgetKeys) -> Result[
         partition.versions.forget(row.key_hash, row.version)
     state.apply_cost += len(command.rows)
     return Applied(Forgotten(keys_before - len(partition.versions)))
+
+
+def note_deleted_key(state: QueueGroupState, _: Meta, command: NoteDeletedKey) -> Result[None]:
+    """Keep a deletion for the partition's mirrors. The readers of a log archive take it from the command."""
+    partition = _planned_partition(state, command)
+    if isinstance(partition, RaftqError):
+        return Applied(partition)
+    if partition.holds:
+        state.touch(partition)
+        deleted = DeletedKey(
+            end=partition.next_offset, before=command.before, key_hash=command.key_hash, key_digest=command.key_digest
+        )
+        partition.own_held_changes().note_deleted(deleted)
+    return Applied(None)
 
 
 def set_erasure(state: QueueGroupState, _: Meta, command: SetErasure) -> Result[None]:

@@ -63,6 +63,8 @@ def set_hold(state: QueueGroupState, _: Meta, command: SetHold) -> Result[HoldSe
         partition.holds[command.name] = (command.offset, command.target)
     else:
         return Applied(InvalidArgument(f"a queue has at most {MAX_HOLDS} mirrors; remove one"))
+    if partition.held_changes:
+        partition.held_changes.forget_below(min((offset for offset, _ in partition.holds.values()), default=OFFSET_MAX))
     return Applied(HoldSet())
 
 

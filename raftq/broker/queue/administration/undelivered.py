@@ -56,6 +56,12 @@ def recorded_from(partition: Partition) -> int:
     return max(first, partition.origins.folded_below)
 
 
+def _cancelled(partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
+    """The cancellations on record, with those that are kept only for mirrors. They ascend, and may overlap."""
+    held = partition.held_changes.cancelled if partition.held_changes else ()
+    return merge(partition.annulled_for(CANCELLED, start, stop), *(each.covered(start, stop) for each in held))
+
+
 def _annulled_in_log(partition: Partition, start: int, stop: int) -> Iterator[tuple[int, int]]:
     """Every message of a queue with retain="log" that no subscription can get, except dead letters.
 
@@ -103,7 +109,7 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
             ranges.append([low, high])
     rows = _subscription_rows(partition, start)
     start = min(start, end)
-    cancelled = merge(partition.annulled_for(CANCELLED, start, end), _annulled_in_log(partition, start, end))
+    cancelled = merge(_cancelled(partition, start, end), _annulled_in_log(partition, start, end))
     holds = [[name, *hold] for name, hold in partition.holds.items()]
     expiry = partition.timers.next_expiry()
     page = {
@@ -123,6 +129,8 @@ def unsettled(partition: Partition, start: int, shared: SharedState) -> dict[str
         "starts": [[each.name, each.start] for each in subscriptions],
         "subscriptions": rows,
     }
+    if partition.held_changes and partition.held_changes.has_deleted_keys:
+        page["has_deleted_keys"] = True
     return page | _folded(partition, start) | _withdrawn(partition, start) | _unreadable(partition, start)
 
 
@@ -161,9 +169,9 @@ def _subscription_rows(partition: Partition, start: int) -> list[list[Any]]:
 def _withdrawn(partition: Partition, start: int) -> dict[str, Any]:
     """The cancellations on record, without the expired messages that "cancelled" lists for a log."""
     end = partition.next_offset
-    if READY_CANCELS_CURSOR not in partition.cursors or not any(partition.annulled_for(CANCELLED, 0, end)):
+    if READY_CANCELS_CURSOR not in partition.cursors or not any(_cancelled(partition, 0, end)):
         return {}
-    return {"withdrawn": list(islice(partition.annulled_for(CANCELLED, start, end), _PAGE_RANGES))}
+    return {"withdrawn": list(islice(_cancelled(partition, start, end), _PAGE_RANGES))}
 
 
 def _folded(partition: Partition, start: int) -> dict[str, Any]:

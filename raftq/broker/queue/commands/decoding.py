@@ -181,6 +181,7 @@ Command = (
     | DiscardLost
     | retention_commands.RemoveMessages
     | retention_commands.ForgetKeys
+    | retention_commands.NoteDeletedKey
     | retention_commands.SetErasure
     | Forward
     | ActivateLevel
@@ -686,6 +687,7 @@ _READERS: Final[dict[int, Callable[[bytes], Command]]] = {
     layout.CLEAN_UP: read_clean_up,
     layout.DISCARD_LOST: read_discard_lost,
     layout.REMOVE_MESSAGES: retention_commands.read_remove_messages,
+    layout.NOTE_DELETED_KEY: retention_commands.read_note_deleted_key,
     layout.FORGET_KEYS: retention_commands.read_forget_keys,
     layout.SET_ERASURE: retention_commands.read_set_erasure,
     layout.EXPIRE: read_expire,

@@ -78,6 +78,8 @@ Session commands start with:
                    | count ranges
     FORGET_KEYS    kind, version, two zeros | count u32 | queue u32 | partition u32 | arrival u32
                    | count x (key hash u64 | version u64)
+    NOTE_DELETED_KEY  kind, version, two zeros | queue u32 | partition u32 | arrival u32 | before u64
+                   | key hash u64 | key digest (16 bytes)
     SET_ERASURE    kind, version, six zeros | period in microseconds u64
     SET_FILTER     kind, version, checks limits u8, count u8 | queue u32 | partition u32 | expected start u64
                    | expected revision u64 | expected filter's hash u32 | revision u64
@@ -195,6 +197,7 @@ JUMP: Final = 94
 OPEN_AT_FLOOR: Final = 95
 ANNOUNCE_DEATH: Final = 96
 REPORT_DEATHS: Final = 97
+NOTE_DELETED_KEY: Final = 104
 
 NEEDS: Final[dict[int, levels.Rule]] = {
     CLAIM: levels.USERS,
@@ -236,6 +239,7 @@ NEEDS: Final[dict[int, levels.Rule]] = {
     REDELIVER: levels.CHOSEN_MESSAGES,
     JUMP: levels.JUMPS,
     OPEN_AT_FLOOR: levels.JUMPS,
+    NOTE_DELETED_KEY: levels.HELD_CHANGES,
     ANNOUNCE_DEATH: levels.DEATH_REPORTS,
     REPORT_DEATHS: levels.DEATH_REPORTS,
 }
@@ -288,6 +292,7 @@ HOLD_STRUCT: Final = Struct("<BBBxIIQ")
 CLAIM_STRUCT: Final = Struct("<BB2xIIIQ")
 REMOVE_MESSAGES_STRUCT: Final = Struct("<BBBxIIIIIQQ")
 FORGET_KEYS_STRUCT: Final = Struct("<BB2xIIII")
+DELETED_KEY_STRUCT: Final = Struct("<BB2xIIIQQ16s")
 KEY_VERSION_STRUCT: Final = Struct("<QQ")
 SET_ERASURE_STRUCT: Final = Struct("<BB6xQ")
 SEEK_STRUCT: Final = Struct("<BB2xIIQQQ")

@@ -3,6 +3,7 @@
     RELEASE_HISTORY, RELEASE_PAST               truncate the Raft log
     EXPIRE, AGE_OUT, DISCARD_UNASKED            enforce the retention of a queue with retain="log"
     REMOVE_MESSAGES, FORGET_KEYS, SET_ERASURE   implement `keep_last`, `delete_key` and erasure
+    NOTE_DELETED_KEY                            tells mirrors and log archives of a finished `delete_key`
     SET_HOLD                                    keeps messages until a mirror has copied them (a retention hold)
     CLEAN_UP                                    drops what deleted queues and idle partitions have left
 
@@ -231,6 +232,17 @@ class ForgetKeys(NamedTuple):
     rows: tuple[KeyVersion, ...]
 
 
+class NoteDeletedKey(NamedTuple):
+    """`delete_key` has removed a key's messages below `before`, as far as the partition still had them."""
+
+    queue: QueueId
+    partition: PartitionNumber
+    arrival: int
+    before: int
+    key_hash: int
+    key_digest: bytes
+
+
 class SetErasure(NamedTuple):
     """Set the period within which erasable messages must leave the group's files; 0 is no deadline."""
 
@@ -274,6 +286,10 @@ def encode_forget_keys(
     return b"".join((head, *packed_rows))
 
 
+def encode_note_deleted_key(command: NoteDeletedKey) -> bytes:
+    return packed(layout.DELETED_KEY_STRUCT, layout.NOTE_DELETED_KEY, FORMAT_VERSION, *command)
+
+
 def encode_set_erasure(within_us: int) -> bytes:
     return packed(layout.SET_ERASURE_STRUCT, layout.SET_ERASURE, FORMAT_VERSION, within_us)
 
@@ -310,6 +326,12 @@ def read_forget_keys(header: bytes) -> ForgetKeys:
         raise ProtocolError(f"a FORGET_KEYS claims {count} keys in {len(header)} bytes")
     versions = tuple(map(KeyVersion._make, layout.KEY_VERSION_STRUCT.iter_unpack(rows)))
     return ForgetKeys(QueueId(queue), PartitionNumber(partition), arrival, versions)
+
+
+def read_note_deleted_key(header: bytes) -> NoteDeletedKey:
+    """Decode a NOTE_DELETED_KEY. Raises: ProtocolError."""
+    _, _, *fields = exactly(layout.DELETED_KEY_STRUCT, header)
+    return NoteDeletedKey._make(fields)
 
 
 def read_set_erasure(header: bytes) -> SetErasure:

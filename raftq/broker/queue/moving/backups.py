@@ -198,6 +198,7 @@ def _detached(state: QueueGroupState, partition: Partition, now: int) -> Detache
         subscription.slot = 0  # It would name another subscription in the next group.
     # The mirrors of the original cannot go on from this copy, and would never release what they hold.
     partition.holds.clear()
+    partition.held_changes = None
     return detached
 
 

@@ -29,7 +29,7 @@ from raftq.broker.queue.commands.dead_letter_commands import AnnounceDeath, Forw
 from raftq.broker.queue.commands.lease_commands import SettleLeases
 from raftq.broker.queue.commands.move_commands import Move, OpenGuest
 from raftq.broker.queue.commands.offset_commands import Cancel, Redeliver, SetCursor, Skip, Wake
-from raftq.broker.queue.commands.retention_commands import ForgetKeys, RemoveMessages, SetHold
+from raftq.broker.queue.commands.retention_commands import ForgetKeys, NoteDeletedKey, RemoveMessages, SetHold
 from raftq.broker.queue.commands.subscription_commands import MatchStored, OrderSeek, Seek, SetFilter, SetPolicy, Sweep
 from raftq.broker.queue.effects import Result
 from raftq.broker.queue.moving import loading, source_steps, standby_steps, target_steps
@@ -43,6 +43,7 @@ _ON_ONE_PARTITION: Final = (
     Cancel, Claim, Configure, Drop, ForgetKeys, Forward, OpenGuest, OpenProducer, Purge, PurgeDead,
     Redrive, RemoveMessages, SetCursor, SetHold, SetMissingTarget, Subscribe, Sweep, Unsubscribe,
     MatchStored, SetFilter, SetPolicy, Wake, OrderSeek, Seek, Skip, Redeliver, AnnounceDeath, ReportDeaths,
+    NoteDeletedKey,
 )  # fmt: skip
 SETTLES: Final = (Ack, Extend, Nack, Start)
 """The commands that name any number of partitions, so one in transit must not fail the whole command."""

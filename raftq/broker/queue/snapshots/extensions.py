@@ -158,6 +158,10 @@ MOVED_PARTITION: Final = EXPORTED_PARTITION | {
     ),
     "delivered_times": SnapshotField(_delivered_times, _restore_delivered_times),
     "unhandled": _ranges("unhandled"),
+    "held_changes": SnapshotField(
+        lambda partition: partition.held_changes and partition.held_changes.encoded(),
+        lambda partition, values: partition.own_held_changes().restore(values),
+    ),
 }
 """A move within a cluster has fields that a copy does without, because it must load at feature level 9 too."""
 

@@ -41,6 +41,7 @@ from raftq.broker.queue.ordering.traits import MessageTraits
 from raftq.broker.queue.state import empties
 from raftq.broker.queue.state.backlog import Backlog
 from raftq.broker.queue.state.dedup import DedupIndex
+from raftq.broker.queue.state.held_changes import HeldChanges
 from raftq.broker.queue.state.key_versions import KeyVersions
 from raftq.broker.queue.state.offset_bounds import OffsetBounds
 from raftq.broker.queue.state.origins import NO_ORIGINS, PublishOrigins
@@ -124,6 +125,7 @@ class Partition:
         "filters",
         "folding",
         "forwards_from",
+        "held_changes",
         "holds",
         "in_flight_limited",
         "is_fair",
@@ -190,6 +192,7 @@ class Partition:
         """The offsets of readers' cursors, by name."""
         self.holds: dict[str, tuple[int, str]] = {}
         """By name, the offset from which a mirror keeps stored messages, and its target."""
+        self.held_changes: HeldChanges | None = None
         self.forwards_from = 0
         """Below this offset, all dead letters that other queues have forwarded here count as reported."""
         self.reported_forwards = _NO_REPORTS
@@ -608,6 +611,11 @@ class Partition:
         """Return the first offset that a mirror's retention hold keeps, or `limit` if that is lower."""
         lowest = min((offset for offset, _ in self.holds.values()), default=limit)
         return min(max(lowest, self.bounds.readable_from), limit)
+
+    def own_held_changes(self) -> HeldChanges:
+        if self.held_changes is None:
+            self.held_changes = HeldChanges()
+        return self.held_changes
 
     def first_needed(self, start: int) -> int:
         """The lowest offset from `start` on that is not `gone`."""

@@ -51,6 +51,7 @@ from raftq.errors import (
     UnsupportedVersion,
 )
 
+PAGE_DELETED_KEYS = 256
 PAGE_REMOVED_RANGES = ops.REMOVED_OFFSETS.page_bytes // RANGE_BYTES
 PAGE_KIND_RANGES = 2_000
 
@@ -94,6 +95,15 @@ async def _removed_offsets(call: ServerCall, fields: ops.GetRemoved) -> ops.Remo
         ranges.append((max(start, first), stop))
     following, _ = next(overlaps, (None, None))
     return {"ranges": encode_ranges(ranges), "next": following, "end": partition.next_offset}
+
+
+@serves(ops.DELETED_KEYS)
+async def _deleted_keys(call: ServerCall, fields: ops.GetDeletedKeys) -> ops.DeletedKeys:
+    known_queue(call, fields)
+    changes = open_partition(call.machine, *call.partition).held_changes
+    if not changes:
+        return {"deletions": []}
+    return {"deletions": list(changes.deleted_keys(end=fields["end"], skip=fields["skip"], most=PAGE_DELETED_KEYS))}
 
 
 @serves(ops.MESSAGE_KINDS)

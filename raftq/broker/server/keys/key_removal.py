@@ -27,7 +27,9 @@ from functools import partial
 from itertools import chain, starmap
 from typing import Final
 
+from raftq.base import levels
 from raftq.base.backoff import Backoff
+from raftq.base.batch import key_digest
 from raftq.base.endings import KEY_DELETED, SUPERSEDED
 from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
@@ -44,7 +46,12 @@ from raftq.broker.queue.administration.removal import (
 from raftq.broker.queue.commands.decoding import decode
 from raftq.broker.queue.commands.layout import SESSIONLESS
 from raftq.broker.queue.commands.offset_commands import Cancel, encode_cancel
-from raftq.broker.queue.commands.retention_commands import encode_forget_keys, encode_remove_messages
+from raftq.broker.queue.commands.retention_commands import (
+    NoteDeletedKey,
+    encode_forget_keys,
+    encode_note_deleted_key,
+    encode_remove_messages,
+)
 from raftq.broker.queue.commands.subscription_commands import CLOSE, POLL, PURGE_DEAD, Sweep, encode_sweep
 from raftq.broker.queue.replies import Removed, Swept
 from raftq.broker.queue.state.partition import Partition
@@ -144,6 +151,12 @@ class KeyRemoval:
             assert isinstance(reply, Removed)
             count += reply.messages
         return count
+
+    async def note_deleted(self, key_hash: int, digest: bytes, before: int) -> None:
+        """Tell mirrors and log archives that a key is deleted below an offset."""
+        if levels.HELD_CHANGES.at(machine_of(self._group).level):
+            command = NoteDeletedKey(*self._partition_key, before=before, key_hash=key_hash, key_digest=digest)
+            await self._propose([encode_note_deleted_key(command)])
 
     async def withhold_settled(self, below: int) -> None:
         """Keep the settled messages below an offset from readers, on every replica."""
@@ -278,8 +291,9 @@ class DeleteKeyOperation:
     7. A leftover that was redriven is cancelled, because a removal ignores what is removed already. It is
        removed first, or it would be delivered again after a nack. So is one in flight, which a rejection would
        otherwise make a dead letter.
-    8. If the key's last message has expired or was compacted, a removal names it all the same. A log archive still has
-       the key's messages, and its readers learn of the deletion only from such a command.
+    8. A mirror's target or a log archive may have the key even if the partition has nothing left of it. So every call
+       has a page, and the last one logs the key's digest. Below feature level 10, only a removal can tell an archive.
+       It names the key's last message, even if that has expired or was compacted.
     """
 
     removals: KeyRemovalFactory
@@ -294,7 +308,8 @@ class DeleteKeyOperation:
         before = min(fields["before"], partition.next_offset)
         start = fields.get("start")
         if start is None:  # Rule 1.
-            return {"before": before, "removed": 0, "next": partition.bounds.truncated_end(before)}
+            first = partition.bounds.truncated_end(max(before - 1, 0))  # Rule 8.
+            return {"before": before, "removed": 0, "next": first}
         try:
             removal = self.removals.begin(call.group, partition, is_request=True)
             return await self._delete_page(call, removal, fields, range(start, before))
@@ -305,7 +320,7 @@ class DeleteKeyOperation:
         self, call: ServerCall, removal: KeyRemoval, fields: ops.DeleteKey, searched: range
     ) -> ops.KeyDeleted:
         partition = removal.lookup.partition
-        search = _KeySearch(removal.lookup, fields["key"], fields["key_hash"], call.context.now)
+        search = _KeySearch(removal.lookup, _digest_in(fields), fields["key_hash"], call.context.now)
         page = await removal.run(search.messages(searched.start, searched.stop))
         retained = removal.lookup.retained_among(page.offsets)
         # This replica has compacted those, so it could not check their keys. Readers no longer get them.
@@ -324,6 +339,7 @@ class DeleteKeyOperation:
             self.note_deletion(call.group, partition)
         if leftovers.stop >= searched.stop:
             await removal.delete(_dropped_version(partition, fields["key_hash"], searched.stop))  # Rule 8.
+            await removal.note_deleted(search.key_hash, search.digest, searched.stop)
         left = [offset for offset in leftovers.offsets if not partition.is_gone(offset, offset + 1)]
         dead = sum(has_dead_letter(partition, offset, offset + 1) for offset in left)
         return {
@@ -333,6 +349,12 @@ class DeleteKeyOperation:
             "dead": dead,
             "unsettled": len(left) - dead,
         }
+
+
+def _digest_in(fields: ops.DeleteKey) -> bytes:
+    if ("key" in fields) == ("key_digest" in fields):
+        raise InvalidArgument("delete_key needs either a key or a key_digest")
+    return key_digest(fields["key"]) if "key" in fields else fields["key_digest"]
 
 
 def _dropped_version(partition: Partition, key_hash: int, before: int) -> list[int]:
@@ -348,7 +370,7 @@ class _KeySearch:
     """The searches for one page of a key. Each begins at `start`, and may end before `stop`."""
 
     lookup: KeyLookup
-    key: bytes
+    digest: bytes
     key_hash: int
     now: Callable[[], int]
 
@@ -370,7 +392,7 @@ class _KeySearch:
             if start < settled_from:
                 step = yield from self._in_index(start, settled_from, deadline)
             else:
-                step = lookup.scan(self.key, self.key_hash, start, stop)  # Rule 5 of `DeleteKeyOperation`.
+                step = lookup.scan(self.digest, self.key_hash, start, stop)  # Rule 5 of `DeleteKeyOperation`.
             offsets += step.offsets
             start = step.stop
             compacted_below = max(compacted_below, step.compacted_below)
@@ -383,7 +405,7 @@ class _KeySearch:
         candidates, stop = self.lookup.next_offsets(self.key_hash, start, stop)
         offsets: list[int] = []
         for stored in self.lookup.keys_at(candidates):
-            offsets += stored.offsets_of(self.key, self.key_hash)
+            offsets += stored.offsets_of(self.digest, self.key_hash)
             if self.now() > deadline:
                 stop = stored.offsets[-1] + 1
                 break
@@ -396,7 +418,7 @@ class _KeySearch:
         while start < stop and len(offsets) < _PAGE_MESSAGES:
             candidates, start = next_leftovers(self.lookup.partition, start, stop)
             for stored in self.lookup.stored_keys_at(candidates):
-                offsets += stored.offsets_of(self.key, self.key_hash)
+                offsets += stored.offsets_of(self.digest, self.key_hash)
                 yield
             if self.now() > deadline:
                 break

@@ -26,7 +26,7 @@ from functools import partial
 from itertools import count, islice, pairwise
 from typing import Final, NamedTuple, TypeVar
 
-from raftq.base.batch import KEYS, Batch, column, read_header
+from raftq.base.batch import KEYS, Batch, column, key_digest, read_header
 from raftq.base.limits import MIB
 from raftq.broker.queue.administration.undelivered import is_duplicate
 from raftq.broker.queue.state.partition import Partition
@@ -67,10 +67,10 @@ class StoredKeys(NamedTuple):
     hashes: list[int]
     keys: list[bytes | None]
 
-    def offsets_of(self, key: bytes, key_hash: int) -> list[int]:
+    def offsets_of(self, digest: bytes, key_hash: int) -> list[int]:
         """Return the offsets that belong to a key (rule 1)."""
         rows = zip(self.offsets, self.hashes, self.keys, strict=True)
-        return [offset for offset, hashed, stored in rows if hashed == key_hash and stored == key]
+        return [offset for offset, hashed, key in rows if hashed == key_hash and key and key_digest(key) == digest]
 
 
 class KeyScanResult(NamedTuple):
@@ -193,7 +193,7 @@ class KeyLookup:
                 start, _ = next(subscription.finished.covered(start, stop), (stop, stop))
         return start if start < self.partition.bounds.keep_from else stop
 
-    def scan(self, key: bytes, key_hash: int, start: int, stop: int) -> KeyScanResult:
+    def scan(self, digest: bytes, key_hash: int, start: int, stop: int) -> KeyScanResult:
         """Search the first stored batches in [start, stop) for a key, without the index."""
         removed = self.partition.bounds.removed
         batches = self.indexes.batches(self.partition, start, stop)
@@ -216,7 +216,7 @@ class KeyLookup:
                 if hashes[offset - base] == key_hash and not removed.overlaps(offset, offset + 1)
             ]
             if candidates and (stored := _keys_in(batch, candidates)):
-                offsets += stored.offsets_of(key, key_hash)
+                offsets += stored.offsets_of(digest, key_hash)
         return KeyScanResult(offsets, start, compacted_below)
 
     def _end_of_compacted(self, start: int, stop: int) -> int:
