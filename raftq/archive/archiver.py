@@ -11,6 +11,7 @@ Rules:
 3. The log lease is renewed while the store or a leader is away, and outlasts a run with `follow` (`ArchiverLeases`).
    Otherwise an outage or a restart would leave a gap.
 4. Once a run has opened an archive, it never begins a new one. An empty store is then a missing mount.
+5. Neither does a later run, unless the user asks for it. The cluster remembers each destination for that.
 """
 
 import asyncio
@@ -39,6 +40,7 @@ from raftq.archive.rounds import (
     describe_refusal,
     refusals_are_final,
 )
+from raftq.base import levels
 from raftq.base.env import Clock
 from raftq.base.env.process import is_alive
 from raftq.base.env.threads import offload
@@ -234,6 +236,9 @@ class Archiver:
         self._retries = ArchiverRetries()
         self._last_journal: Journal | None = None
         """The journal of the previous attempt, which shows what the store should hold."""
+        self._destination_hash = _key_of(str(store)) >> 1
+        self._is_known_to_cluster = False
+        """Whether the cluster remembers an archive at this destination (rule 5)."""
         self._leases = ArchiverLeases(str(store), seconds=LEASE_SECONDS, follows=options.follow, warn=self._warn_once)
         self._reported: set[str] = set()
         """The findings that were warned of, so that a retry does not repeat them."""
@@ -260,6 +265,8 @@ class Archiver:
                 with refusals_are_final():
                     identity = await self._identify(cluster)
                 self._retries.has_reached_cluster = True
+                if levels.KNOWN_ARCHIVES.at(identity.level):
+                    self._is_known_to_cluster = await cluster.has_archive(self._destination_hash)
                 journal = await self._open(repository, identity, stack)
                 lease = await self._leases.take(cluster, journal.contents, stack)
             rounds = ArchiverRounds(
@@ -272,7 +279,7 @@ class Archiver:
                 stats=self.stats,
                 warn=self._warn,
             )
-            await self._run_rounds(rounds, journal)
+            await self._run_rounds(cluster, rounds, journal)
 
     async def _identify(self, cluster: Cluster) -> Identity:
         try:
@@ -283,9 +290,18 @@ class Archiver:
                 raise CredentialsExpired(f"{error}; waiting for new credentials") from None
             raise
 
-    async def _run_rounds(self, rounds: ArchiverRounds, journal: Journal) -> None:
+    async def _tell_cluster(self, cluster: Cluster) -> None:
+        """Make the cluster remember the destination. A failure must not stop the archiving, and a round retries it."""
+        with suppress(RaftqError):
+            if levels.KNOWN_ARCHIVES.at((await cluster.identity()).level):
+                await cluster.note_archive(self._destination_hash)
+                self._is_known_to_cluster = True
+
+    async def _run_rounds(self, cluster: Cluster, rounds: ArchiverRounds, journal: Journal) -> None:
         is_new_archive = not journal.contents.logs
         while True:
+            if not self._is_known_to_cluster:
+                await self._tell_cluster(cluster)
             is_final = not self._options.follow or self.stopping.is_set()
             errors = await rounds.run(is_final=is_final)
             self._retries.refused_since = None
@@ -361,7 +377,12 @@ class Archiver:
         elif self._last_journal is not None:
             raise Busy(
                 f"{store} no longer holds the archive. Check its mount, or restart this command "
-                "to begin a new archive there"
+                "with --begin-again to begin a new archive there"
+            )
+        elif self._is_known_to_cluster and not options.begin_again:
+            raise Busy(
+                f"{store} is empty, but this cluster has had an archive there. Check its mount, "
+                "or run this command once with --begin-again to begin a new archive there"
             )
         else:
             origin = new_origin(identity, self._clock.wall())

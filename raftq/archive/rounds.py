@@ -126,6 +126,7 @@ class ArchiverOptions:
     with_users: bool = True  # Whether the metadata group, which has their credentials, is copied.
     # Lets a copy of the cluster at new addresses continue the archive.
     accept_relocation: bool = False
+    begin_again: bool = False  # Accepts an empty destination at which the cluster has had an archive.
     sizes: IntervalSizes = _SIZES  # An interval is a snapshot and the entries after it.
     pace: JournalPace = _PACE
 

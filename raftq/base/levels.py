@@ -241,6 +241,8 @@ MEMBER_ENCRYPTION: Final = Rule(10, "asking which queues are encrypted")
 """A node tells a flow's sender which of its application's queues are encrypted. No state changes."""
 ONLY_ENCRYPTED: Final = Rule(10, "refusing plain text")
 """A leader refuses a sender's plain bodies while the queue's SQS attributes ask for encryption. No state changes."""
+KNOWN_ARCHIVES: Final = Rule(10, "remembering the destinations of log archives")
+"""The metadata records where the cluster has a log archive, so that an empty mount point is not taken for a new one."""
 HISTORY_MARKS: Final = Rule(10, "marking the history for a standby")
 """The metadata records a mark after each cut, and a standby stores the mark of its checkpoint."""
 UNHANDLED_ORIGINALS: Final = Rule(10, "remembering that a dedup id's message was cancelled")

@@ -111,6 +111,15 @@ class Cluster:
         reply = await self._router.call(request, self._timeout_seconds, group=METADATA_GROUP)
         return identities.decode(small_file.decode(bytes(reply["data"]), identities.PATH))
 
+    async def has_archive(self, destination: int) -> bool:
+        """Internal: whether the cluster knows of a log archive at the destination with this hash."""
+        reply = await self._router.call(ops.FIND_ARCHIVE(destination=destination), self._timeout_seconds)
+        return reply["is_known"]
+
+    async def note_archive(self, destination: int) -> None:
+        """Internal: make the cluster remember a log archive."""
+        await self._router.call(ops.NOTE_ARCHIVE(destination=destination), self._timeout_seconds)
+
     def lease(self, holder: str, **options: Any) -> LogLease:
         """Internal: a log lease, with the options of `LogLease`."""
         return LogLease(self._router, holder, **options)

@@ -38,6 +38,7 @@ from raftq.archive.record_format import (
 )
 from raftq.archive.repository import ArchiveRepository
 from raftq.archive.source import Archive
+from raftq.broker.metadata import archives
 from raftq.broker.server.replicas.relocation import relocated
 from raftq.errors import AccessDenied, Busy, ConnectionFailed, Corrupted, InvalidArgument
 from raftq.log.host.identity import Identity, Member
@@ -185,6 +186,32 @@ def test_a_volume_that_is_mounted_late_is_continued_and_loses_nothing(world, sto
         catch_up(world, job)
     assert store.files.items() >= evidence.items()
     assert outcome(store) == ("passed", 10)
+
+
+def test_no_archive_is_begun_in_the_mount_point_of_an_absent_volume(world, store):
+    archive(world, store, begin_again=False)
+    volume, store.files = store.files, {}
+    with pytest.raises(Busy, match="has had an archive there"):
+        archive(world, store, begin_again=False, follow=True)
+    assert store.files == {}
+    store.files = volume
+    archive(world, store, begin_again=False)
+    store.files = {}
+    archive(world, store, begin_again=True)
+    assert contents(store).logs
+
+
+def test_a_cluster_remembers_only_its_newest_archives(world, monkeypatch):
+    def begin(name):
+        with monkeypatch.context() as patch:
+            patch.setattr(DyingStore, "__str__", lambda _: name)
+            archive(world, DyingStore(), begin_again=False)
+
+    monkeypatch.setattr(archives, "ARCHIVES_MAX", 2)
+    for name in "abca":
+        begin(name)
+    with pytest.raises(Busy):
+        begin("c")
 
 
 def test_a_destination_that_is_rolled_back_is_noticed_and_filled_again(world, store):

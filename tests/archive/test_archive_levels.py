@@ -5,13 +5,13 @@ import pytest
 pytest.importorskip("pyspark", reason="pyspark is not installed")
 
 from archive_audits import audit
-from support.archive_world import catch_up, contents, following, work
+from support.archive_world import archive, catch_up, contents, following, work
 from support.server_world import ServerCluster
 
 from raftq.archive import record_format as formats
 from raftq.archive.source import Archive
 from raftq.base.limits import FEATURE_LEVEL, LOWEST_LIVE_LEVEL
-from raftq.errors import UnsupportedVersion
+from raftq.errors import Busy, UnsupportedVersion
 from raftq.sim.backups.copy_sites import MemoryStore
 
 
@@ -30,6 +30,8 @@ def test_a_running_archiver_follows_a_rise_which_closes_the_archive_to_the_last_
         work(world, 2)
         catch_up(world, job)
         assert contents(store).origin.level == FEATURE_LEVEL
+        with pytest.raises(Busy, match="has had an archive there"):
+            archive(world, MemoryStore(), begin_again=False)
     report = audit(store)
     assert (report.verdict, report.messages, report.is_whole) == ("passed", 5, True), report.finding_lines()
     monkeypatch.setattr(formats, "FEATURE_LEVEL", LOWEST_LIVE_LEVEL)

@@ -7,7 +7,6 @@ import pytest
 
 from raftq import AsyncClient
 from raftq.cli.backup import archive as archive_command
-from raftq.copies.stores import directory_store
 from raftq.copies.stores.opening import open_store
 from raftq.embedded.launcher.processes import Processes
 
@@ -77,27 +76,3 @@ def test_bad_arguments_are_refused_before_connecting(run, arguments):
 def test_expectations_need_an_archive(run, tmp_path):
     pytest.importorskip("pyspark", reason="pyspark is not installed")
     assert "need a log archive" in run("audit", tmp_path, "--max-age", "1h").stderr
-
-
-@pytest.mark.parametrize("below", ["", "raftq"])
-def test_no_archive_is_begun_in_the_mount_point_of_a_missing_volume(tmp_path, run, monkeypatch, below):
-    volume = tmp_path / "my archives"
-    volume.mkdir()
-    escaped = str(volume).replace(" ", r"\040")
-    row = f"/dev/sdb1 {escaped} ext4 defaults 0 2\n"
-    (tmp_path / "fstab").write_text(f"# The disks.\n\n/dev/sda1 / ext4 defaults 0 1\n/swap none swap sw 0 0\n{row}")
-    (tmp_path / "mounts").write_text("overlay / overlay rw 0 0\n")
-    monkeypatch.setattr(directory_store, "_CONFIGURED_MOUNTS", tmp_path / "fstab")
-    monkeypatch.setattr(directory_store, "_ACTIVE_MOUNTS", tmp_path / "mounts")
-    started = []
-
-    async def start(job, *_, **__):
-        started.append(job)
-
-    monkeypatch.setattr(archive_command, "_run", start)
-    refused = run("archive", volume / below)
-    assert (refused.exit_code, "is not mounted" in refused.stderr, started) == (1, True, [])
-    assert run("archive", tmp_path / "my archives 2").exit_code == 0
-    (tmp_path / "mounts").write_text(row)
-    assert run("archive", volume / below).exit_code == 0
-    assert len(started) == 2

@@ -26,6 +26,7 @@ def connector(world, login=""):
 
 def archiver(world, store, *, login="", machine="a", sizes=SMALL_FILES, **options):
     options.setdefault("pace", MOSTLY_DRAFTS)
+    options.setdefault("begin_again", True)  # All stores in memory have the same name.
     warnings = []
     job = Archiver(
         connector(world, login),

@@ -15,6 +15,7 @@ alone and is idempotent, so any leader can resume it after a crash.
     queue_lifecycle, queue_history   creating, changing and deleting queues; rows of past queues
     partition_moves                  moves of partitions, to other groups or clusters; a backup's lock on them
     standbys                         copies of another cluster's queues
+    archives                         the destinations of log archives
     schedule_records                 the last ticks of recurring messages
     accounts                         users, credentials, policies and quotas
     federation_registry              a federation's clusters and queues, and the shards that store them

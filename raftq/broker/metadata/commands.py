@@ -900,6 +900,14 @@ class MarkHistory(Command, frozen=True, tag="mark_history"):
     epoch: Amount
 
 
+class NoteArchive(Command, frozen=True, tag="note_archive"):
+    """Remember that the cluster has a log archive at the destination with this hash."""
+
+    needs = levels.KNOWN_ARCHIVES
+
+    destination: Amount
+
+
 class PutSchedule(Command, frozen=True, tag="put_schedule"):
     """Store `record` in place of the one with the key `replaces`, if that has the same revision.
 

@@ -21,6 +21,7 @@ from raftq.base.schedule_records import ScheduleRecord
 from raftq.base.security.account_rows import SecurityTables
 from raftq.broker.metadata import (
     accounts,
+    archives,
     commands,
     federation_registry,
     groups,
@@ -202,6 +203,7 @@ _HANDLERS: Final[dict[type[Any], Callable[[Tables, Any], object]]] = {
     commands.SetQuota: accounts.set_quota,
     commands.LeaseBackup: backups.set_backup_lease,
     commands.RestoreUser: accounts.restore,
+    commands.NoteArchive: archives.note,
     commands.MarkHistory: recoveries.mark_history,
     commands.PutSchedule: schedule_records.put,
     commands.CreateStandby: standbys.create,
@@ -498,6 +500,10 @@ class MetadataMachine:
     def standbys(self) -> dict[QueueId, Standby]:
         """The standby queues (passive copies of other clusters' queues) by id, including promoted ones; read only."""
         return self._tables.standbys
+
+    def has_archive(self, destination: int) -> bool:
+        """Whether the cluster has had a log archive at the destination with this hash."""
+        return destination in self._tables.archives
 
     def epochs(self) -> list[Epoch]:
         """The marks that the cluster's history still has, oldest first."""

@@ -147,6 +147,13 @@ class Epoch(Struct, frozen=True, array_like=True):
     id: int
 
 
+class KnownArchive(Struct, frozen=True, array_like=True):
+    """The hash of a log archive's destination, and the tables' version when it was noted."""
+
+    destination: int
+    version: int
+
+
 class RepairMarker(Struct, frozen=True, array_like=True):
     """Marks that a forced recovery may have left partitions misplaced: a table of at most one row."""
 

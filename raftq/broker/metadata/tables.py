@@ -48,6 +48,7 @@ from raftq.broker.metadata.table_rows import (
     Group,
     Handover,
     HistoryBackfill,
+    KnownArchive,
     Node,
     OrphanedGrants,
     PartitionMove,
@@ -105,6 +106,7 @@ _ADDED_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "floors": Floor,
     "epochs": Epoch,
     "schedules": ScheduleRecord,
+    "archives": KnownArchive,
 }
 """Tables added after feature level 1, with their row type. Each is an attribute of `Tables`: a dict
 of frozen, array-like rows keyed by their first field."""
@@ -164,6 +166,7 @@ class Tables:
         self.floors: dict[QueueId, Floor] = {}
         self.epochs: dict[int, Epoch] = {}  # What copies of this cluster have marked of its history.
         self.schedules: dict[str, ScheduleRecord] = {}
+        self.archives: dict[int, KnownArchive] = {}
         self.queue_changes: list[QueueChange] = []
         """Changes made by the command being applied. The state machine empties the list."""
         self.decided_moves: list[PartitionMove] = []

@@ -39,8 +39,7 @@ from raftq.cli.framework.progress_bars import ProgressBar
 from raftq.cli.framework.shared_options import DEFAULT_SERVERS, JsonOption, ServerOptions
 from raftq.cli.queues.queue import can_ask
 from raftq.copies.backup.store import Store
-from raftq.copies.stores.directory_store import DirectoryStore
-from raftq.errors import Busy, InvalidArgument
+from raftq.errors import InvalidArgument
 from raftq.past.cluster import Cluster
 
 _LAST_ROUND_SECONDS: Final = 5
@@ -99,16 +98,6 @@ def confirm_large_prune(store: Store, keep_seconds: float) -> None:
             raise InvalidArgument("not confirmed; nothing was archived or deleted")
 
 
-def _check_mounted(store: Store) -> None:
-    """Raise Busy rather than begin an archive in an empty mount point, which would leave a gap in the real one."""
-    volume = store.missing_volume() if isinstance(store, DirectoryStore) else None
-    if volume is not None and not ArchiveRepository(store).exists():
-        raise Busy(
-            f"{store} has no archive, and its volume {volume} is not mounted; mount it, "
-            "or remove it from /etc/fstab to begin a new archive there"
-        )
-
-
 def archive(
     destination: Destination,
     follow: Annotated[bool, typer.Option("--follow", help="Keep copying until stopped.")] = False,
@@ -127,6 +116,12 @@ def archive(
         typer.Option(
             "--accept-relocation",
             help="Continue the archive with a relocated copy of its cluster, which replaces the original.",
+        ),
+    ] = False,
+    begin_again: Annotated[
+        bool,
+        typer.Option(
+            "--begin-again", help="Begin a new archive in an empty DEST at which the cluster has had one before."
         ),
     ] = False,
     passphrase_file: PassphraseOption = None,
@@ -161,7 +156,6 @@ def archive(
         return
     elif not yes and can_ask():
         confirm_large_prune(store, keep_seconds)
-    _check_mounted(store)
     job = Archiver(
         partial(Cluster, servers.url, timeout=servers.timeout),
         store,
@@ -171,6 +165,7 @@ def archive(
             passphrase=new_passphrase(passphrase_file, as_json=as_json),
             with_users=users,
             accept_relocation=accept_relocation,
+            begin_again=begin_again,
         ),
         clock=RealClock(),
         process=ArchiverProcess(pid_namespace=pid_namespace(), pid=os.getpid()),

@@ -5,7 +5,6 @@ It implements `raftq.copies.backup.store.Store`.
 
 import errno
 import os
-import re
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -19,8 +18,6 @@ _NO_HARD_LINKS: Final = frozenset(
     {errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EXDEV}
 )
 """What FAT, SMB and FUSE file systems return for `link`."""
-_CONFIGURED_MOUNTS: Final = Path("/etc/fstab")
-_ACTIVE_MOUNTS: Final = Path("/proc/self/mounts")
 
 
 class DirectoryStore:
@@ -36,17 +33,6 @@ class DirectoryStore:
 
     def __str__(self) -> str:
         return str(self._path)
-
-    def missing_volume(self) -> Path | None:
-        """The mount point at or above the directory that /etc/fstab lists, if nothing is mounted there."""
-        try:
-            absent = _mount_points(_CONFIGURED_MOUNTS) - _mount_points(_ACTIVE_MOUNTS)
-        except OSError:  # This system has no such tables.
-            return None
-        # Only the absent ones are resolved, because a mounted file server that is down would block that.
-        points = (Path(os.path.realpath(each)) for each in sorted(absent))
-        path = Path(os.path.realpath(self._path))
-        return next((each for each in points if path.is_relative_to(each) and not each.is_mount()), None)
 
     def names(self, folder: str) -> list[str]:
         try:
@@ -111,17 +97,6 @@ class DirectoryStore:
                 changed.add(path.parent)
         for directory in changed:
             sync_path(directory)
-
-
-def _mount_points(table: Path) -> set[Path]:
-    """The second column of a file in the format of fstab, which writes a space as an octal escape."""
-    points = set()
-    for line in table.read_bytes().splitlines():
-        fields = line.split()
-        if len(fields) > 1 and not fields[0].startswith(b"#") and fields[1].startswith(b"/"):
-            point = re.sub(rb"\\([0-3][0-7]{2})", lambda escape: bytes([int(escape[1], 8)]), fields[1])
-            points.add(Path(os.fsdecode(point)))
-    return points
 
 
 @contextmanager

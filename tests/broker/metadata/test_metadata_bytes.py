@@ -132,6 +132,7 @@ COMMANDS = {
     "change_standby": commands.ChangeStandby(1, 7, commands.UpdateQueue("orders", {}, 2)),
     "commit_standbys": commands.CommitStandbys(7, 3, 9, ((1, (5, 0)),)),
     "commit_standbys_with_mark": commands.CommitStandbys(7, 3, 9, ((1, (5, 0)),), mark=(2**61, 12)),
+    "note_archive": commands.NoteArchive(destination=2**61),
     "mark_history": commands.MarkHistory(epoch=2**61),
     "put_schedule": commands.PutSchedule(
         ScheduleRecord("q bill", "shop.", "t", "0 6 * * *", 0, 3600, 1, Tick(4, "q", 5, 6, True, (0, 7)), (2, 3), 8, 9),

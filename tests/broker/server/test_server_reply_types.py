@@ -233,6 +233,8 @@ def use_groups(world, wire, queue):
     [lease] = control(do="list_log_leases")["leases"]
     control(do="end_log_leases", id=lease["id"])
     assert control(do="log_lease", lease=1, holder="test", ttl_us=1)["is_ended"]
+    control(do="note_archive", destination=1)
+    control(do="find_archive", destination=1)
     control(do="log_moves", queue=of["queue"])
     [name, *_] = control(do="log_files", group=group)["names"]
     control(do="log_read", group=group, file=name, position=0, length=10)

@@ -5,6 +5,7 @@ A reader takes a *log lease* to keep compaction from deleting the entries and fi
 
 from typing import Annotated, Final, NotRequired, TypedDict
 
+from raftq.base import levels
 from raftq.base.ids import GroupId, Index, Micros, PartitionNumber
 from raftq.base.limits import KIB, MIB, SECOND, SNAPSHOT_CHUNK_BYTES
 from raftq.base.wire.operations.declaration import (
@@ -80,6 +81,30 @@ class PastMoves(TypedDict):
 LOG_MOVES = Operation("log_moves", GetMoves, PastMoves, "audit", "metadata leader", linearizable=True)
 """The last 16 switched moves of each partition of the queue, oldest first, which tell whose logs hold
 its history. Group 0 is another cluster, which `note` names."""
+
+
+class ArchiveDestination(TypedDict):
+    destination: Annotated[int, Field(high=(1 << 62) - 1)]
+
+
+class FoundArchive(TypedDict):
+    is_known: bool
+
+
+NOTE_ARCHIVE = Operation(
+    "note_archive", ArchiveDestination, Empty, "audit", "metadata leader", needs=levels.KNOWN_ARCHIVES
+)
+"""Remembers that the cluster has a log archive at a `destination`, which is a hash of its path or URL."""
+FIND_ARCHIVE = Operation(
+    "find_archive",
+    ArchiveDestination,
+    FoundArchive,
+    "audit",
+    "metadata leader",
+    needs=levels.KNOWN_ARCHIVES,
+    linearizable=True,
+)
+"""Whether `note_archive` has named this `destination`."""
 
 
 class SetLease(TypedDict):

@@ -19,6 +19,7 @@ from raftq.base.limits import REPAIR_RESPONSE_BYTES, SNAPSHOT_CHUNK_BYTES
 from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata.accounts import no_such_user
+from raftq.broker.metadata.commands import NoteArchive
 from raftq.broker.server.context import NodeContext
 from raftq.broker.server.controller.level_activation import applied_level
 from raftq.broker.server.log_leases import LogLeaseKey
@@ -135,6 +136,15 @@ class LogExport:
             raise ReplicaDamaged(f"cannot read {path}: {error.strerror}") from error
         self._budget.spent(len(data))
         return {"incarnation": incarnation, "data": data, "size": size}
+
+    @serves(ops.NOTE_ARCHIVE)
+    async def _note_archive(self, call: ServerCall, fields: ops.ArchiveDestination) -> ops.Empty:
+        await call.change(NoteArchive(fields["destination"]))
+        return {}
+
+    @serves(ops.FIND_ARCHIVE)
+    async def _find_archive(self, call: ServerCall, fields: ops.ArchiveDestination) -> ops.FoundArchive:
+        return {"is_known": call.metadata.has_archive(fields["destination"])}
 
     @serves(ops.LOG_EXTENT)
     async def _extent(self, call: ServerCall, fields: ops.GetExtent) -> ops.LogExtent:
