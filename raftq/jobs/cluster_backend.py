@@ -39,6 +39,7 @@ from raftq.errors import (
 )
 from raftq.jobs.bulk import BulkSend
 from raftq.jobs.calls.aborts import abort, abort_log
+from raftq.jobs.calls.cancellations import record_cancellation
 from raftq.jobs.calls.flows.abort import abort_flow
 from raftq.jobs.calls.flows.flow_journal import FlowJournal
 from raftq.jobs.calls.flows.flow_plan import FlowPlan, decode_plan, is_flow
@@ -178,11 +179,22 @@ class ClusterJob:
             return False
         try:
             if await self._client.cancel(self._job_id.queue, self._receipt, ready=True):
+                await self._record_cancellation()
                 return True
         except QueueNotFound:
             return False
         copy = await self._latest_copy(await self._queues_status(), searches_backlog=True)
         return copy is not None and await copy.cancel()
+
+    async def _record_cancellation(self) -> None:
+        queue, partition, offset, _ = self._job_id
+
+        async def provide_log() -> None:
+            if await self._results.is_usable():
+                await self._results.provide([queue.removeprefix(self._application.prefix)])
+
+        place = MessageLocation(queue, partition, offset)
+        await record_cancellation(self._client, self._application, place, provide_log=provide_log)
 
     async def run_now(self) -> bool:
         if self._receipt is None:
@@ -215,7 +227,10 @@ class ClusterJob:
         if job is None or self._receipt is None:
             return (await self._queues_status()).reason == CANCELLED
         log = abort_log(self._client, self._application)
-        return await abort(log, job, self._receipt, seconds=seconds) == "cancelled"
+        state = await abort(log, job, self._receipt, seconds=seconds)
+        if state == "cancelled":
+            await self._record_cancellation()
+        return state == "cancelled"
 
     async def progress(self) -> Progress | None:
         queue, partition, offset, token = self._job_id
@@ -278,7 +293,7 @@ class ClusterJob:
         return await self._waiting.messages.status(self._job_id.queue, self._receipt)
 
     async def _ending_through_outages(self, status: MessageStatus) -> FinishedJob:
-        if status.state == "discarded" or not self._may_have_result:
+        if status.state == "discarded" or not self._may_have_records(status):
             return FinishedJob(status, None)
         pauses = _RETRY_SECONDS.pauses()
         while True:
@@ -309,9 +324,15 @@ class ClusterJob:
             return UNKNOWN
         return status
 
+    def _may_have_records(self, status: MessageStatus) -> bool:
+        """A late job has a record whatever its task, which matters only once its queue has forgotten it."""
+        return self._may_have_result or status.state == "unknown"
+
     async def _records(self, status: MessageStatus) -> list[bytes]:
         """Read the records under the job's key. The sender of a duplicate also learns its original's call id."""
-        if not self._may_have_result:
+        if not self._may_have_records(status):
+            return []
+        if not self._may_have_result and not await may_read(self._client, self._results.name):
             return []
         try:
             records = await self._results.read(self._job_id.token)
@@ -383,6 +404,8 @@ class ClusterFlow(ClusterJob):
         if plan is None or self._receipt is None:
             return (await self._queues_status()).reason == CANCELLED
         state = await abort_flow(await self._journal(), plan, self._receipt, seconds=seconds)
+        if state == "cancelled":
+            await self._record_cancellation()
         return state == "cancelled"
 
     async def progress(self) -> Progress | None:
@@ -547,7 +570,7 @@ class ClusterJobs:
         outcome = latest_outcome(await self._results.read(job_id.token), str(job_id), None)
         if outcome is None:
             raise not_found(job_id)
-        return self._track(job_id, None, outcome.task, call_id=outcome.call_id, keeps_result=True)
+        return self._track(job_id, None, outcome.task, call_id=outcome.call_id, keeps_result=outcome.keeps_result)
 
     def _track(
         self, job_id: JobId, receipt: Receipt | None, task_name: str, *, call_id: str | None, keeps_result: bool

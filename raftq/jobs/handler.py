@@ -13,6 +13,7 @@ from functools import cache, partial
 from typing import Any, Final
 
 from raftq import BlockingMessage, DeadLetter, QueueClient
+from raftq.base.endings import DELIVERY_LIMIT, REJECTED
 from raftq.base.env import ambient
 from raftq.base.failure_texts import was_given_up
 from raftq.base.task_groups import cancel_all
@@ -23,6 +24,7 @@ from raftq.client.internal.death_reports import DeathReports
 from raftq.client.internal.message_copies import BaseMessage
 from raftq.errors import InvalidArgument, RaftqError
 from raftq.jobs.abandoned_queues import former_queues, warn_of_abandoned_queues
+from raftq.jobs.calls.cancellations import is_late
 from raftq.jobs.calls.format import Call, MalformedTask, UnknownTask, decode
 from raftq.jobs.calls.job_logs import JobRef
 from raftq.jobs.calls.job_messages import JobId, call_in
@@ -56,6 +58,9 @@ from raftq.worker.worker_log import log
 
 _RETRY_SECONDS_MIN: Final = 0.001
 """The shortest delay of a retry. A delay of 0 would select the queue's own backoff."""
+
+_LATE_SUCCESS: Final = b"late"
+"""The `details` of a late job that has succeeded, and whose task keeps no result."""
 
 
 @dataclass(slots=True)
@@ -96,6 +101,7 @@ class JobHandler(SupervisedHandler):
         self._tasks = tasks
         self._plan = plan  # The queues that the worker consumes, and the schedules that it sends.
         self._attempts: dict[BaseMessage, _JobAttempt] = {}
+        self._queues: TaskQueues | None = None
         self._results: ResultLog | None = None
         self._queues_with_results: list[str] = []  # Those for which the worker has checked the log of results.
         # Raises on a thread that runs an embedded node, which must not wait for that node.
@@ -149,6 +155,7 @@ class JobHandler(SupervisedHandler):
         with_results = [name for name in work.queue_names if any(task.keep_result for task in self._tasks.on(name))]
         await prepare_results(queues, self._results, with_results)
         self._queues_with_results = with_results
+        self._queues = queues
         for name in work.queue_names:
             # A unique task cannot merge its calls if another task has keys in the same queue.
             for unique, other in shared_keys(self._tasks, name, queues.known(name)):
@@ -161,11 +168,14 @@ class JobHandler(SupervisedHandler):
         self._notes = NoteWriters(client, settings, work.queue_names, work.schedules)
         await self._notes.show_prefix()
         self._reports = DeathReports(client)
-        if any(task.on_failure for task in self._tasks):
-            watched = [name for name in map(settings.queue, work.queue_names) if name not in self.left_out]
+        has_on_failure = any(task.on_failure for task in self._tasks)
+        if names := work.queue_names if has_on_failure else with_results:
+            watched = [name for name in map(settings.queue, names) if name not in self.left_out]
             self._deaths = DeathWatch(self._reports, watched, self._report_dead_letter)
+            self._background.append(asyncio.create_task(self._deaths.run()))
+        if has_on_failure:
             self._former_deaths = asyncio.create_task(self._report_former_queues(client))
-            self._background += [asyncio.create_task(self._deaths.run()), self._former_deaths]
+            self._background.append(self._former_deaths)
         self._flows = FlowConsumer(client, settings, self._tasks, self._reports)
         self._flows.start()
 
@@ -243,6 +253,7 @@ class JobHandler(SupervisedHandler):
         call = call_in(letter.body)
         if call is None or was_given_up(letter.error):
             return True
+        await self._store_unseen_death(call, letter)
         task = self._tasks.get(call.task)
         if task is None:  # In a deploy, a newer worker may know it.
             return ambient.wall_seconds() - letter.died_at > self._settings.unknown_task_timeout
@@ -252,6 +263,29 @@ class JobHandler(SupervisedHandler):
         failure = Failure(job_id=str(job_id_of(letter)), task=call.task, error=error_of(letter))
         await self._on_failure.send(outgoing, failure, letter.queue)
         return True
+
+    async def _store_unseen_death(self, call: Call, letter: DeadLetter) -> None:
+        """Tell a caller in another language of a death such as an expiry. Raises: RaftqError."""
+        assert self._queues is not None
+        assert self._results is not None
+        assert self.monitor is not None
+        queue_name = self._settings.queue_name(letter.queue)
+        if not call.is_foreign or not call.id or queue_name not in self._queues_with_results:
+            return
+        is_nacked = bool(letter.attempts) and letter.attempts[-1].outcome == "nacked"
+        is_recorded = letter.reason == REJECTED or (letter.reason == DELIVERY_LIMIT and is_nacked)
+        if is_recorded or await self.monitor.has_abort(JobRef.of_letter(call, letter)):
+            return
+        job_id = JobId.at(call, call.id, queue=letter.queue, partition=letter.partition, offset=letter.offset)
+        outcome = JobOutcome(
+            task=call.task,
+            id=str(job_id),
+            call_id=call.id,
+            sent_at=letter.timestamp,
+            queue_id=(await self._queues.summary(queue_name)).id,
+            delivery_count=letter.delivery_count,
+        ).failed(letter.reason, error_of(letter), "")
+        await self._results.write(queue_name, job_id.token, outcome.encode(), outcome.encode_short)
 
     def job_ended(self, message: BaseMessage, ending: JobEnding) -> Awaitable[None] | None:
         if self._notes is not None:
@@ -263,10 +297,12 @@ class JobHandler(SupervisedHandler):
             call = decode(message.body)
         except MalformedTask:
             return None
+        if ending.details == _LATE_SUCCESS:
+            return self._store_late_end(call, message, ending)
         # Reported `details` prove that the task keeps its result, even if only a handler process knows the task.
         keeps_result = ending.details is not None or self._tasks.keeps_result(call)
         if not keeps_result and not self._may_be_awaited(call, message):
-            return None
+            return self._store_late_end(call, message, ending) if is_late(message) else None
         outcome = self._outcome(call, message)
         details = ending.details or b""
         if ending.failure is None:
@@ -281,6 +317,16 @@ class JobHandler(SupervisedHandler):
         return self._results.write_until_stored(
             queue_name, token, record, lambda _: without_shape(record), outcome.encode_short
         )
+
+    def _store_late_end(self, call: Call, message: BaseMessage, ending: JobEnding) -> Awaitable[None]:
+        """Record the state of a job that keeps no result, because its queue may forget it at once."""
+        assert self._results is not None
+        outcome = self._outcome(call, message)
+        outcome.keeps_result = False
+        if ending.failure is not None:
+            outcome = outcome.failed(ending.dead_reason, "", "")
+        queue_name = self._settings.queue_name(message.queue)
+        return self._results.write_if_possible(queue_name, JobId.of(call, message).token, outcome.encode())
 
     def _may_be_awaited(self, call: Call, message: BaseMessage) -> bool:
         """Return whether a caller in another language may wait for the record of this call of an unknown task.
@@ -401,6 +447,8 @@ class JobHandler(SupervisedHandler):
 
     def _report_success(self, attempt: _JobAttempt, settlement: Settlement, report: JobReport) -> None:
         if not self._tasks.keeps_result(attempt.call):
+            if not settlement.is_rejected and is_late(settlement.message):
+                report.details = _LATE_SUCCESS
             return
         outcome = self._outcome(attempt.call, settlement.message)
         if settlement.is_rejected:

@@ -19,7 +19,7 @@ from raftq.base.text.display import end_of, escape, start_of
 from raftq.client.internal.call_results import UNFINISHED as UNFINISHED  # noqa: PLC0414
 from raftq.errors import JobFailed, JobNotFound, MessageTooLarge, RaftqError
 from raftq.jobs.calls.job_messages import ATTEMPTS_SPENT, not_found
-from raftq.jobs.calls.job_state import job_state, latest_record, state_of
+from raftq.jobs.calls.job_state import job_state, latest_record, recorded_state, state_of
 from raftq.jobs.calls.value_limits import NestedTooDeeply, check_values
 from raftq.jobs.values.hints import ANY, TypeHint
 from raftq.jobs.values.result_values import read_result, with_annotated_keys, write_result
@@ -43,7 +43,7 @@ class JobOutcome(msgspec.Struct, kw_only=True):
     queue_id: int = 0
     delivery_count: int = 0
     state: str = "acked"
-    """The state that the worker then gives the message: "acked" or "dead"."""
+    """The state that the worker then gives the message: "acked" or "dead". A cancellation has "discarded"."""
     value: Any = None
     is_typed: bool = False
     """Whether the reader converts `value` by the task's annotation. Otherwise it converts only keys."""
@@ -61,12 +61,15 @@ class JobOutcome(msgspec.Struct, kw_only=True):
     It is None if the worker has no key, or has not recorded it.
     """
 
+    keeps_result: bool = True
+    """False in the record of a late job whose task keeps no result. It has neither the value nor the error."""
+
     may_be_acked_early: ClassVar[bool] = True
     """The record does not say whether the application has acknowledged the message."""
 
     @property
     def job_state(self) -> str:
-        return "succeeded" if self.state == "acked" else "dead"
+        return recorded_state(self.state)
 
     def encode(self) -> bytes:
         """Return the record as JSON. Unlike msgspec, `json` keeps NaN and huge integers."""
@@ -80,6 +83,8 @@ class JobOutcome(msgspec.Struct, kw_only=True):
             del fields["returned_by"]
         if self.is_encrypted is None:
             del fields["is_encrypted"]
+        if self.keeps_result:
+            del fields["keeps_result"]
         return fields
 
     def presumed_encrypted(self) -> "JobOutcome":
@@ -170,6 +175,8 @@ def finished_job(status: MessageStatus, records: Iterable[bytes], job_id: str, c
         return FinishedJob(status, outcome)
     if state.name == "succeeded":
         return FinishedJob(MessageStatus("acked"), outcome)
+    if state.name == "cancelled":
+        return FinishedJob(MessageStatus("discarded", CANCELLED), None)
     death = MessageStatus("dead", outcome.reason, outcome.error)
     return FinishedJob(death, outcome, is_acked_early=status.state == "acked")
 
@@ -243,7 +250,7 @@ def result_of(
     if outcome is not None and outcome.reason:
         what = "has succeeded, but its return value cannot be stored"
         raise _job_failed(job_id, what, outcome.reason, outcome.error, outcome.traceback)
-    if outcome is not None:
+    if outcome is not None and outcome.keeps_result:
         return outcome.read_value(returns)
     if keeps_result:
         raise JobNotFound(
@@ -261,7 +268,7 @@ def result_of(
 def _failure(job_id: str, ending: FinishedJob, *, is_at_own_limit: bool) -> JobFailed:
     status, outcome, is_acked_early = ending
     error, trace = without_given_up(status.error), ""
-    if outcome is not None:
+    if outcome is not None and outcome.keeps_result:
         error, trace = outcome.error, outcome.traceback
     is_spent = is_at_own_limit or status.reason == DELIVERY_LIMIT
     cause = f"{ATTEMPTS_SPENT} at its delivery_limit" if is_spent else status.reason

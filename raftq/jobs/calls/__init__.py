@@ -22,6 +22,7 @@ Listing and finding
     schedule_search  finds each schedule's last and next run
 Changing jobs
     job_actions      retries and cancels jobs
+    cancellations    records a cancellation in the log of results, where the queue's status is not enough
     run_now          makes waiting jobs ready
     aborting         aborts a job or a flow that a tool has found
     aborts           requests the abort of one job, through a log that workers follow

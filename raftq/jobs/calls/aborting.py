@@ -9,6 +9,7 @@ from typing import Any
 from raftq.client.internal.control_requests import BaseClient
 from raftq.errors import InvalidArgument
 from raftq.jobs.calls.aborts import ABORTABLE, WAIT_SECONDS, AbortState, abort, abort_log, grants_to_abort
+from raftq.jobs.calls.cancellations import record_cancellations
 from raftq.jobs.calls.flows.abort import abort_flow, grants_to_abort_flow
 from raftq.jobs.calls.flows.flow_journal import FlowJournal
 from raftq.jobs.calls.flows.flow_plan import FlowPlan, NewerPlan, decode_plan
@@ -25,9 +26,13 @@ async def abort_job(client: BaseClient[Any], job: SeenJob, *, seconds: float | N
         return "cancelled" if job.state == "cancelled" else "ended"
     if (plan := _plan_of(job)) is not None:
         journal = await FlowJournal.open(client, job.id)
-        return await abort_flow(journal, plan, job.held.receipt, seconds=seconds)
-    log = abort_log(client, await find_application(client, job.place.queue))
-    return await abort(log, JobRef.of_seen(job), job.held.receipt, seconds=seconds)
+        state = await abort_flow(journal, plan, job.held.receipt, seconds=seconds)
+    else:
+        log = abort_log(client, await find_application(client, job.place.queue))
+        state = await abort(log, JobRef.of_seen(job), job.held.receipt, seconds=seconds)
+    if state == "cancelled":
+        await record_cancellations(client, job.place.queue, [job.held])
+    return state
 
 
 async def check_aborts(client: BaseClient[Any], jobs: Iterable[SeenJob]) -> None:

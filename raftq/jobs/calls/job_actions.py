@@ -21,6 +21,7 @@ from raftq.base.text.quantities import counted
 from raftq.client.internal.dead_letter_return import Sent, check_removal, return_from_log
 from raftq.client.internal.message_walk import MessageWalker
 from raftq.errors import AccessDenied
+from raftq.jobs.calls.cancellations import record_cancellations
 from raftq.jobs.calls.flows.overview import has_begun, holds_plan
 from raftq.jobs.calls.flows.retry import FlowRetry, grants_to_retry, plan_retry, prepare_retry
 from raftq.jobs.calls.forwarded import open_return
@@ -173,7 +174,9 @@ class RetryOrCancel:
 
     async def _cancel(self, queue: str, jobs: list[SeenJob]) -> int:
         receipts = [job.held.receipt for job in jobs]
-        return await self.client.cancel(queue, receipts, ready=True)
+        count = await self.client.cancel(queue, receipts, ready=True)
+        await record_cancellations(self.client, queue, [job.held for job in jobs])
+        return count
 
     async def _send_back(self, queue: str, dead_letter_queue: str, jobs: list[SeenJob]) -> dict[JobId, JobId]:
         """Move jobs from their dead-letter queue back to `queue` (rule 3), and return their new ids."""

@@ -9,7 +9,7 @@ Rules:
 2. An ack is no proof of success, because a task or its middleware can send it early. The record of an attempt
    that may have been acknowledged so decides, and so does any record once the queue has forgotten the job.
 3. The record of the latest delivery counts, not the latest one written. A worker that has lost its
-   message can finish long after the one that took it over.
+   message can finish long after the one that took it over. The record of a cancellation counts above all.
 4. With a dedup id, a job can have the same id as a job in a deleted queue. A reader that knows its call's id
    passes no records of other calls. For any other reader, those of the call that was sent last count.
 5. A job that has failed and left its queue is retried by sending a copy, which the original's status does not
@@ -38,7 +38,7 @@ class JobRecord(Protocol):
 
     @property
     def job_state(self) -> str:
-        """The job's state as the worker saw it. Only Django stores others than "succeeded" and "dead"."""
+        """The job's state as the worker saw it. Only Django stores that of an unfinished job."""
 
     @property
     def may_be_acked_early(self) -> bool: ...
@@ -91,6 +91,11 @@ def state_of(status: Status) -> str:
     return JOB_STATES_BY_MESSAGE_STATE.get(status.state, status.state)
 
 
+def recorded_state(message_state: str) -> str:
+    """Return the job state that the `state` in a record of `raftq.jobs` stands for."""
+    return {"acked": "succeeded", "discarded": "cancelled"}.get(message_state, "dead")
+
+
 def _by_queue(status: Status, own: Sequence[Record]) -> JobState[Record]:
     """Return the queue's state (rule 1), without an earlier delivery's record, which may have another error."""
     name, record = state_of(status), latest_record(own)
@@ -107,7 +112,7 @@ def _by_records(status: Status, own: Sequence[Record]) -> JobState[Record] | Non
         return None
     if any(each.may_be_acked_early for each in own if each.delivery_count == last.delivery_count):
         # No further attempt follows an ack, whatever the worker expected.
-        is_dead = last.job_state not in {"succeeded", "running"}
+        is_dead = last.job_state not in {"succeeded", "running", "cancelled"}
         return JobState("dead" if is_dead else last.job_state, last)
     if success := latest_record(each for each in own if each.job_state == "succeeded"):
         return JobState("succeeded", success)
@@ -132,6 +137,6 @@ def _replaces(later: JobRecord, earlier: JobRecord) -> bool:
     return later.queue_id != earlier.queue_id or _progress(later) >= _progress(earlier)
 
 
-def _progress(record: JobRecord) -> tuple[int, bool]:
-    """Return a sort key: by delivery, and its start before its end."""
-    return record.delivery_count, record.job_state != "running"
+def _progress(record: JobRecord) -> tuple[bool, int, bool]:
+    """Return a sort key: by delivery, and its start before its end. No delivery follows a cancellation."""
+    return record.job_state == "cancelled", record.delivery_count, record.job_state != "running"

@@ -30,7 +30,7 @@ from raftq.jobs.calls.format import FLOW_TASK, call_id
 from raftq.jobs.calls.job_logs import ApplicationInfo, OwnQueues
 from raftq.jobs.calls.job_messages import JobId, call_in
 from raftq.jobs.calls.job_queues import QueuesByName, belongs_to, owner_by_name, owner_of
-from raftq.jobs.calls.job_state import JobState, Status, job_state
+from raftq.jobs.calls.job_state import JobState, Status, job_state, recorded_state
 from raftq.jobs.calls.job_summary import MessageLocation, SeenJob
 from raftq.jobs.calls.log_names import FLOWS_QUEUE, RESULTS_LOG, holds_flows
 from raftq.jobs.calls.value_limits import abridged, decode_record
@@ -76,6 +76,7 @@ class ResultRecord(msgspec.Struct, kw_only=True):
     reason: str = ""
     error: str = ""
     traceback: str = ""
+    keeps_result: bool = True
     # Of Django:
     status: str = ""
     args: list[Any] | None = None
@@ -99,7 +100,7 @@ class ResultRecord(msgspec.Struct, kw_only=True):
     def job_state(self) -> str:
         if self.status:
             return django_state(self.status, has_errors=bool(self.errors))
-        return "succeeded" if self.state == "acked" else "dead"
+        return recorded_state(self.state)
 
     @property
     def may_be_acked_early(self) -> bool:
@@ -107,7 +108,7 @@ class ResultRecord(msgspec.Struct, kw_only=True):
 
     @property
     def has_result(self) -> bool:
-        return self.job_state == "succeeded" and not self.reason
+        return self.job_state == "succeeded" and self.keeps_result and not self.reason
 
     @property
     def result(self) -> Any:

@@ -30,6 +30,7 @@ from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.message_walk import MessageStateRange
 from raftq.errors import QueueInStandby, QueueNotFound, RaftqError
 from raftq.jobs.calls.aborts import AbortLog
+from raftq.jobs.calls.cancellations import record_cancellations
 from raftq.jobs.calls.job_logs import JobRef, ended_jobs, place_of, runnable_job
 from raftq.jobs.calls.job_progress import first_job
 from raftq.jobs.calls.job_summary import MessageLocation
@@ -219,7 +220,10 @@ class AbortWatch:
                 if not await is_granted(self._client, permission, queue):
                     return False
             await self._client.redrive(queue, offsets=[held.receipt])
-        return bool(await self._client.cancel(queue, held.receipt, ready=True))
+        if not await self._client.cancel(queue, held.receipt, ready=True):
+            return False
+        await record_cancellations(self._client, queue, [held])
+        return True
 
 
 def _was_dead_lettered_by_queue(detail: MessageStateRange) -> bool:

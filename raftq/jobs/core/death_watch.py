@@ -1,4 +1,5 @@
 """Watches a worker's queues for the deaths that no worker has seen, such as an expiry, to give each its `on_failure`.
+A caller in another language gets the record of such a death in the same way.
 
 The cluster records which deaths are reported, and gives a page of the others to one worker at a time.
 

@@ -3,7 +3,7 @@
 The log is indexed by key. Each job has one key, under which every write adds a record.
 
 Rules:
-1. A worker repeats a write until it succeeds, whatever the error, and only then settles the job.
+1. A worker repeats the write of a result until it succeeds, whatever the error, and only then settles the job.
    Giving up would lose the result, and failing the job would repeat work that is done.
 2. Nothing of a job in an encrypted queue is written in the clear. An older, plain log gets its records under the
    queue's key, so that a stored job can finish.
@@ -29,8 +29,9 @@ from raftq.client import tracing
 from raftq.client.internal.control_requests import BaseClient
 from raftq.errors import Busy, InvalidArgument, MessageTooLarge, QueueNotFound, RaftqError
 from raftq.jobs.calls.log_names import FLOWS_QUEUE
-from raftq.jobs.calls.log_setup import accept_as_it_is, borrow_key, opened, sealed_for
+from raftq.jobs.calls.log_setup import accept_as_it_is, borrow_key, may_exist, opened, sealed_for
 from raftq.jobs.core.app_settings import RESULTS_LOG
+from raftq.jobs.core.log_access import CachedPermission
 from raftq.jobs.core.task_queues import TaskQueues, provide_log
 from raftq.worker.grants import check_may_send
 from raftq.worker.worker_log import describe, log
@@ -55,6 +56,7 @@ class ResultLog:
         self._log: QueueSummary | None = None
         self._lookups = SingleFlight[QueueSummary]()
         self._logged_at = -math.inf
+        self._permissions: dict[str, CachedPermission] = {}
 
     @property
     def name(self) -> str:
@@ -138,6 +140,28 @@ class ResultLog:
             else:
                 return
 
+    async def is_usable(self) -> bool:
+        """Return whether the user may write to the log, and may create it if it is missing. Raises: RaftqError."""
+        if not await self._permission("send").is_given():
+            return False
+        if self._log is not None or await self._permission("manage").is_given():
+            return True
+        return await may_exist(self._client, self.name)
+
+    def _permission(self, name: str) -> CachedPermission:
+        if name not in self._permissions:
+            self._permissions[name] = CachedPermission(self._client, name, self.name)
+        return self._permissions[name]
+
+    async def write_if_possible(self, queue_name: str, key: str, record: bytes) -> None:
+        """Try once to write a record that no task has asked for, so that it must not hold up its job for long."""
+        try:
+            if await self.is_usable():
+                await self.write(queue_name, key, record, lambda _: record)
+        except RaftqError as error:
+            if self._is_log_due():
+                log.warning("the outcomes of late jobs are not stored: %s", escape(describe(error)))
+
     async def _append(self, secret_of: str | None, key: str, record: bytes) -> None:
         try:
             await self._append_once(secret_of, key, record)
@@ -170,10 +194,15 @@ class ResultLog:
                 return await producer.send(record, key=key, acks="quorum")
 
     def _log_failure(self, error: RaftqError) -> None:
-        if ambient.monotonic_seconds() - self._logged_at >= _LOG_EVERY_SECONDS:
-            self._logged_at = ambient.monotonic_seconds()
+        if self._is_log_due():
             report = log.warning if error.retriable else log.error
             report("finished jobs wait until their results are stored: %s", escape(describe(error)))
+
+    def _is_log_due(self) -> bool:
+        if ambient.monotonic_seconds() - self._logged_at < _LOG_EVERY_SECONDS:
+            return False
+        self._logged_at = ambient.monotonic_seconds()
+        return True
 
     async def read(self, key: str) -> list[bytes]:
         """Return the key's records, oldest first. Raises: RaftqError."""

@@ -32,6 +32,7 @@ from raftq.client.internal.control_requests import BaseClient
 from raftq.client.internal.death_reports import DeathReports
 from raftq.client.internal.message_waits import MessageWaits
 from raftq.errors import AccessDenied, Conflict, QueueFull, RaftqError
+from raftq.jobs.calls.cancellations import record_cancellation
 from raftq.jobs.calls.flows.abort import stop_members, stop_members_in_doubt, unfinished_among
 from raftq.jobs.calls.flows.flow_journal import (
     Blocked,
@@ -47,6 +48,7 @@ from raftq.jobs.calls.flows.flow_journal import (
 from raftq.jobs.calls.flows.flow_plan import FlowPlan
 from raftq.jobs.calls.flows.members import FlowMember, find_in_doubt, record_found
 from raftq.jobs.calls.format import FLOW_TASK
+from raftq.jobs.calls.job_summary import MessageLocation
 from raftq.jobs.core.death_watch import announce_death
 from raftq.jobs.core.result_log import ResultLog
 from raftq.jobs.flows.flow_deliveries import FlowLease, LeaveToOthers, WorkerFull
@@ -361,7 +363,9 @@ class FlowRunner:
             await self._wait_for_some(unfinished)
         await self._client.nack([self._lease.message], delay=_CANCEL_SECONDS, count=False)
         flow = journal.flow
-        await self._client.cancel(flow.queue, [(flow.partition, flow.offset)], ready=True)
+        if await self._client.cancel(flow.queue, [(flow.partition, flow.offset)], ready=True):
+            place = MessageLocation(flow.queue, flow.partition, flow.offset)
+            await record_cancellation(self._client, journal.application, place)
         log.info("the flow %s is aborted", escape(str(flow)))
 
     async def _locate_part(self, step: int, members: range) -> None:
