@@ -25,6 +25,7 @@ Rules:
 5. The cryptography package comes with the extra `security`, and is imported when a key is given.
 """
 
+import hmac
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -216,13 +217,21 @@ class Keyring:
         """Decrypt a result of `seal_marked`. Raises as `open` does."""
         return self.open(body[len(MARK) :])
 
+    def digest(self, queue: str, text: str) -> str:
+        """Return a hash that confirms no guess of the text without the queue's first key. Raises: AccessDenied."""
+        secret = hmac.digest(b"raftq digest", self._keys[self._required_id(queue)], "sha256")
+        return hmac.digest(secret, text.encode(), "sha256").hex()[:32]
+
     def _seal_of(self, queue: str) -> Seal:
+        return self._seal_with(self._required_id(queue))
+
+    def _required_id(self, queue: str) -> bytes:
         number = self._sealing_id(queue)
         if number is None:
             raise AccessDenied(
                 f"the messages of {queue!r} are encrypted: give the client its key, encryption_keys={{{queue!r}: ...}}"
             )
-        return self._seal_with(number)
+        return number
 
     def _sealing_id(self, queue: str) -> bytes | None:
         return self._sealing.get(queue) or self._sealing.get("*")

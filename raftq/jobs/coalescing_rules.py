@@ -29,11 +29,12 @@ JOBS_COMPARED_MAX: Final = 16
 
 
 class QueueRules(NamedTuple):
-    """The options of a queue that decide when its jobs run. Times are seconds, and 0 is none."""
+    """The options of a queue that matter to its unique calls. Times are seconds, and 0 is none."""
 
     is_ordered: bool
     delay: float
     message_ttl: float = 0.0
+    is_encrypted: bool = False
 
 
 class UniqueCallProperties(msgspec.Struct, frozen=True, kw_only=True):

@@ -22,6 +22,8 @@ Rules:
 8. An aborted job can wait for a while, as after its worker's crash. It absorbs nothing.
 9. The calls of a batch take each step together. A call that meets another sender's new token, or an unsuitable
    job, starts over by itself. That is safe after any step, as after a sender's crash (rule 1).
+10. A token's key and headers are not encrypted. So the value of a call in an encrypted queue is hashed with the queue's
+    key, or a reader without it could guess a short one. Senders with different first keys each make a job.
 """
 
 import asyncio
@@ -48,6 +50,7 @@ from raftq.base.reserved_names import (
 )
 from raftq.base.task_groups import together
 from raftq.base.worker_errors import UNKNOWN_TASK
+from raftq.client.internal.client_state import keyring_of
 from raftq.client.internal.control_requests import BaseClient
 from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.stored_messages import StoredBodies
@@ -276,6 +279,7 @@ def rules_of(queue: QueueSummary) -> QueueRules:
         is_ordered=is_ordered_by_key(queue),
         delay=(queue.config.get("delay_us") or 0) / SECOND,
         message_ttl=(queue.config.get("message_ttl_us") or 0) / SECOND,
+        is_encrypted=bool(queue.config.get("encrypted")),
     )
 
 
@@ -395,9 +399,12 @@ class UniqueSender:
     def _request(self, outgoing: OutgoingCall, queue: QueueRules) -> _UniqueCall:
         queue_name, task_name = outgoing.queue_name, outgoing.call.task
         terms = UniqueCallProperties.of(outgoing, queue, ambient.wall_seconds())
+        if queue.is_encrypted and terms.value is not None:  # Rule 10.
+            value = keyring_of(self._client).digest(self._queues.settings.queue(queue_name), terms.value)
+            terms = replace(terms, value=value)
         key = outgoing.key if queue.is_ordered else None
         if key is None or self._tasks.has_one_value_per_key(queue_name, task_name):
-            log_key = f"unique:{outgoing.unique}"
+            log_key = f"unique:{terms.value}"
         else:
             digest = scoped_dedup_id(key, queue_name=queue_name, task_name=task_name)
             log_key = f"unique-key:{digest}"

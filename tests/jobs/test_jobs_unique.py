@@ -9,6 +9,7 @@ import jobs_world as world
 import pytest
 
 from raftq.errors import InvalidCall
+from raftq.jobs.calls.format import scoped_dedup_id
 from raftq.jobs.unique import UniqueSender
 
 cluster, client, prefix = world.cluster, world.client, world.prefix
@@ -114,6 +115,19 @@ def test_a_job_that_the_sender_cannot_decrypt_is_not_passed(create):
     assert total.enqueue(7).id == first
     book.enqueue(7)
     assert total.enqueue(7).id != first
+
+
+def test_a_value_in_an_encrypted_queue_cannot_be_guessed_from_its_token(create, cluster, prefix):
+    keys = {"*": b"k" * 32}
+    first, second = (declare(create(encryption_keys=keys), unique="{account}") for _ in range(2))
+    assert first.enqueue(7).id == second.enqueue(7).id != second.enqueue(8).id
+    guess = scoped_dedup_id(b"7", queue_name="default", task_name="sync")
+    assert guess == first._outgoing((7,), {}).unique
+    with cluster.client(encryption_keys=keys) as reader:
+        messages = reader.reader(f"{prefix}raftq-results", start="earliest", follow=False)
+        tokens = [repr((each.key, dict(each.headers))) for each in messages]
+    assert len(tokens) == 2
+    assert guess not in "".join(tokens)
 
 
 def test_a_later_search_also_covers_the_messages_before_an_earlier_one(create):
