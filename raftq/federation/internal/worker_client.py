@@ -26,8 +26,6 @@ __all__ = [
     "WorkerClient",
     "home_of",
     "member_of",
-    "members_with",
-    "registered_members",
 ]
 
 
@@ -145,6 +143,19 @@ class PolledParts(FederatedConsumer[Any]):
 class WorkerClient(BaseFederatedClient[Any]):
     """The federated client of a worker."""
 
+    async def members_with(self, queue: str) -> list[MemberClient]:
+        """Return the clusters that have a part of the queue. Raises: RaftqError."""
+        layout = (await self._registry.lookup(queue)).layout
+        return list(map(self._registry.member, sorted(layout.parts)))
+
+    async def registered_members(self) -> list[MemberClient]:
+        """Return the federation's clusters, except those that this client's options rule out. Raises: RaftqError."""
+        members = []
+        for name in sorted(await self._registry.list_clusters()):
+            with suppress(RaftqError):
+                members.append(self._registry.member(name))
+        return members
+
     def polled_consumer(self, queue: str, **options: Any) -> PolledParts:
         return PolledParts(self._registry, queue, options)
 
@@ -158,20 +169,3 @@ def member_of(client: Any, receipt: Any) -> MemberClient:
     """Return a federated client's client of the cluster that has given it this receipt."""
     member: MemberClient = client._registry.member(receipt.cluster)  # noqa: SLF001
     return member
-
-
-async def members_with(client: BaseFederatedClient[Any], queue: str) -> list[MemberClient]:
-    """Return the clusters that have a part of the queue. Raises: RaftqError."""
-    registry = client._registry  # noqa: SLF001
-    layout = (await registry.lookup(queue)).layout
-    return list(map(registry.member, sorted(layout.parts)))
-
-
-async def registered_members(client: BaseFederatedClient[Any]) -> list[MemberClient]:
-    """Return the federation's clusters, except those that this client's options rule out. Raises: RaftqError."""
-    registry = client._registry  # noqa: SLF001
-    members = []
-    for name in sorted(await registry.list_clusters()):
-        with suppress(RaftqError):
-            members.append(registry.member(name))
-    return members

@@ -20,8 +20,9 @@ from raftq.base.security.permissions import User
 from raftq.client.internal.control_requests import BaseClient, list_schedule_records
 from raftq.client.internal.message_copies import BaseMessage
 from raftq.client.internal.message_walk import MessageStateRange, MessageWalker
-from raftq.errors import AccessDenied, InvalidArgument, InvalidQueueName, QueueNotFound
-from raftq.federation.internal.worker_client import BaseFederatedClient, members_with
+from raftq.errors import AccessDenied, ConnectionFailed, InvalidArgument, InvalidQueueName, QueueNotFound
+from raftq.federation.internal.part_requests import on_available_parts
+from raftq.federation.internal.worker_client import BaseFederatedClient
 from raftq.jobs.calls.job_summary import died_as_job, origin_of
 from raftq.jobs.calls.log_names import CREATE_FLAGS, FLOWS_QUEUE, JOURNAL_LOG
 from raftq.jobs.checking.deployment import Deployment
@@ -96,7 +97,15 @@ async def _parts_of(client: QueueClient[Any], name: str) -> list[_Part]:
     if isinstance(client, BaseClient):
         return [_Part(client, await client.whoami(), await client.describe_queue(name))]
     assert isinstance(client, BaseFederatedClient)
-    return [part for member in await members_with(client, name) for part in await _parts_of(member, name)]
+    parts: list[_Part] = []
+
+    async def add_part(cluster: BaseClient[Any]) -> None:
+        parts.extend(await _parts_of(cluster, name))
+
+    await on_available_parts(client, name, add_part)
+    if len(parts) < len((await client.get_queue(name)).clusters):
+        raise ConnectionFailed(f"a part of queue {name!r} is unavailable, so its jobs cannot be checked")
+    return parts
 
 
 async def _gather_dead(

@@ -106,7 +106,7 @@ def _other_digest(own: TaskParameters, call: Call) -> str | None:
     for reading in own.readings(len(call.args), tuple(call.kwargs)):
         if _was_supplied(own, reading, call):
             fitting.append(tuple(dict.fromkeys(reading.names)))  # The digest has a "*rest" once.
-    if call.names in map(joint_digest, fitting):
+    if any(joint_digest(names) == call.names for names in fitting):
         return None
     return f"its arguments are for other parameters than {own.positional!r}"
 

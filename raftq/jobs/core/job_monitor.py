@@ -29,7 +29,7 @@ from raftq.base.task_groups import together
 from raftq.client.internal.control_requests import BaseClient
 from raftq.client.internal.message_copies import BaseMessage
 from raftq.errors import Conflict, QueueInStandby, QueueNotFound, RaftqError
-from raftq.federation.internal.worker_client import MemberClient, WorkerClient, members_with, registered_members
+from raftq.federation.internal.worker_client import MemberClient, WorkerClient
 from raftq.jobs.calls.aborts import abort_log
 from raftq.jobs.calls.job_logs import JobRef
 from raftq.jobs.calls.job_progress import ProgressLog, ProgressRecord, first_job, progress_log, progress_owner
@@ -289,7 +289,7 @@ class FederatedMonitor:
         found: dict[MemberClient, list[str]] = {}
         for queue in map(self._settings.queue, self._queue_names):
             with suppress(RaftqError):
-                for member in await members_with(self._client, queue):
+                for member in await self._client.members_with(queue):
                     found.setdefault(member, []).append(queue)
         return found
 
@@ -300,7 +300,7 @@ class FederatedMonitor:
             if await _through_outage(partial(may_exist, member, self._settings.queue_prefix + ABORTS_LOG)):
                 follow(member)
 
-        members = await _through_outage(partial(registered_members, self._client))
+        members = await _through_outage(self._client.registered_members)
         await together(map(search, members or ()))
 
     async def wait_until_ready(self) -> None:
