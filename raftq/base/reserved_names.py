@@ -334,6 +334,7 @@ LONG_RUNNING_EXPLANATION: Final = "They are flows, which stay in flight while th
 DEAD_QUEUE_HEADER: Final = DEAD_HEADER_PREFIX + "queue"
 DEAD_REASON_HEADER: Final = DEAD_HEADER_PREFIX + "reason"
 DEAD_ERROR_HEADER: Final = DEAD_HEADER_PREFIX + "error"
+SQS_SENDER_HEADER: Final = SQS_HEADER_PREFIX + "SenderId"
 
 # --- What listings, comparisons and copies need to know ----------------------------------------
 
@@ -394,6 +395,24 @@ _RECORDS: Final = (FILTERS_LABEL, MOVE_LABEL, RESTORE_LABEL)
 
 class OwnLabels(dict[str, Any]):
     """Labels that raftq's own code gives to the client. They may be reserved, and `update_queue` replaces all."""
+
+
+class OwnSender(str):
+    """An SQS sender that raftq's own code gives to the client. The client leaves any other value of that header out."""
+
+    __slots__ = ()
+
+
+def without_copied_sender(headers: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the headers to send. A node would refuse the SQS sender of a program that passes headers on."""
+    if SQS_SENDER_HEADER not in headers:
+        return headers
+    sent = dict(headers)
+    if isinstance(sent[SQS_SENDER_HEADER], OwnSender):
+        sent[SQS_SENDER_HEADER] = str(sent[SQS_SENDER_HEADER])
+    else:
+        del sent[SQS_SENDER_HEADER]
+    return sent
 
 
 def user_labels(labels: Mapping[str, str]) -> dict[str, str]:

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from raftq.base.batch import encode_headers
 from raftq.base.redaction import redact
+from raftq.base.reserved_names import without_copied_sender
 from raftq.errors import InvalidArgument, NotInstalled
 from raftq.version import VERSION
 
@@ -176,7 +177,7 @@ def _with_context(given: Any, carrier: dict[str, str]) -> Any:
         return given
     merged = {**carrier, **given} if given else carrier
     try:
-        encode_headers(merged)
+        encode_headers(without_copied_sender(merged))
     except InvalidArgument:
         return given
     return merged

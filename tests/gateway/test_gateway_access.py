@@ -430,6 +430,23 @@ def test_a_move_task_ends_with_its_access_key(site):
     assert sum(site.admin.describe_queue(each).ready for each in (name, source)) == 100
 
 
+@pytest.mark.parametrize("is_manager", [False, True])
+def test_only_a_managers_move_task_keeps_the_sender(site, is_manager):
+    target, _, receiver = new_user(site, "receive")
+    dead, _, mover = new_user(site, "receive", "manage")
+    sender, _, sending = new_user(site, "send")
+    site.admin.update_queue(sender, dead_letter_queue=dead)
+    site.admin.grant(dead, ["send", "manage"] if is_manager else ["send"], target)
+    site.admin.grant(dead, ["receive"], sender)
+    send(sending, sender, "order")
+    site.admin.nack(site.admin.receive(sender, wait=20), reject=True)
+    until(lambda: site.admin.describe_queue(dead).ready)
+    arn = "arn:aws:sqs:us-east-1:000000000000:"
+    mover.start_message_move_task(SourceArn=arn + dead, DestinationArn=arn + target)
+    [moved] = receive(receiver, target, WaitTimeSeconds=20)
+    assert moved["Attributes"]["SenderId"] == (sender if is_manager else "000000000000")
+
+
 def test_a_subscription_has_the_permissions_of_its_queue(site):
     name, _, worker = new_user(site, "receive")
     _, _, stranger = new_user(site, "receive")

@@ -44,13 +44,16 @@ def addressee_of(headers: Headers, *, queue: str, time_us: int) -> str | None:
     return marker.subscription if marker is not None and marker.queue == queue else None
 
 
+def header_bytes(batch: Batch) -> bytes:
+    """Return the encoded headers of all messages, in which a name can be searched without decoding them."""
+    header = batch.header
+    headers_start = blobs_start(header) + header.body_bytes + header.key_bytes
+    return bytes(batch.data[headers_start:])
+
+
 def may_have_markers(batch: Batch) -> bool:
     """Whether the batch's headers contain the marker's name. This decodes none of them."""
-    header = batch.header
-    if not header.flags & HEADERS:
-        return False
-    headers_start = blobs_start(header) + header.body_bytes + header.key_bytes
-    return _ENCODED_NAME in bytes(batch.data[headers_start:])
+    return bool(batch.header.flags & HEADERS) and _ENCODED_NAME in header_bytes(batch)
 
 
 def markers_in(batch: Batch) -> dict[int, Marker]:

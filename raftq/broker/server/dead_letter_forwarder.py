@@ -51,6 +51,7 @@ from raftq.base.placement.partitioner import partition_for
 from raftq.base.queue_options import LABEL_PREFIX
 from raftq.base.reserved_names import (
     DEAD_HEADER_PREFIX,
+    DEAD_QUEUE_HEADER,
     FOREIGN_HEADER,
     REPORTED_HEADER,
     RETURNED_HEADER,
@@ -592,6 +593,7 @@ def _add_origin(letter: Letter, origin: dict[str, str], more: dict[str, str | in
     try:
         size = len(batch.encode_headers(headers))
     except InvalidArgument:
+        letter["headers"].pop(DEAD_QUEUE_HEADER, None)  # Its sender may have named any queue there.
         return MAX_HEADERS_BYTES
     letter["headers"] = headers
     return size

@@ -25,14 +25,22 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final, NamedTuple, Protocol
 
-from raftq.base.batch import HeaderValue, encode_headers
+from raftq.base.batch import HeaderValue
 from raftq.base.batch.returned import marker_for
 from raftq.base.endings import FILTERED, SETTLED_BEFORE
 from raftq.base.filters import Matcher, encode_filter
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
 from raftq.base.limits import SECOND
 from raftq.base.queue_options import FILTERS_KEY, wants_marked_bodies
-from raftq.base.reserved_names import DEAD_HEADER_PREFIX, FOREIGN_HEADER, RETURNED_HEADER, SQS_HEADER_PREFIX, is_copied
+from raftq.base.reserved_names import (
+    DEAD_HEADER_PREFIX,
+    FOREIGN_HEADER,
+    RETURNED_HEADER,
+    SQS_HEADER_PREFIX,
+    SQS_SENDER_HEADER,
+    OwnSender,
+    is_copied,
+)
 from raftq.base.task_groups import shielded
 from raftq.base.wire import operations as ops
 from raftq.client import legacy
@@ -42,6 +50,7 @@ from raftq.client.encryption import OVERHEAD_BYTES, Keyring
 from raftq.client.internal.control_requests import ControlRequests
 from raftq.client.internal.message_walk import WalkedMessage
 from raftq.client.message import BaseMessage, Message
+from raftq.client.producing.outgoing import checked_headers
 from raftq.client.producing.receipts import Receipt
 from raftq.client.results import QueueDescription
 from raftq.errors import InvalidArgument, QueueFull, RaftqError
@@ -90,7 +99,7 @@ class DeadLetterCopy(NamedTuple):
 
     @property
     def header_bytes(self) -> int:
-        return len(encode_headers(self.headers))
+        return len(checked_headers(self.headers))
 
 
 def filter_refusal(queue: str, subscription: str) -> str:
@@ -357,6 +366,7 @@ class DeadLetterReturner:
         capacity = await self._capacity()
         levels = self.target.config.get("priorities", 1)
         try:
+            await self._keep_senders(copies.values())
             while part := list(copies)[len(stored) :]:
                 if capacity is not None:
                     sizes = [self._size_of(letter, copies[letter]) for letter in part]
@@ -376,6 +386,17 @@ class DeadLetterReturner:
                     stored[letter] = outcome
             return stored, error
         return stored, None
+
+    async def _keep_senders(self, copies: Iterable[DeadLetterCopy]) -> None:
+        """Let the copies name their SQS senders, as far as this user may. The client leaves the others out."""
+        named = [copy.headers for copy in copies if SQS_SENDER_HEADER in copy.headers]
+        if not named:
+            return
+        users = [await each.whoami() for each in await self.clusters()]
+        for headers in named:
+            sender = headers[SQS_SENDER_HEADER]
+            if all(user.name == sender or user.may("manage", self.target.name) for user in users):
+                headers[SQS_SENDER_HEADER] = OwnSender(sender)
 
     async def _capacity(self) -> ReturnCapacity | None:
         """Return what enforces rule 5, if it applies."""

@@ -36,6 +36,7 @@ from raftq.base.env import Clock
 from raftq.base.ids import ClusterId, Offset, PartitionNumber, ProducerId, QueueId
 from raftq.base.limits import DELAY_US_MAX, MAX_BATCH_MESSAGES, MAX_KEY_BYTES, MAX_MESSAGE_BYTES
 from raftq.base.queue_options import FILTERS_KEY, filter_bits
+from raftq.base.reserved_names import without_copied_sender
 from raftq.base.text.parsing import shown
 from raftq.base.wire.requests import Published, decode_published
 from raftq.client.encryption import Seal, seal_dead_error
@@ -219,7 +220,7 @@ def checked_headers(headers: object) -> bytes:
         return b""
     if type(headers) is not dict and not isinstance(headers, Mapping):
         raise InvalidArgument(f"headers must map names to values, not {shown(headers)}")
-    return encode_headers(headers)
+    return encode_headers(without_copied_sender(headers))
 
 
 def warn_if_never_due(queue: QueueInfo, *, due: int, ttl_us: int, now: int) -> None:

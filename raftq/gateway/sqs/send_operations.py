@@ -22,7 +22,7 @@ import msgspec
 from raftq import Receipt
 from raftq.base.call_errors import own_copy
 from raftq.base.limits import SECOND
-from raftq.base.reserved_names import SQS_HEADER_PREFIX, SQS_LABEL_PREFIX, OwnLabels
+from raftq.base.reserved_names import SQS_HEADER_PREFIX, SQS_LABEL_PREFIX, SQS_SENDER_HEADER, OwnLabels, OwnSender
 from raftq.base.task_groups import together
 from raftq.errors import RaftqError
 from raftq.gateway.clients import OriginalPosition, cluster_of, original_in, partition_name
@@ -192,7 +192,7 @@ def _prepare(call: SqsCall, queue: SqsQueue, message: _MessageFields, position: 
     for name, each in message.message_system_attributes.items():
         headers[SQS_HEADER_PREFIX + name] = each.string_value
     if call.user:
-        headers[SQS_HEADER_PREFIX + "SenderId"] = call.user
+        headers[SQS_SENDER_HEADER] = OwnSender(call.user)
     dedup_id = message.message_deduplication_id
     if queue.is_fifo and queue.deduplicates and not dedup_id:
         dedup_id = sha256(body).hexdigest()

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from raftq.base import batch
+from raftq.base import batch, levels
 from raftq.base.ids import QueueId
 from raftq.base.placement.federation_layout import subscription_note_prefix
 from raftq.base.reserved_names import LAYOUT_CURSOR_PREFIX
@@ -38,6 +38,7 @@ from raftq.base.wire.frames import Frame, FrameKind
 from raftq.base.wire.planned_batches import decode_planned
 from raftq.broker.server.access.access_policy import AccessPolicy, VerifiedLogin, unconfirmed
 from raftq.broker.server.access.audit_trail import RECEIVED, SENT, THROTTLED, AuditTrail, UsageMeter, details_of
+from raftq.broker.server.access.header_claims import check_claims
 from raftq.broker.server.access.login import Authenticator
 from raftq.broker.server.access.ownership import OwnershipChecks
 from raftq.broker.server.access.quotas import Quotas
@@ -403,7 +404,7 @@ class ConnectionGuard:
     def check_publish(self, body: memoryview, pending: _CheckedRequest) -> None:
         data = requests.decode_publish(body).batch
         header = batch.read_header(data)
-        queue = self._use("send", header.queue, pending)
+        queue = self._send(data, header, pending)
         self._services.ownership.check_batch(self.user_id, header)  # It may bypass the router.
         self._spend(((queue, header.count, header.payload_bytes),), (data,), pending)
 
@@ -429,8 +430,8 @@ class ConnectionGuard:
         for condition in commit.conditions:
             self._use("send", condition.queue, pending)
         sent = tuple(
-            (self._use("send", header.queue, pending), header.count, header.payload_bytes)
-            for header in map(batch.read_header, commit.batches)
+            (self._send(data, header, pending), header.count, header.payload_bytes)
+            for data, header in zip(commit.batches, map(batch.read_header, commit.batches), strict=True)
         )
         if not requests.is_probe(commit):
             self._spend(sent, commit.batches, pending)
@@ -464,6 +465,13 @@ class ConnectionGuard:
             self._allowed[permission, queue] = name
         pending.queue = name
         return name
+
+    def _send(self, data: Buffer, header: batch.Header, pending: _CheckedRequest) -> str:
+        """Require what it takes to send this batch. Return the queue's name."""
+        queue = self._use("send", header.queue, pending)
+        if header.flags & batch.HEADERS and levels.CHECKED_CLAIMS.at(self._services.context.host.identity.level):
+            check_claims(self.user, queue, data, header, self._services.router.metadata())
+        return queue
 
     def _consume(self, queue: QueueId, subscription: str, pending: _CheckedRequest) -> None:
         """Require `receive` on a subscription.
