@@ -14,6 +14,9 @@ from raftq.base.batch import HEADERS, Batch, blobs_start
 from raftq.base.batch.headers import Headers
 from raftq.base.reserved_names import RETURNED_HEADER
 
+SOME_OTHER: Final = "~"
+"""Stands for a subscription whose name the user may not see. No subscription has this name."""
+
 _ENCODED_NAME: Final = RETURNED_HEADER.encode()
 
 

@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftq.base.batch import Batch
-from raftq.base.batch.returned import addressee_of, may_have_markers
+from raftq.base.batch.returned import SOME_OTHER, addressee_of, may_have_markers
 from raftq.base.reserved_names import RETURNED_HEADER, WITHHELD_HEADER
 from raftq.base.wire import operations as ops
 from raftq.client.environment import SECOND_US
@@ -33,8 +33,6 @@ _LIST_US: Final = 1 * SECOND_US
 _FAILED_LIST_US: Final = 10 * SECOND_US
 """The pause after a failed listing. Without it, every delivery would wait for an unavailable group."""
 _LISTS_MAX: Final = 256
-_SOME_OTHER: Final = "~"
-"""The addressee of a withheld message, which always exists (rule 4). No subscription has this name."""
 
 
 def take_markers(delivered: Sequence[AnyMessage]) -> dict[AnyMessage, str]:
@@ -47,7 +45,7 @@ def take_markers(delivered: Sequence[AnyMessage]) -> dict[AnyMessage, str]:
             if addressee := addressee_of(message.headers, queue=message.queue, time_us=time_us):
                 del message.headers[RETURNED_HEADER]
                 if addressee != source.target.subscription:
-                    addressees[message] = _SOME_OTHER if WITHHELD_HEADER in message.headers else addressee
+                    addressees[message] = SOME_OTHER if WITHHELD_HEADER in message.headers else addressee
     return addressees
 
 
@@ -74,9 +72,9 @@ async def existing_addressees(
     router: Router, queue: QueueInfo, addressees: Collection[str], seconds: float
 ) -> frozenset[str]:
     """Return names that include those of the addressees which exist (rules 2 to 4)."""
-    named = set(addressees) - {_SOME_OTHER}
+    named = set(addressees) - {SOME_OTHER}
     listed = await existing_subscriptions(router, queue, named, seconds) if named else frozenset()
-    return listed | {_SOME_OTHER}
+    return listed | {SOME_OTHER}
 
 
 async def existing_subscriptions(

@@ -166,4 +166,5 @@ def test_a_dead_letter_returned_for_another_subscription_is_withheld(world, batc
     world.call(fill)
     assert [each.body for each in world.call(lambda client: take(client, queue), "north")] == [b"own"]
     assert not shows_others(batches)
+    assert not any(b"south" in bytes(each.data) for each in batches)
     assert world.call(lambda client: client.describe_queue(queue)).subscriptions["north"].settled == 1

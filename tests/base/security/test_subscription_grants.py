@@ -183,10 +183,57 @@ def test_a_subscriber_sees_no_other_filter_or_count(world, node):
         assert {*described["outlooks"], *described.get("policies", ())} <= {"billing"}
         counts = [item for row in described["partitions"] for item in row["subscriptions"].items()]
         assert [each for each, row in counts if any(row.values())] == ["billing"]
-        # Consumers list the names in this way, to drop the dead letters that were returned to others.
-        assert {each for each, _ in counts} == ({"billing"} if fields else {"billing", "default", "shipping"})
+        # Consumers learn in this way that there are others, to which dead letters may be returned.
+        assert {each for each, _ in counts} == ({"billing"} if fields else {"billing", "~"})
     world.add_user(f"sender-{node}", send=name)
     assert len(world.call(lambda sender: sender.describe_queue(name), f"sender-{node}").filters) == 2
+
+
+@pytest.mark.parametrize("permission", ["receive", "manage"])
+def test_no_reply_names_another_subscription(world, permission):
+    queue = create_topic(world, f"orders-named-{permission}")
+    admin, user = world.login(), world.login(permission, world.leader(1))
+    admin.control(do="update_queue", name=queue["name"], config={"max_messages": 1})
+    admin.receive(admin.open_session(1), queue, subscription="shipping")
+    replies = {}
+    for name, operation in ops.OPERATIONS.items():
+        request = sample_request(operation, queue)
+        for fields in ({"subscription": "billing"}, {}) if "subscription" in operation.fields else ({},):
+            if name != "unsubscribe" and verdict_of(operation)[0] in {permission, "either"}:
+                try:
+                    replies[name, bool(fields)] = user.try_control(**request | fields)
+                except RaftqError as error:
+                    replies[name, bool(fields)] = error
+    assert "billing" in repr(replies["describe_queue", False])
+    assert {name: reply for name, reply in replies.items() if "shipping" in repr(reply)} == {}
+
+
+def test_why_names_no_other_subscription(world):
+    async def fill(admin):
+        await admin.create_queue("orders-why", retain="log", retain_seconds=1, max_messages=1)
+        await admin.subscribe("orders-why", "shipping")
+        await admin.unsubscribe("orders-why", "default")
+        await admin.send("orders-why", b"order")
+
+    world.call(fill)
+    user, request = world.login("receive"), ops.WHY(name="orders-why", subscription="billing")
+    with pytest.raises(InvalidArgument, match=r"has no subscription 'billing'$"):
+        user.try_control(**request)
+    world.login().control(do="subscribe", name="orders-why", subscription="billing", start="latest")
+    world.run(10)
+    whole = {each["code"] for each in world.login().control(**request)["reasons"] if "shipping" in each["text"]}
+    assert whole == {"queue_full", "beyond_retention"}
+    own = repr(world.login("receive").control(**request))
+    assert "another subscription fills" in own
+    assert "shipping" not in own
+
+
+def test_at_level_9_the_other_names_are_listed_as_by_the_last_release():
+    with SecuredWorld(groups=1, max_feature_level=9) as world:
+        create_topic(world, "orders")
+        world.add_user("billing", receive="orders~billing")
+        [row] = world.login("billing").control(do="describe_queue", name="orders")["partitions"]
+    assert set(row["subscriptions"]) == {"billing", "default", "shipping"}
 
 
 def test_a_service_causes_no_denial(world):

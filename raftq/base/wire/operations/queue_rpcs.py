@@ -463,7 +463,8 @@ DESCRIBE_QUEUE = Operation("describe_queue", Describe, Described, "authenticated
 """Describes a queue and its partitions. Paged by partition. Only the first page has `outlooks`, the statuses of
 the subscriptions, and `subscription` selects one of them. That page also has all their `lags`, and the
 `filters` and `policies` of all subscriptions that have one, as in `subscribe` and `update_policy`.
-A user whose grants name subscriptions gets only those. Without `subscription`, the others are listed as empty."""
+A user whose grants name subscriptions gets only those. Without `subscription`, the others are listed as empty,
+from feature level 10 under the one name `~`."""
 
 Finding = TypedDict("Finding", {"code": str, "text": str, "facts": dict[str, Any]})
 NamedConsumer = TypedDict("NamedConsumer", {"consumer": str, "messages": int})

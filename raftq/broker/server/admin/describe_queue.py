@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION, METADATA_GROUP, GroupId, PartitionNumber, QueueId
 from raftq.base.queue_options import NO_POLICY, SubscriptionPolicy
-from raftq.base.security.permissions import User, may_see
+from raftq.base.security.permissions import may_see
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import WireError
 from raftq.broker.metadata import MetadataMachine, Queue
@@ -28,6 +28,7 @@ from raftq.broker.server.admin.group_description import joined_by_name
 from raftq.broker.server.admin.queue_operations import stored_config
 from raftq.broker.server.admin.reply_pages import PAGE_SUBSCRIPTIONS, take_page
 from raftq.broker.server.erasure import add_pending_erasure
+from raftq.broker.server.handlers.delivered_batches import shown_name
 from raftq.broker.server.metadata_view import is_arriving
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.node_calls import by_group
@@ -161,7 +162,7 @@ class DescribeOperation:
         if backup := view.restoring_from(queue):
             described["restoring_from"] = backup
         if not may_see(call.request.principal, queue.name):
-            _hide_others(described, call.request.principal, keeps_names=subscription is None)
+            _hide_others(call, described, lists_others=subscription is None)
         if after is None:
             return described
         # A group may have cut its rows short, so the page ends at the first gap.
@@ -173,12 +174,14 @@ class DescribeOperation:
         return described | {"partitions": page, "next": following}
 
 
-def _hide_others(described: ops.Described, user: User, *, keeps_names: bool) -> None:
+def _hide_others(call: ServerCall, described: ops.Described, *, lists_others: bool) -> None:
     """Remove the subscriptions on which the user has no grant.
 
-    With `keeps_names` the partitions still list them, without messages. A consumer would otherwise take a dead letter
-    that was returned to one of them for its own (`client/consuming/foreign_messages.py`).
+    With `lists_others` the partitions still list a stand-in for them, without messages. A consumer would otherwise
+    expect no dead letter that was returned to one of them (`client/consuming/foreign_messages.py`).
     """
+    user = call.request.principal
+    name_of = cache(partial(shown_name, call.context, user, described["name"]))
     is_shown = cache(partial(may_see, user, described["name"]))
     described["outlooks"] = _shown(described["outlooks"], is_shown)
     if "filters" in described:
@@ -188,7 +191,7 @@ def _hide_others(described: ops.Described, user: User, *, keeps_names: bool) -> 
     if "lags" in described:
         described["lags"] = _shown(described["lags"], is_shown)
     for row in described["partitions"]:
-        listed = dict.fromkeys(row["subscriptions"], _NO_COUNTS) if keeps_names else {}
+        listed = dict.fromkeys(map(name_of, row["subscriptions"]), _NO_COUNTS) if lists_others else {}
         row["subscriptions"] = listed | _shown(row["subscriptions"], is_shown)
         row["not_forwarded"] = _shown(row["not_forwarded"], is_shown)
         log = row.get("log")

@@ -10,7 +10,8 @@ still running, or is refused with Busy if the client does not identify its calls
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 from raftq.base.backoff import Backoff
@@ -38,7 +39,7 @@ from raftq.broker.queue.state.partition import Partition
 from raftq.broker.server.admin.group_operations import DEAD_PAGE_BYTES
 from raftq.broker.server.admin.offset_operations import known_queue
 from raftq.broker.server.admin.queue_growth import cursors_of_all_readers
-from raftq.broker.server.handlers.delivered_batches import cut_own, may_read_all
+from raftq.broker.server.handlers.delivered_batches import cut_own, may_read_all, shown_name
 from raftq.broker.server.routing.dispatcher import check_partitions, serves
 from raftq.broker.server.routing.node_calls import whole_error
 from raftq.broker.server.routing.server_call import ServerCall
@@ -302,11 +303,12 @@ async def _dead_letters(call: ServerCall, fields: ops.ListLetters) -> ops.Letter
     more: list[list[int]] = []
     size = 0
     reads_all = may_read_all(call.request, queue.name)
+    shown = partial(shown_name, call.context, call.request.principal, queue.name)
     for part, reply in zip(parts, await _letter_pages(call, parts), strict=True):
         seen = part["after"]
         # Once a partition has more pages, later partitions wait, to keep the order.
         for found in () if more else reply["letters"]:
-            letter = found if reads_all else _alone(found, queue.name, fields["subscription"])
+            letter = found if reads_all else _alone(found, queue.name, fields["subscription"], shown)
             size += len(letter["batch"])
             if letters and (size > DEAD_PAGE_BYTES or len(letters) == fields["limit"]):
                 more.append([part["partition"], seen])
@@ -320,11 +322,11 @@ async def _dead_letters(call: ServerCall, fields: ops.ListLetters) -> ops.Letter
     return {"letters": letters, "more": more}
 
 
-def _alone(letter: ops.Letter, queue: str, subscription: str) -> ops.Letter:
+def _alone(letter: ops.Letter, queue: str, subscription: str, shown: Callable[[str], str]) -> ops.Letter:
     """The dead letter without the other messages of its batch. Raises: NotInstalled, ProtocolError."""
     position = letter["position"]
     whole = Batch(letter["batch"])
-    data = cut_own(whole, position, position + 1, queue=queue, is_other=lambda name: name != subscription)
+    data = cut_own(whole, position, position + 1, queue=queue, is_other=lambda name: name != subscription, shown=shown)
     return {**letter, "batch": data, "position": 0}
 
 

@@ -5,12 +5,15 @@ reported as a reason instead of failing the request. Consumers, disks and slowne
 table, the reports that all nodes exchange periodically (`stats/node_stats.py`).
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 
+from raftq.base.batch.returned import SOME_OTHER
 from raftq.base.filters.near_misses import NearMiss
 from raftq.base.ids import METADATA_GROUP, GroupId
 from raftq.base.queue_options import SubscriptionPolicy
+from raftq.base.security.permissions import may_see
 from raftq.base.wire import errors
 from raftq.base.wire import operations as ops
 from raftq.broker.metadata import Queue
@@ -61,7 +64,8 @@ class WhyOperation:
             call.lead(METADATA_GROUP)  # Another node may not know yet that the queue is in service.
             found = [restoring(queue.name, backup) if backup else standby(queue.name)]
         else:
-            collector = _SituationCollector(call.context, self.stats, self.health, queue)
+            is_shown = partial(may_see, call.request.principal, queue.name)
+            collector = _SituationCollector(call.context, self.stats, self.health, queue, is_shown)
             parts = by_group(queue)
             replies = await call.cluster.each([ops.GROUP_DESCRIBE(**p, only=name) for p in parts])
             responses = list(zip(parts, replies, strict=True))
@@ -69,7 +73,7 @@ class WhyOperation:
             situation = collector.situation(name, responses, await session_names(call, queue, name, described))
             consumers = list(situation.consumers)
             found = list(reasons(situation._replace(log=_log(replies))))
-            found += retention_reasons(situation.config, _log_statuses(replies))
+            found += retention_reasons(situation.config, _log_statuses(replies), is_shown)
         return {
             "reasons": [{"code": code, "text": text, "facts": facts} for code, text, facts in found],
             "consumers": consumers,
@@ -124,7 +128,10 @@ def _log(replies: list[Reply]) -> LogRetention | None:
 class _SituationCollector:
     """Builds the input of `reasons` from the groups' replies and the node status table."""
 
-    def __init__(self, context: NodeContext, stats: NodeStats, health: GroupHealth, queue: Queue) -> None:
+    def __init__(
+        self, context: NodeContext, stats: NodeStats, health: GroupHealth, queue: Queue, is_shown: Callable[[str], bool]
+    ) -> None:
+        self._is_shown = is_shown  # Whether the user may see a subscription.
         self._health = health
         self.queue = queue
         self._context = context
@@ -155,7 +162,11 @@ class _SituationCollector:
         statuses = joined_by_name(group_statuses)
         replies = {part["group"]: reply for part, reply in responses if isinstance(reply, dict)}
         full = fullest(each["full"] for each in replies.values() if "full" in each)
+        if full and not self._is_shown(full["subscription"]):
+            full["subscription"] = SOME_OTHER
         if names and subscription not in names:
+            if not all(map(self._is_shown, names)):
+                raise InvalidArgument(f"queue {self.queue.name!r} has no subscription {subscription!r}")
             # A sender who asks about a full topic has no subscription to name.
             cause = f". Subscription {full['subscription']!r} fills the queue" if full else ""
             raise InvalidArgument(

@@ -27,10 +27,11 @@ Nothing is guessed: if a node's status is missing, the reason says so.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
+from raftq.base.batch.returned import SOME_OTHER
 from raftq.base.filters import describe_filter
 from raftq.base.filters.near_misses import NearMiss
 from raftq.base.limits import MAX_FAILED_SPANS, SECOND
@@ -180,6 +181,11 @@ def queue_full_text(queue: str, overflow: str, full: FullPartition) -> str:
         effect = "a message that does not fit is refused, whichever wants it"
     else:
         effect = "new messages evict the oldest of any"
+    if name == SOME_OTHER:
+        return (
+            f"another subscription fills partition {full['partition']}. All subscriptions share the limit "
+            f"{full['option']}, so {effect}. Ask whoever manages the queue"
+        )
     command = queue_command("why", queue, f"--subscription={name}")
     return (
         f"subscription {name!r} fills the queue, with {counted(full['messages'], 'message')} in "
@@ -794,15 +800,19 @@ def _duration(micros: int) -> str:
     return rounded_duration(max(micros, 0) // SECOND)
 
 
-def retention_reasons(config: QueueConfig, partitions: Sequence[ops.LogStatus]) -> Iterator[QueueReason]:
-    """Yield them whichever subscription was asked about, because they decide the size of the whole log."""
+def retention_reasons(
+    config: QueueConfig, partitions: Sequence[ops.LogStatus], is_shown: Callable[[str], bool]
+) -> Iterator[QueueReason]:
+    """Yield them for every subscription that the user may see, because they decide the size of the whole log."""
     held = Counter[str]()
     for partition in partitions:
         held.update(partition.get("beyond_retention", {}))
     for name, messages in held.most_common():
+        if not is_shown(name):
+            continue
         text = f"subscription {name!r} holds {counted(messages, 'message')} beyond retain_seconds; {_REMEDY}"
         yield QueueReason("beyond_retention", text, {"subscription": name, "messages": messages})
-    for name in sorted({name for partition in partitions for name in partition.get("losing", ())}):
+    for name in sorted({name for partition in partitions for name in partition.get("losing", ()) if is_shown(name)}):
         text = f"subscription {name!r} is so far behind that it loses messages to "
         if config.retain_bytes:
             text += "retain_bytes" if not config.retain_seconds_us else "the log's retention"

@@ -19,16 +19,17 @@ from functools import partial
 from itertools import chain, pairwise
 from typing import Final, NamedTuple, cast
 
-from raftq.base import batch
+from raftq.base import batch, levels
 from raftq.base.batch import Buffer, LoggedBatch
-from raftq.base.batch.returned import addressee_of, may_have_markers
+from raftq.base.batch.returned import SOME_OTHER, addressee_of, marker_for, may_have_markers
 from raftq.base.ids import Micros, Offset, PartitionNumber
 from raftq.base.limits import KIB, MAX_RECEIVE_BYTES
 from raftq.base.reserved_names import RETURNED_HEADER, WITHHELD_HEADER
+from raftq.base.security.permissions import User, may_see
 from raftq.base.wire import read_requests, requests
 from raftq.broker.queue.replies import Delivery, Range
 from raftq.broker.queue.structures.spans import START
-from raftq.broker.server.context import machine_of
+from raftq.broker.server.context import NodeContext, machine_of
 from raftq.broker.server.routing.request import Request
 from raftq.errors import Busy, ProtocolError, RaftqError, ReplicaDamaged
 from raftq.log.host import Group
@@ -102,7 +103,26 @@ def may_read_all(request: Request, queue: str | None) -> bool:
     return not request.user_id or request.principal.may("receive", queue)
 
 
-def cut_own(whole: batch.Batch, start: int, stop: int, *, queue: str, is_other: Callable[[str], bool]) -> bytes:
+def shown_name(context: NodeContext, user: User, queue: str | None, subscription: str) -> str:
+    """Return the name by which the user knows a subscription.
+
+    A client of 0.9.0 drops a withheld dead letter only if the queue's description lists its addressee. So both
+    use this name, and change to the stand-in together, once no node of 0.9.0 is left.
+    """
+    if not levels.HIDDEN_NAMES.at(context.host.identity.level) or may_see(user, queue or "", subscription):
+        return subscription
+    return SOME_OTHER
+
+
+def cut_own(
+    whole: batch.Batch,
+    start: int,
+    stop: int,
+    *,
+    queue: str,
+    is_other: Callable[[str], bool],
+    shown: Callable[[str], str],
+) -> bytes:
     """Encode the positions [start, stop) as a batch. `is_other` tells another subscription by its name.
 
     Rules:
@@ -110,8 +130,8 @@ def cut_own(whole: batch.Batch, start: int, stop: int, *, queue: str, is_other: 
     1. Every batch is encoded anew, even if all its messages are delivered. The stored one names its producer, and
        whoever knows that id and may send could take the producer over.
     2. A batch that cannot be unpacked fails the request. It never goes whole instead.
-    3. A dead letter that was returned to another subscription keeps only its marker. The client still has to
-       acknowledge it (`raftq.client.consuming.foreign_messages`).
+    3. A dead letter that was returned to another subscription keeps only its marker, with the `shown` name. The client
+       still has to acknowledge it (`raftq.client.consuming.foreign_messages`).
     """
     data = whole.cut(start, stop)
     if not whole.header.flags & batch.HEADERS:
@@ -127,8 +147,8 @@ def cut_own(whole: batch.Batch, start: int, stop: int, *, queue: str, is_other: 
             if addressee is not None and is_other(addressee):
                 bodies[position] = b""
                 keys[position] = None
-                marker = {RETURNED_HEADER: decoded[RETURNED_HEADER], WITHHELD_HEADER: True}
-                headers[position] = batch.encode_headers(marker)
+                marker = marker_for(shown(addressee), queue=queue, time_us=time_us)
+                headers[position] = batch.encode_headers({RETURNED_HEADER: marker, WITHHELD_HEADER: True})
     return batch.encode(
         bodies,
         queue=part.header.queue,
@@ -226,7 +246,13 @@ def _delivered(deliveries: tuple[Delivery, ...], batches: _ByPartition, *, merge
 
 
 def only_delivered(
-    group: Group, deliveries: tuple[Delivery, ...], recent: OpenBatches, queue: str | None, *, merges: bool = False
+    group: Group,
+    deliveries: tuple[Delivery, ...],
+    recent: OpenBatches,
+    queue: str | None,
+    *,
+    shown: Callable[[str], str],
+    merges: bool = False,
 ) -> requests.Delivered:
     """As `stored`, but without a byte of any other message. `queue` is the queue's name.
 
@@ -243,7 +269,7 @@ def only_delivered(
         subscriptions = partition.subscriptions if partition else {}
         is_other = partial(_is_other, subscriptions, delivery.subscription)
         for found, whole, (start, stop), unpacked in _opened_ranges(group, delivery, recent):
-            data = cut_own(whole, start, stop, queue=queue or "", is_other=is_other)
+            data = cut_own(whole, start, stop, queue=queue or "", is_other=is_other, shown=shown)
             size += len(data)
             unpacked_size += unpacked
             if batches and (size > _WHOLE_BYTES_MAX or (unpacked and unpacked_size > _UNPACKED_BYTES_MAX)):

@@ -12,6 +12,7 @@ that have left the group. A lease fails with Moved unless its placement is curre
 """
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from hashlib import blake2b
 from typing import Any, TypeVar, cast
 
@@ -38,7 +39,7 @@ from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.replies import Delivery, Range, SessionOpened, Settled
 from raftq.broker.queue.state.in_flight import EXPIRED
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.handlers.delivered_batches import OpenBatches, may_read_all, only_delivered, stored
+from raftq.broker.server.handlers.delivered_batches import OpenBatches, may_read_all, only_delivered, shown_name, stored
 from raftq.broker.server.handlers.move_relay import RequestRelay, without_leader_hint
 from raftq.broker.server.handlers.receive_dispatch import NOTHING
 from raftq.broker.server.response_memory import MemoryNeed
@@ -286,7 +287,8 @@ class LeaseOperations:
         if may_read_all(call.request, queue_name):
             batches = stored(group, tuple(reads), self._recent, call.request.response_room).batches
         else:
-            batches = only_delivered(group, tuple(reads), self._recent, queue_name).batches
+            shown = partial(shown_name, self._context, call.request.principal, queue_name)
+            batches = only_delivered(group, tuple(reads), self._recent, queue_name, shown=shown).batches
         delivered = requests.Delivered(tuple(deliveries), batches)
         leased: ops.Leased = {"leases": b"".join(rows), "delivered": b"".join(requests.encode_delivered(delivered))}
         if any(each.delivery_count > 1 for each in reply.leases):

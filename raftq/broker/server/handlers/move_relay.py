@@ -21,12 +21,14 @@ Rules:
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftq.base.backoff import Backoff
 from raftq.base.ids import GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.limits import SECOND, SESSION_EXPIRES_US
 from raftq.base.observability.logs import logger
+from raftq.base.security.permissions import NOBODY
 from raftq.base.wire import errors, requests
 from raftq.base.wire import operations as ops
 from raftq.base.wire.errors import Moved, NotLeader
@@ -42,7 +44,7 @@ from raftq.broker.queue.replies import SessionOpened
 from raftq.broker.queue.state.sessions import Session, taken_over, unknown_session
 from raftq.broker.queue.state.transit import VERIFIED
 from raftq.broker.server.context import NodeContext, machine_of
-from raftq.broker.server.handlers.delivered_batches import OpenBatches, only_delivered
+from raftq.broker.server.handlers.delivered_batches import OpenBatches, only_delivered, shown_name
 from raftq.broker.server.routing.dispatcher import serves
 from raftq.broker.server.routing.node_calls import NodeCalls
 from raftq.broker.server.routing.request import Request
@@ -342,7 +344,9 @@ class GuestOperations:
         delivered = []
         if received:
             # A node asks this, for a user who may have a grant on only the subscription.
-            reply = only_delivered(group, received, self._recent, call.context.metadata.name_of(queue))
+            queue_name = call.context.metadata.name_of(queue)
+            shown = partial(shown_name, call.context, NOBODY, queue_name)
+            reply = only_delivered(group, received, self._recent, queue_name, shown=shown)
             delivered = requests.encode_delivered(reply, with_failures=True)
         return {
             "hosted": hosted,

@@ -57,6 +57,7 @@ from raftq.broker.server.handlers.delivered_batches import (
     just_published,
     may_read_all,
     only_delivered,
+    shown_name,
     stored,
 )
 from raftq.broker.server.handlers.forwarded_polls import ForwardedReceives
@@ -529,7 +530,8 @@ class ReceiveHandler:
         if self._may_read_all(waiter):
             return stored(group, deliveries, self._recent, waiter.request.response_room, merges=receive.merges)
         queue = self._context.metadata.name_of(receive.queue)
-        return only_delivered(group, deliveries, self._recent, queue, merges=receive.merges)
+        shown = partial(shown_name, self._context, waiter.request.principal, queue)
+        return only_delivered(group, deliveries, self._recent, queue, shown=shown, merges=receive.merges)
 
     def _misses_partitions(self, receive: requests.Receive) -> bool:
         """Whether a watch states a partition count, and the queue has grown beyond it."""
