@@ -466,7 +466,7 @@ class QueueAdmission:
         return self._admit_new(batch, body, partition, index, size, acks=acks)
 
     def _check_encrypted(self, batch: Header, body: Buffer, partition: Partition) -> RaftqError | None:
-        """Apply rule 11. An error is returned, so that a transaction is rolled back."""
+        """Refuse plain text (rule 11). The error is returned, so that a transaction is rolled back."""
         if not partition.config.wants_marked or not self._state.has(levels.ONLY_ENCRYPTED):
             return None
         try:
