@@ -196,6 +196,32 @@ def test_auto_ack_yields_the_message_whose_ack_is_answered_after_a_move(monkeypa
     simulate(scenario)
 
 
+@pytest.mark.parametrize("lost", ["request", "response"])
+def test_auto_ack_yields_the_message_whose_connection_breaks_before_a_move(monkeypatch, lost):
+    ack = Settling.ack
+
+    async def scenario(world, client):
+        async def cut_off(*arguments):
+            monkeypatch.undo()
+            world.fabric.block(*(("a", "far") if lost == "response" else ("far", "a")))
+            await ack(*arguments)
+
+        await client.create_queue("q", clusters=["a"])
+        await client.send_many("q", numbered(2))
+        monkeypatch.setattr(Settling, "ack", cut_off)
+        async with world.client("far") as far, far.consumer("q", auto_ack=True) as consumer, asyncio.timeout(100):
+            first = asyncio.create_task(anext(consumer))
+            await asyncio.sleep(1)
+            await client.move_queue("q", "b")
+            world.fabric.reset_connections("a", "far")
+            world.fabric.heal()
+            found = [await first, await anext(consumer)]
+        assert sorted(bodies(found)) == numbered(2)
+        assert await take_all(client) == []
+
+    simulate(scenario)
+
+
 def test_an_unexpected_error_ends_a_consumers_iteration(monkeypatch):
     async def scenario(world, client):
         await client.create_queue("q", clusters=["a"])

@@ -32,6 +32,8 @@ Rules:
     one kind would hold up the others, and deliveries would expire.
 12. Between its attempts, a commit keeps its number only if one of them may be applied. One that waits for a full
     queue would otherwise block the session's later commands, including the acks that make room for it.
+13. A settlement with an unknown outcome is retried here even if its queue has moved to another cluster. Only this
+    group has the response. In the new cluster an applied ack would look stale, and `auto_ack` would drop its message.
 """
 
 import asyncio
@@ -346,6 +348,11 @@ class GroupSession:
                 except TransactionAborted:
                     raise  # Only a new transaction with new deliveries can succeed.
                 except (RaftqError, NotLeader, Moved) as error:
+                    has_left = isinstance(error, QueueNotFound) and error.reason == "moved"
+                    is_settlement = late is None and not is_commit
+                    if has_left and is_settlement and uncertain and header is None and queues:
+                        queues = ()  # Rule 13: only the check of the queue has refused.
+                        continue
                     if is_commit and header and isinstance(error, _VERDICTS):
                         if not self._accept_verdict(header, unfenced, deadline):
                             continue
