@@ -249,6 +249,8 @@ HIDDEN_NAMES: Final = Rule(10, "hiding the names of other subscriptions")
 """The user of one subscription gets a stand-in for the others' names, in descriptions and markers. No state changes."""
 HISTORY_MARKS: Final = Rule(10, "marking the history for a standby")
 """The metadata records a mark after each cut, and a standby stores the mark of its checkpoint."""
+PAUSED_SENDS: Final = Rule(10, "pausing sends for a backup's cut")
+"""A leader defers sends too while a backup captures its partitions. No state changes."""
 UNHANDLED_ORIGINALS: Final = Rule(10, "remembering that a dedup id's message was cancelled")
 """A partition knows for its whole dedup window which of the ids' messages have ended unhandled."""
 SCHEDULES: Final = Rule(10, "remembering the ticks of schedules")

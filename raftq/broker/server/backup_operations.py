@@ -74,6 +74,7 @@ _PASSING: Final = frozenset(
     }
 )
 """The commands that a freeze does not defer. None of them records that a client has finished with a message."""
+_PASSING_WITHOUT_SENDS: Final = _PASSING - {batch.PUBLISH}
 
 
 class UptimeReports:
@@ -354,15 +355,15 @@ class _GroupCut:
     It ends by itself when the freeze times out or, once the group has resumed, when it is no longer renewed.
     """
 
-    def __init__(self, group: Group, number: int, freeze_us: int, cuts: "dict[int, _GroupCut]") -> None:
+    def __init__(self, group: Group, number: int, hold: ops.HoldGroup, cuts: "dict[int, _GroupCut]") -> None:
         self._cuts, cuts[number] = cuts, self
         self.group, self.number, self._term = group, number, group.raft.term
         self.captured: dict[tuple[int, int], _CapturedPartition] = {}
         self.states = machine_of(group).captures()
         self._is_resumed = False
-        group.proposals.deferred.begin(self, _PASSING)
+        group.proposals.deferred.begin(self, _PASSING_WITHOUT_SENDS if hold.get("defers_sends") else _PASSING)
         group.maintenance.retention.paused_by[self] = None
-        self._timer = asyncio.get_running_loop().call_later(freeze_us / SECOND, self.end)
+        self._timer = asyncio.get_running_loop().call_later(hold["hold_us"] / SECOND, self.end)
 
     def check(self) -> None:
         """Refuse with SessionExpired if the cut is no longer valid: the leader has changed, or it timed out."""
@@ -394,8 +395,9 @@ class BackupCuts:
 
     A backup, or the mirror process that feeds a standby cluster, must not capture an ack in one group without the
     send that preceded it in another. So it first freezes every group (`backup_hold`): the leader defers all commands
-    that finish messages, and pauses retention. Once all are frozen, it captures the partitions' states and resumes
-    the groups. It then reads the captured states and their batches, and ends the cut, which lets retention go on.
+    that finish messages, and for a backup the sends too, and pauses retention. Once all are frozen, it captures the
+    partitions' states and resumes the groups. It then reads the captured states and their batches, and ends the cut,
+    which lets retention go on.
     """
 
     def __init__(self, context: NodeContext, calls: NodeCalls) -> None:
@@ -445,7 +447,7 @@ class BackupCuts:
             raise StorageFull(f"the disk of group {group.group}'s leader is full; free some space")
         # The leader chooses the number, so that a late duplicate cannot revive an interrupted freeze.
         number = self._context.environment.entropy.bits(62)
-        cut = _GroupCut(group, number, fields["hold_us"], self._cuts)
+        cut = _GroupCut(group, number, fields, self._cuts)
         await call.propose(machine.tick_command())
         cut.check()
         shipments: list[ops.ShipmentRow] = []  # Batches of dead letters that are being forwarded.

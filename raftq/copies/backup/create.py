@@ -20,6 +20,7 @@ from typing import Final
 
 from msgspec import UNSET
 
+from raftq.base import levels
 from raftq.base.batch import Batch, Header, singles_size
 from raftq.base.env.threads import offload
 from raftq.base.ids import GroupId, Offset, PartitionNumber, QueueId
@@ -30,6 +31,7 @@ from raftq.base.wire import operations as ops
 from raftq.broker.queue.moving import backups, pieces
 from raftq.broker.queue.structures.ranges import RangeSet
 from raftq.client.client import AsyncClient
+from raftq.client.internal.control_requests import ControlRequests
 from raftq.copies.backup.cluster_requests import RENEW_SECONDS, ClusterRequests, Progress, no_progress, renewing
 from raftq.copies.backup.comparison import ComparedBatch, ComparisonFailed, CopyDiffers, proven_end
 from raftq.copies.backup.credentials import CredentialProtector
@@ -437,12 +439,13 @@ class _BackupRun:
                 await self._cluster.call(ended, None if cut_at else RENEW_SECONDS)
 
     async def _save(self) -> Manifest:
+        defers_sends = await ControlRequests(self._cluster.client).applies(levels.PAUSED_SENDS)
         for attempt in range(1, _ATTEMPTS + 1):
             before = await self._settled_catalog()
             groups = partitions_by_group(before)
             copies = [partial(self._copy, key, group) for group in groups for key in groups[group]]
             await self._each("copying messages", copies)
-            cut = ConsistentCut(self._cluster)
+            cut = ConsistentCut(self._cluster, defers_sends=defers_sends)
             try:
                 with renewing(cut.renew):
                     catalog, time = await cut.take(before, self._hold)

@@ -6,7 +6,8 @@ use it.
 3. All resume, but keep the captured states and their messages for the caller to read.
 
 No group resumes before all have captured, so the cut never has an ack without what it depends on in another
-group. Sends do not wait, so it may have one without an earlier one to another partition.
+group. A backup defers sends too, which makes its cut one point in time. A standby's mirror takes cuts all the time,
+so it lets sends pass, and its cut may have one without an earlier one to another partition.
 """
 
 import asyncio
@@ -112,7 +113,12 @@ class ConsistentCut:
     """One attempt at a consistent cut. `take` and `renew` raise SessionExpired if another attempt is needed."""
 
     def __init__(
-        self, cluster: ClusterRequests, known: Mapping[Key, int] | None = None, *, level: int = FEATURE_LEVEL
+        self,
+        cluster: ClusterRequests,
+        known: Mapping[Key, int] | None = None,
+        *,
+        level: int = FEATURE_LEVEL,
+        defers_sends: bool = False,
     ) -> None:
         """Partitions that still have their `known` revision are not captured.
 
@@ -120,6 +126,7 @@ class ConsistentCut:
         """
         self._cluster = cluster
         self._level = level
+        self._defers_sends = defers_sends
         self._known = None if known is None else dict(known)
         self._shipments: dict[Key, list[ops.ShipmentRow]] = {}
         """The batches in flight to a dead-letter queue, by their target partition."""
@@ -191,7 +198,10 @@ class ConsistentCut:
         return whole
 
     async def _hold(self, group: GroupId, micros: int) -> None:
-        reply = await self._cluster.call(ops.BACKUP_HOLD(group=group, hold_us=micros))
+        request = ops.BACKUP_HOLD(group=group, hold_us=micros)
+        if self._defers_sends:
+            request["defers_sends"] = True
+        reply = await self._cluster.call(request)
         self.numbers[group] = reply["cut"]
         for row in reply["shipments"]:
             self._shipments.setdefault((row[3], row[4]), []).append(row)

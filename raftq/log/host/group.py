@@ -346,14 +346,13 @@ class Group:
         if not self.leading or self.quarantined or self.stopped:
             done(self.redirect(), None)
             return
-        # A backup defers some commands while it captures a consistent state.
-        if self.proposals.deferred.owners and self.proposals.deferred.defers(header):
-            again = partial(self.propose, reserve=reserve, timeout=timeout, rest=rest, when=when)
-            self.proposals.deferred.add(partial(again, header, body, done))
-            return
         now = self._clock.monotonic()
         give_up_at = NEVER if timeout is None else Micros(now + timeout)
         proposal = Proposal(header, body, done, give_up_at, rest, when)
+        # A backup defers some commands while it captures a consistent state.
+        if self.proposals.deferred.owners and self.proposals.deferred.defers(header[0]):
+            self.proposals.deferred.add(partial(self._propose_deferred, proposal, reserve=reserve))
+            return
         pending = self.proposals.pending_bytes
         # From `HOLD_BYTES` on, pending proposals no longer wait to share an entry.
         if pending >= HOLD_BYTES and pending + proposal.size > PENDING_BYTES_MAX:
@@ -370,6 +369,19 @@ class Group:
         self.proposals.add(proposal, now)
         if needs_iteration or self._is_append_due(now):
             self.wake()
+
+    def _propose_deferred(self, proposal: Proposal, *, reserve: bool) -> None:
+        """Propose it with what is left of its timeout, or it could be applied long after its sender gave up."""
+        left = None if proposal.give_up_at == NEVER else Micros(proposal.give_up_at - self._clock.monotonic())
+        self.propose(
+            proposal.header,
+            proposal.body,
+            proposal.done,
+            reserve=reserve,
+            timeout=left,
+            rest=proposal.rest,
+            when=proposal.when,
+        )
 
     def propose_lazily(self, header: bytes, done: Done, *, within: Micros) -> None:
         """Propose a command as with `reserve=True`, but wait up to `within` µs to share an entry."""

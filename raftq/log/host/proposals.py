@@ -203,31 +203,34 @@ def too_late() -> Timeout:
 class DeferredProposals:
     """One replica's deferred proposals. A command's kind is its first byte."""
 
-    __slots__ = ("_passing", "_waiting", "owners")
+    __slots__ = ("_waiting", "owners")
 
     def __init__(self) -> None:
-        self.owners: dict[object, None] = {}
-        """The callers that have begun a deferral and not ended it."""
-        self._passing: Container[int] = ()
+        self.owners: dict[object, Container[int]] = {}
+        """The callers that have begun a deferral and not ended it, each with the kinds that it lets pass."""
         self._waiting: list[Callable[[], None]] = []
 
     def begin(self, owner: object, passing: Container[int]) -> None:
-        """Defer all but the `passing` kinds until every owner has called `end`, or until `resume`."""
-        self.owners[owner], self._passing = None, passing
+        """Defer all but the `passing` kinds until the owner calls `end`, or until `resume`."""
+        self.owners[owner] = passing
 
     def end(self, owner: object) -> None:
         self.owners.pop(owner, None)
-        if not self.owners:
-            self.resume()
+        self._propose_again()
 
-    def defers(self, header: bytes) -> bool:
-        return bool(self.owners) and header[0] not in self._passing
+    def defers(self, kind: int) -> bool:
+        return any(kind not in passing for passing in self.owners.values())
 
     def add(self, propose: Callable[[], None]) -> None:
         self._waiting.append(propose)
 
     def resume(self) -> None:
-        waiting, self._waiting, self.owners = self._waiting, [], {}
+        self.owners = {}
+        self._propose_again()
+
+    def _propose_again(self) -> None:
+        """Those that another owner defers come back, in their order. The others must not be overtaken."""
+        waiting, self._waiting = self._waiting, []
         for propose in waiting:
             propose()
 

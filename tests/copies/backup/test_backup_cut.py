@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from itertools import count
 from random import Random
 
 import pytest
@@ -17,7 +18,7 @@ from raftq.copies.backup.cluster_requests import ClusterRequests
 from raftq.copies.backup.create import PartitionSaver, create
 from raftq.copies.backup.cut import ConsistentCut
 from raftq.copies.backup.restore import restore
-from raftq.errors import Busy, RaftqError, SessionExpired
+from raftq.errors import Busy, RaftqError, SessionExpired, Timeout
 from raftq.log.host.proposals import DeferredProposals
 from raftq.log.host.tuning import Tuning
 from raftq.log.storage.group_log import Sizes
@@ -93,6 +94,52 @@ def test_a_running_pipeline_loses_nothing_only_with_holds(cluster, monkeypatch, 
     assert first
     assert second
     assert ({*first, *second} == set(BODIES)) is holds
+
+
+@pytest.mark.parametrize(("level", "acks"), [(10, "quorum"), (10, "leader"), (9, "quorum")])
+def test_a_backup_has_no_send_without_an_earlier_one_from_level_10(monkeypatch, level, acks):
+    repository = new_repository()
+
+    async def order_and_pay(client):
+        for number in count():
+            await client.send("b", b"%d" % number, acks=acks)
+            await client.send("a", b"%d" % number, acks=acks)
+            await asyncio.sleep(0.02)
+
+    async def scenario(client):
+        await two_stages(client)
+        sender = asyncio.create_task(order_and_pay(client))
+        await asyncio.sleep(0.2)
+        await create(client, repository)
+        assert not sender.done()
+        sender.cancel()
+
+    capture_b_first(monkeypatch, lambda: asyncio.sleep(0.3))
+    with ServerCluster(groups=2, max_feature_level=level) as world:
+        run(world, scenario)
+    payments, orders = in_new_cluster(repository, both)
+    assert orders
+    assert (set(payments[len(BODIES) :]) <= set(orders)) is (level == 10)
+
+
+def test_deferred_sends_keep_their_order_and_timeouts_beside_the_hold_of_a_standby(cluster):
+    async def hold(client):
+        await two_stages(client)
+        await call(client, ops.BACKUP_HOLD(group=1, hold_us=3_000_000, defers_sends=True))
+        return await call(client, ops.BACKUP_HOLD(group=1, hold_us=20_000_000))
+
+    async def send(client):
+        async with client.producer("b") as producer:
+            for body in BODIES:
+                await producer.send(body)
+                await asyncio.sleep(0.05)
+        await call(client, ops.BACKUP_RELEASE(group=1, cut=standby["cut"]))  # Fails if the sends outwaited it.
+        return await drain(client, "b")
+
+    standby = run(cluster, hold)
+    with pytest.raises(Timeout):
+        cluster.carry_out(lambda client: client.send("b", b"late"), timeout=1)
+    assert run(cluster, send) == BODIES
 
 
 @pytest.mark.parametrize("fault", ["slow command", "new leader"])

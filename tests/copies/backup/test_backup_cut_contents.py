@@ -1,7 +1,7 @@
 """What the reference says that a cut holds, for a backup and for a standby.
 
 Clients work while the cut is taken, and record when each call began and was confirmed. The groups freeze and
-capture far apart, so that the cut is visibly no point in time.
+capture far apart, so that what passes the freeze shows.
 """
 
 import asyncio
@@ -155,12 +155,11 @@ def test_a_cut_holds_the_operations_that_a_backup_or_standby_promises(monkeypatc
     for name in GROUPS:
         last = max(each.messages for each in copied if is_send_to(each, name))
         assert last < min(each.messages for each in missing if is_send_to(each, name))
-    # It may have a send that began after its time, and lack an earlier one to another partition.
+    # Only a standby may have a send without an earlier one to another partition.
     last_send = max(each.began for each in copied if each.kind == "send")
-    assert last_send > min(each.confirmed for each in missing if each.kind == "send")
-    # Only a standby may have an ack or a transaction that began after its time.
-    has_later = any(each.began > cut_at for each in copied if each.kind != "send")
-    assert has_later == (copy is by_standby)
+    assert (last_send > first_missing) == (copy is by_standby)
+    # Only a standby may have a call that began after its time.
+    assert any(each.began > cut_at for each in copied) == (copy is by_standby)
 
 
 def is_send_to(call, name):

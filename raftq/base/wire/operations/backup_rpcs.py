@@ -149,6 +149,7 @@ have had such queues. It needs feature level 10."""
 class HoldGroup(TypedDict):
     group: GroupNumber
     hold_us: Annotated[int, Field(low=1, high=BACKUP_HOLD_US_MAX)]
+    defers_sends: NotRequired[bool]
 
 
 _SHIPMENT = "queue, partition, subscription, to_queue, to_partition, producer, sequence"
@@ -156,7 +157,8 @@ ShipmentRow = Annotated[tuple[int, int, str, int, int, int, int], _SHIPMENT]
 HeldGroup = TypedDict("HeldGroup", {"cut": int, "shipments": list[ShipmentRow]})
 BACKUP_HOLD = Operation("backup_hold", HoldGroup, HeldGroup, "admin", "group leader", audit="first read")
 """Freezes the group for a cut, which has no ack without the sends before it: pauses retention, and defers acks
-and most other commands for at most `hold_us`. `shipments` are the batches of dead letters in flight."""
+and most other commands for at most `hold_us`. Sends wait only with `defers_sends`, which release 0.9.0 refuses.
+`shipments` are the batches of dead letters in flight."""
 
 InCut = TypedDict("InCut", {"group": GroupNumber, "cut": int})
 

@@ -239,6 +239,10 @@ class CoalescedPublishes:
         members, self._members = self._members, []
         commands: list[Command] = []
         ordinary: list[_CoalescedPublish] = []
+        deferred = self.group.proposals.deferred
+        if deferred.owners and deferred.defers(batch.PUBLISH):  # Only ordinary requests can wait for a backup.
+            self._resubmit(members)
+            return commands
         for member in members:
             # The stamp is the command's header, with the offsets that the batch gets.
             stamp = admission.stamp_plain(member.header, index, member.body)
