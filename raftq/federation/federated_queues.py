@@ -56,7 +56,12 @@ from raftq.errors import (
 from raftq.federation.clusters.cluster_health import least_utilized
 from raftq.federation.clusters.cursor_markers import adopted_slots
 from raftq.federation.clusters.registry_cache import REFRESH_SECONDS, Registry
-from raftq.federation.clusters.stale_records import clusters_with_messages, drop_if_expired, expiry_mark
+from raftq.federation.clusters.stale_records import (
+    clusters_with_messages,
+    clusters_with_split_queue,
+    drop_if_expired,
+    expiry_mark,
+)
 from raftq.federation.clusters.tenancy import create_copy, create_part
 from raftq.federation.member_client import MemberClient
 from raftq.federation.part_subscriptions import PartSubscriptions, check_unfiltered, copy_subscriptions, refuse_filter
@@ -249,7 +254,7 @@ class QueueAdministration:
 
         Raises:
             InvalidArgument: A cluster is unknown or draining, or `clusters` must say whether to adopt a member's
-                queue of this name, which has messages.
+                queue of this name, which has messages or was split.
             ConnectionFailed: A cluster is unreachable.
             QueueExists: The queue exists with other clusters or options. With `exist_ok`, only
                 if the queues to adopt differ from each other, or a given option differs in kind.
@@ -312,21 +317,29 @@ class QueueAdministration:
         """Choose the cluster for a new queue.
 
         Raises InvalidArgument if others have messages under its name. A restored registry may have forgotten their
-        queue, and consumers of a second, empty one would never get them.
+        queue, and consumers of a second, empty one would never get them. So it does for a part of a split queue,
+        because the other parts may have messages on clusters that are down, or not registered yet.
         """
         registry = self._registry
-        # In sequence, the search and the choice would each wait for a cluster that is down.
-        searching = asyncio.create_task(clusters_with_messages(registry, name))
+        # In sequence, the searches and the choice would each wait for a cluster that is down.
+        searches = (search(registry, name) for search in (clusters_with_messages, clusters_with_split_queue))
+        searching = asyncio.create_task(together(searches))
         try:
             chosen = await least_utilized(registry)
-            holders = await searching
+            holders, split = await searching
         finally:
             await cancel_all([searching])
-        if set(holders) <= {chosen}:
+        are_messages_elsewhere = not set(holders) <= {chosen}
+        if not (are_messages_elsewhere or split):
             return [chosen]
         with suppress(QueueNotFound):  # Another client may have created it meanwhile, which the caller handles.
             await registry.fetch(name)
             return [chosen]
+        if not are_messages_elsewhere:
+            raise InvalidArgument(
+                f"the federation has no queue {name!r}, but on {', '.join(split)}, a queue of that name is a part of "
+                "a split queue; name the clusters of all its parts to adopt it, or others to leave it alone"
+            )
         raise InvalidArgument(
             f"the federation has no queue {name!r}, but a queue of that name has messages on {', '.join(holders)}; "
             "name those clusters to adopt it, or others to leave it alone"

@@ -228,3 +228,21 @@ def test_a_new_home_adopts_a_split_queue_with_each_key_in_its_part(is_closed):
             assert sorted(bodies(await take_all(restored))) == sorted(keys * 2)
 
     simulate(scenario, outsiders="d")
+
+
+def test_a_new_home_that_lacks_a_member_does_not_take_one_part_for_the_whole_queue():
+    async def scenario(world, client):
+        await client.create_queue("q", clusters=["a", "b"])
+        await client.create_queue("whole", clusters=["a"])
+        async with world.direct("b") as b:
+            await b.send("q", b"m")
+        async with world.client(at="d") as restored:
+            await restored.add_cluster("a", world.url("a"))
+            await restored.create_queue("whole")
+            with pytest.raises(raftq.InvalidArgument, match="on a, a queue of that name is a part of a split queue"):
+                await restored.create_queue("q")
+            await restored.add_cluster("b", world.url("b"))
+            await restored.create_queue("q", clusters=["a", "b"])
+            assert bodies(await take_all(restored)) == [b"m"]
+
+    simulate(scenario, members="ab", outsiders="d")

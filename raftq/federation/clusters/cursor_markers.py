@@ -82,12 +82,6 @@ def _parsed_notes(cursors: Iterable[str], *, seal: str | None) -> list[SlotMarke
     return [note for note in notes if (note.slot or 0) < note.slots <= MAX_CLUSTERS]
 
 
-def has_reassigned_slots(layout: Layout) -> bool:
-    """Whether a new queue on the same clusters would put some keys into other parts."""
-    owners = tuple(sorted(set(layout.slots)))
-    return len(owners) > 1 and layout.slots != owners
-
-
 async def adopted_slots(members: Sequence[MemberClient], name: str) -> tuple[str, ...] | None:
     """Return the slots that these members' queues had as parts, or None unless their markers give each slot once.
 
@@ -116,6 +110,12 @@ async def adopted_slots(members: Sequence[MemberClient], name: str) -> tuple[str
 def are_complete(notes: Sequence[SlotMarker]) -> bool:
     """Whether these markers of a queue's parts account for all its slots."""
     return bool(notes) and {note.slot for note in notes} >= set(range(notes[0].slots))
+
+
+def is_part_of_split_queue(cursors: Iterable[str]) -> bool:
+    """Whether a queue's cursors show that it had sibling parts, under this home cluster or an earlier one."""
+    notes = _parsed_notes(cursors, seal=None)
+    return bool(notes) and not are_complete(notes)
 
 
 def noted_layout(parts: Mapping[str, int], notes: Mapping[str, Sequence[SlotMarker]]) -> Layout:

@@ -54,7 +54,7 @@ from raftq.errors import (
     RaftqError,
     Timeout,
 )
-from raftq.federation.clusters.cursor_markers import has_reassigned_slots, write_notes
+from raftq.federation.clusters.cursor_markers import write_notes
 from raftq.federation.clusters.load_estimate import LoadEstimate
 from raftq.federation.member_client import ClusterClient, MemberClient, log, requeue_moved
 from raftq.federation.message import FederatedMessage
@@ -610,10 +610,10 @@ class Registry:
     async def note(self, name: str, layout: Layout, *, is_new: bool = False) -> None:
         """Write the slot markers (`cursor_markers.py`) to each part that is up and permits it.
 
-        A rebuild of a shard needs them for every queue. Without shards only an adoption does, if keys were reassigned.
+        A rebuild of a shard needs them for every queue. Without shards only an adoption does, if the queue is split.
         """
         has_shards = self.shards is not None and bool(self.shards.shards)
-        if layout.move or not (has_shards or has_reassigned_slots(layout)):
+        if layout.move or not (has_shards or len(layout.slots) > 1):
             return
 
         async def note_on(member: MemberClient) -> None:

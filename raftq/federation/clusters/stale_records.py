@@ -9,7 +9,9 @@ another cluster would hide their messages from every federated client. So `clust
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from itertools import compress
 from typing import Final
 
 from msgspec import UNSET, UnsetType
@@ -19,6 +21,7 @@ from raftq.base.task_groups import together
 from raftq.base.wire import operations as ops
 from raftq.client.results import QueueSummary
 from raftq.errors import AccessDenied, Busy, ConnectionFailed, QueueNotFound, RaftqError
+from raftq.federation.clusters.cursor_markers import is_part_of_split_queue
 from raftq.federation.clusters.registry_cache import Registry
 from raftq.federation.member_client import MemberClient
 
@@ -51,19 +54,37 @@ async def drop_if_expired(registry: Registry, queue: QueueRecord) -> bool:
 
 async def clusters_with_messages(registry: Registry, name: str) -> list[str]:
     """The clusters that respond, and have a queue `name` with unsettled messages or a log's history."""
+    return await _clusters_where(registry, name, _has_messages)
+
+
+async def clusters_with_split_queue(registry: Registry, name: str) -> list[str]:
+    """The clusters that respond, and whose queue `name` was one of several parts. The others may not be registered."""
+    return await _clusters_where(registry, name, _was_split)
+
+
+async def _clusters_where(
+    registry: Registry, name: str, condition: Callable[[MemberClient, str], Awaitable[bool]]
+) -> list[str]:
+    async def is_met(member: MemberClient) -> bool:
+        # A cluster that is down does not keep the others from taking queues.
+        with suppress(RaftqError, TimeoutError):
+            async with asyncio.timeout(min(member.allow(_SEARCH_SECONDS), member.timeout)):
+                is_live = (await member.get_queue(name)).state not in {"standby", "deleting"}
+                return is_live and await condition(member, name)
+        return False
+
     clusters = sorted(await registry.list_clusters())
-    found = await together(_has_messages(registry.member(each), name) for each in clusters)
-    return [cluster for cluster, has_messages in zip(clusters, found, strict=True) if has_messages]
+    found = await together(is_met(registry.member(each)) for each in clusters)
+    return list(compress(clusters, found))
 
 
 async def _has_messages(member: MemberClient, name: str) -> bool:
-    with suppress(RaftqError, TimeoutError):  # A cluster that is down does not keep the others from taking queues.
-        async with asyncio.timeout(min(member.allow(_SEARCH_SECONDS), member.timeout)):
-            queue = await member.current_queue(name)
-            if (await member.get_queue(name)).state in {"standby", "deleting"}:
-                return False
-            if queue.config.get("retain") == "log":
-                return any(each.parts for each in await member.extents(queue))
-            subscriptions = (await member.describe_queue(name)).subscriptions
-            return any(each.depth or each.dead for each in subscriptions.values())
-    return False
+    queue = await member.current_queue(name)
+    if queue.config.get("retain") == "log":
+        return any(each.parts for each in await member.extents(queue))
+    subscriptions = (await member.describe_queue(name)).subscriptions
+    return any(each.depth or each.dead for each in subscriptions.values())
+
+
+async def _was_split(member: MemberClient, name: str) -> bool:
+    return is_part_of_split_queue(await member.cursors(name))
