@@ -1,6 +1,7 @@
 """Audits, log tables, exports and history follow kept files."""
 
 import asyncio
+import dataclasses
 import json
 import shutil
 from types import SimpleNamespace
@@ -33,8 +34,9 @@ from raftq.past.location import list_names
 from raftq.past.states import queue_at
 from raftq.past.verify import verify
 from raftq.spark.audits.compaction_history import read_history
-from raftq.spark.logs.read_plan import plan
+from raftq.spark.logs.read_plan import plan, without_fetching
 from raftq.spark.run import audit, audit_with
+from raftq.spark.source import RaftqDataSource
 
 EVENTS = [b"event %03d" % number for number in range(60)]
 
@@ -271,6 +273,14 @@ def test_a_node_serves_kept_files(aged):
     aged.world.carry_out(listed)
 
 
+def stored(root):
+    """What the table `messages` has of the log, and what an export reads."""
+    source = RaftqDataSource({"path": str(root), "queue": "events", "payload": "binary"})
+    reader = source.reader(source.schema())
+    found = [row for task in reader.partitions() for batch in reader.read(task) for row in batch.to_pylist()]
+    return sorted(row["body"] for row in found), [body for _, body, _ in exported(root, "events")]
+
+
 def test_a_new_replica_is_no_violation_while_it_catches_up(tmp_path):
     stages = []
     with ServerCluster(groups=2, tuning=TUNING) as world:
@@ -298,10 +308,17 @@ def test_a_new_replica_is_no_violation_while_it_catches_up(tmp_path):
         report = audit_with(None, stage, ledger=tmp_path / "ledger")
         assert violations(report) == []
         assert report.verdict == "incomplete"
+        assert stored(stage) == (EVENTS[:30], EVENTS[:30])
         assert verify([stage]).verdict(allow_partial=False) == "incomplete"
         assert verify([stage / "n3"]).verdict(allow_partial=False) == "incomplete"
     assert audit_with(None, tmp_path / "finished", ledger=tmp_path / "ledger").verdict == "passed"
+    intact, _, fetching = plan([tmp_path / "stage-1"], frozenset([2]))
+    assert without_fetching([intact, fetching]) == [intact]
+    ahead = fetching._replace(replica=dataclasses.replace(fetching.replica, commit_index=intact.replica.last_index + 1))
+    assert without_fetching([intact, ahead]) == [intact, ahead]
     for name in "n1", "n2":  # Now it has nowhere to fetch from.
         LOSSES["all"](tmp_path / f"stage-1/{name}/group-2")
     assert "n3" in {each.node for each in violations(audit_with(None, tmp_path / "stage-1"))}
     assert verify([tmp_path / "stage-1"]).verdict(allow_partial=True) == "failed"
+    with pytest.raises(Corrupted):
+        stored(tmp_path / "stage-1")

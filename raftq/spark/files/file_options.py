@@ -168,6 +168,8 @@ def select_nodes(
     # Unselected nodes are scanned too: they contribute to their group's known commit index.
     scanned = read_plan.plan_nodes(nodes, groups)
     planned = [one for one in scanned if options.nodes is None or one.node in options.nodes]
+    if options.table != REPLICAS:
+        planned = read_plan.without_fetching(planned)
     if options.table != EVENTS:
         # After a partition's move, its current group has the retained messages, but not their events.
         needed &= {group for queue in chosen for group in queue.groups}

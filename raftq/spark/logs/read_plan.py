@@ -23,6 +23,7 @@ from raftq.broker.queue.structures.ranges import union
 from raftq.log.raft.entry import Entry
 from raftq.log.storage.kept.kept_format import file_name
 from raftq.log.storage.offline_reader import LiveRange, Replica
+from raftq.log.storage.walk import Condition
 from raftq.past import divided_jobs
 from raftq.past.catalog import Catalog, read_catalog
 from raftq.past.inventory import NodeFiles, ReplicaFiles, data_directories, local_nodes, scan
@@ -49,6 +50,8 @@ class PlannedReplica(NamedTuple):
     kept: KeptBatches = KeptBatches()
     is_narrowed: bool = False
     """See `ReplicaFiles`."""
+    is_fetching: bool = False
+    """Whether it is still catching up, and so lacks older entries or kept files."""
 
     def chunks(self) -> Iterator["SegmentChunk"]:
         for live in self.replica.ranges:
@@ -184,9 +187,24 @@ def plan_group(members: Sequence[ReplicaFiles]) -> list[PlannedReplica]:
             each.lost_after,
             each.kept,
             each.is_narrowed,
+            each.is_fetching,
         )
         for each, own in zip(members, chains, strict=True)
     ]
+
+
+def without_fetching(planned: Sequence[PlannedReplica]) -> list[PlannedReplica]:
+    """Leave out each replica that is catching up, if an intact one has its data. What it lacks would pass for damage.
+
+    A stopped replica that lags cannot stand in for it, or the read would silently end at an earlier state.
+    """
+    intact = by_group(one for one in planned if one.replica.condition is Condition.OK and one.replica.last_index)
+
+    def is_covered(one: PlannedReplica) -> bool:
+        others = intact.get(one.group, ())
+        return any(other.running or other.replica.last_index >= one.replica.commit_index for other in others)
+
+    return [one for one in planned if not (one.is_fetching and is_covered(one))]
 
 
 def _common(one: Chains, other: Chains, limit: int) -> int:

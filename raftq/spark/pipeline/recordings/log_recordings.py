@@ -42,6 +42,7 @@ from raftq.spark.logs.read_plan import (
     catalog_of,
     distinct_kept,
     plan_nodes,
+    without_fetching,
 )
 from raftq.spark.pipeline import blocks
 from raftq.spark.pipeline.recordings.recording import (
@@ -323,7 +324,7 @@ def recording_of(nodes: Sequence[NodeFiles], wanted: Sequence[str], where: str) 
     cluster = next(node.identity.cluster for node in nodes if node.identity)
     names = queue_names(catalog, wanted, where)
     groups = frozenset(group for queue in names for group in catalog.groups_of(queue))
-    source = NodeSource(catalog, frozenset(names), plan_nodes(nodes, groups))
+    source = NodeSource(catalog, frozenset(names), without_fetching(plan_nodes(nodes, groups)))
     for one in source.planned:
         if one.replica.problems or one.lost_after:
             problem = "; ".join(one.replica.problems) or "a segment is missing"
