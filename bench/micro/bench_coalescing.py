@@ -79,7 +79,7 @@ class FakeLeader:
 
     def take(self, bodies: list[memoryview]) -> None:
         for connection, body in zip(self.connections, bodies, strict=True):
-            assert self.coalescer.try_coalesce(connection, 1, body)
+            assert self.coalescer.try_coalesce(connection, 1, body, user=0)
 
     def apply(self) -> None:
         """Admit and apply the publishes, and respond to them."""

@@ -431,7 +431,8 @@ class ClientConnection(BufferedProtocol):
             except RaftqError as error:
                 self.fail(frame.stream, frame.kind, error)
                 return
-        if frame.kind != FrameKind.PUBLISH or not self._coalescer.try_coalesce(self, frame.stream, frame.body):
+        user = self._guard.user_id
+        if frame.kind != FrameKind.PUBLISH or not self._coalescer.try_coalesce(self, frame.stream, frame.body, user):
             self._request(frame)
 
     def _park(self, frame: Frame) -> None:

@@ -192,6 +192,27 @@ def test_sessions_receipts_and_producers_belong_to_their_user(world, node):
     assert restored.owners.session(hers.id) == restored.owners.producer(queue["id"], 0, 5) > 0
 
 
+@pytest.mark.parametrize("node", NAMES)
+def test_an_unnamed_producer_keeps_its_user_under_a_new_leader(node):
+    with SecuredWorld(groups=1) as world:
+        for name in ("alice", "bob"):
+            world.add_user(name, send="*", receive="*", manage="*")
+        queue = world.login().create("shared")
+        world.login("alice", node).publish(queue, [b"first"], producer=6)
+        former = world.leader(1)
+        world.kill(former)
+        world.run(5)
+        alice, bob = (world.login(name, world.leader(1)) for name in ("alice", "bob"))
+        opening = {"do": "open_producer", "queue": queue["id"], "partition": 0, "producer": 6}
+        with pytest.raises(AccessDenied, match="another user"):
+            bob.publish(queue, [b"his"], producer=6, sequence=1)
+        with pytest.raises(AccessDenied, match="another user"):
+            bob.control(**opening, epoch=0, opener=6)
+        assert alice.publish(queue, [b"first"], producer=6).duplicate
+        assert alice.publish(queue, [b"second"], producer=6, sequence=1).base_offset == 1
+        assert alice.control(**opening, epoch=0, opener=6)["last_sequence"] == 1
+
+
 def test_system_queues_are_read_only_and_need_audit(world):
     world.add_user("wide", send="*", receive="*", manage="*")
     admin = world.login()

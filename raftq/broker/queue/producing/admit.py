@@ -250,6 +250,7 @@ class QueueAdmission:
         """Admit, defer or reject one proposal.
 
         A publish is validated from its body. Of its header, only the kind, a gap and `as_copy` are read.
+        Its `rest` can be the CLAIM of its producer, which enters the log only with the batch.
         """
         if self._activation:
             return Later(self._activation)
@@ -258,7 +259,10 @@ class QueueAdmission:
         try:
             if header and header[0] == PUBLISH:
                 gap = declared_gap(header) if len(header) > STAMP_BYTES else 0
-                return self._admit_within_budget(body, index, gap, is_copy=len(header) > _GAP_END)
+                verdict = self._admit_within_budget(body, index, gap, is_copy=len(header) > _GAP_END)
+                if rest and isinstance(verdict, Admitted):
+                    return verdict._replace(rest=tuple([claim for claim, _ in rest]))
+                return verdict
             if (later := self._budget.wait()) is not None:
                 return later
             command = check(header)

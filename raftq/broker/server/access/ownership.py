@@ -1,9 +1,10 @@
 """Keeps a user from using another user's session, deliveries or producer. It runs on a group's leader.
 
-Sessions and opened producers have their owner in the group's state. A producer that was never opened
-has a random id, and the leader remembers in memory who used it first. What was opened before the
-cluster was secured, or by a user who has been deleted, has no owner. A queue's creator may take a
-producer name from a user who may only send.
+Sessions and producers have their owner in the group's state. A producer that was never opened gets its
+owner with its first batch. A follower may show that batch before the leader has applied it, so the leader
+also remembers in memory who used the id first. What was opened before the cluster was secured, or by a
+user who has been deleted, has no owner. A queue's creator may take a producer name from a user who may
+only send.
 """
 
 from collections import OrderedDict

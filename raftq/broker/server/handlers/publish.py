@@ -17,6 +17,8 @@ Invariants:
 2. One producer's batches for one partition keep their order on both paths. An ordinary request
    first turns the producer's coalesced batches into requests. A coalesced batch that follows an
    ordinary request becomes one when the entry is built. Other requests in progress may be overtaken.
+3. The entry that first stores a batch of a user's unnamed producer also records its owner. The id can be read from the
+   batch, so another user could otherwise take the producer over under the next leader.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -28,9 +30,10 @@ from raftq.base import batch
 from raftq.base.batch.conditions import AppendCondition
 from raftq.base.ids import NEVER, GroupId, Index, Micros, Offset, PartitionNumber, ProducerId, QueueId
 from raftq.base.limits import DELAY_US_MAX, SECOND, TARGET_ENTRY_BYTES
-from raftq.base.security.permissions import SYSTEM_QUEUES
+from raftq.base.security.permissions import NODE_USER, SYSTEM_QUEUES
 from raftq.base.wire import requests
 from raftq.base.wire.frames import FrameKind
+from raftq.broker.queue.commands.core import encode_claim
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.producing.admit import QueueAdmission, as_copy, with_gap
 from raftq.broker.queue.replies import Published
@@ -107,7 +110,7 @@ class PublishCoalescer:
         self._open: dict[_Route, tuple[CoalescedPublishes, set[ProducerId]]] = {}
         """The routes already found eligible, each with its set and the producers that used it."""
 
-    def try_coalesce(self, connection: ReplySink, stream: int, body: memoryview) -> bool:
+    def try_coalesce(self, connection: ReplySink, stream: int, body: memoryview, user: int) -> bool:
         """Coalesce the publish if possible. On False the caller must route it as a request."""
         if len(body) > _SMALL_BYTES:
             return False
@@ -126,7 +129,7 @@ class PublishCoalescer:
         except RaftqError:
             return False
         coalesced, producers = found
-        if coalesced.size > _COALESCED_BYTES_MAX:
+        if coalesced.size > _COALESCED_BYTES_MAX or (user and _needs_claim(coalesced.group, header, user)):
             return False
         producers.add(header.producer)
         deadline = Micros(self._context.now() + timeout_ms * 1_000) if timeout_ms else NEVER
@@ -397,7 +400,11 @@ class PublishHandler:
             # An entry that is appended just before the deadline would get its response too late.
             left = publish.deadline - self._context.now()
             timeout = Micros(left - min(group.window.commit_us, left // 2))
-        group.propose(publish.stamp, publish.body, done, timeout=timeout, when=_WAITS_FOR[publish.acks])
+        header, user = publish.header, publish.request.user_id
+        rest: list[Command] = []
+        if user and _needs_claim(group, header, user):
+            rest.append(Command(encode_claim(user, header.producer, header.queue, header.partition), b""))
+        group.propose(publish.stamp, publish.body, done, timeout=timeout, rest=rest, when=_WAITS_FOR[publish.acks])
 
     def _finish(self, publish: _AcceptedPublish, reply: object, position: LogPosition | None) -> None:
         self._pacer.finished(publish.header.queue, publish.header.partition, len(publish.body))
@@ -428,6 +435,13 @@ class PublishHandler:
         micros = min(micros, SPACING_US_MAX)
         # Jitter, because a client's batches reach all leaders at the same time.
         return micros * 3 // 4 + self._context.environment.entropy.below(micros // 2 + 1)
+
+
+def _needs_claim(group: Group, header: batch.Header, user: int) -> bool:
+    """Whether the batch is of a producer that was never opened, and that the group does not know as this user's."""
+    if header.epoch or not header.producer or user == NODE_USER:
+        return False
+    return machine_of(group).owners.producer(header.queue, header.partition, header.producer) != user
 
 
 def _usage(context: NodeContext) -> Iterator[PartitionUse]:
