@@ -178,6 +178,7 @@ class Channel(base.StdChannel):
         queue, key = self._own(queue), routing_key or ""
         if exchange and not self._require_exchange(exchange).is_bound(exchange, key, queue):
             self._broker.run(self._broker.queues.settings(queue))  # It must exist.
+            self._broker.run(self._broker.queues.refuse_if_locked(queue))
             if exchange in BUILT_IN:
                 self._write("exchange", exchange, BUILT_IN[exchange])
             self._write("bind", exchange, key, queue)
@@ -191,15 +192,18 @@ class Channel(base.StdChannel):
         **_: Any,
     ) -> None:
         declarations.check_supported("binding argument", arguments, ())
+        self._broker.run(self._broker.queues.refuse_if_locked(self._own(queue)))
         self._write("unbind", exchange, routing_key or "", self._own(queue))
 
     def queue_purge(self, queue: str, **_: Any) -> int:
         self._broker.run(self._broker.deliveries.flush())
+        self._broker.run(self._broker.queues.refuse_if_locked(self._own(queue)))
         return self._broker.run(self._broker.queues.purge(self._own(queue)))
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> int:
         broker = self._broker
         broker.run(broker.deliveries.flush())
+        broker.run(broker.queues.refuse_if_locked(self._own(queue)))
         return broker.run(broker.queues.delete(self._own(queue), if_unused=if_unused, if_empty=if_empty))
 
     def after_reply_message_received(self, queue: str) -> None:

@@ -120,9 +120,12 @@ class DeclaredQueues:
     async def _claim(self, declaration: QueueDeclaration, found: QueueDescription) -> QueueDescription:
         """Refuse another connection's exclusive queue, or replace one whose owner has gone. Raises: ResourceLocked."""
         queue = declaration.name
-        was_exclusive = QueueSettings.of(queue, found.config).lifetime in ("exclusive", legacy.UNKNOWN_LIFETIME)
+        lifetime = QueueSettings.of(queue, found.config).lifetime
+        was_exclusive = lifetime in ("exclusive", legacy.UNKNOWN_LIFETIME)
         was_exclusive = was_exclusive and await self._lifetimes.expiry_of(queue, found) is not None
-        if was_exclusive and await self._lifetimes.is_locked(queue):
+        # Celery consumes a reply queue on one connection, and declares it on others.
+        may_be_reply_queue = lifetime != "exclusive" and mapping.is_generated(queue)
+        if was_exclusive and not may_be_reply_queue and await self._lifetimes.is_locked(queue):
             raise ResourceLocked(f"queue {queue!r} is exclusive to another connection")
         if declaration.lifetime != "exclusive":
             return found
@@ -174,7 +177,7 @@ class DeclaredQueues:
         """Note that this connection takes messages from the queue, and return its settings. Raises: ResourceLocked."""
         settings = await self.settings(queue)
         if settings.lifetime == "exclusive" and queue not in self._owned:
-            await self._refuse_if_owned(queue)
+            await self.refuse_if_locked(queue)
         if not settings.may_expire or queue in self._consumed:
             return settings
         if not is_consumer:
@@ -188,13 +191,19 @@ class DeclaredQueues:
         self._consumed.add(queue)
         return settings
 
-    async def _refuse_if_owned(self, queue: str) -> None:
-        """Keep this connection from taking the messages of another's exclusive queue. Raises: ResourceLocked.
+    async def refuse_if_locked(self, queue: str) -> None:
+        """Keep this connection from emptying or changing another's exclusive queue. Raises: ResourceLocked.
 
         A queue whose owner has gone stays open, because this may be the owner's new connection after an outage.
         """
-        found = await self.describe(queue)
-        if self._ownerless.get(queue) == found.id:  # This connection's own receives would look like an owner's.
+        try:
+            found = await self.describe(queue)
+        except QueueNotFound:
+            return
+        if QueueSettings.of(queue, found.config).lifetime != "exclusive":
+            return
+        # This connection's own receives would look like another's.
+        if found.id in (self._owned.get(queue), self._ownerless.get(queue)):
             return
         if await self._lifetimes.is_locked(queue):
             raise ResourceLocked(f"queue {queue!r} is exclusive to another connection")

@@ -197,9 +197,9 @@ class LeasedLifetimes(Lifetimes):
         return False
 
     async def is_locked(self, queue: str) -> bool:
-        if is_generated(queue):
-            return False
-        return await self._is_lock_held(queue) or (await self._has_risen() and await super().is_locked(queue))
+        if not is_generated(queue) and await self._is_lock_held(queue):
+            return True
+        return await self._has_risen() and await super().is_locked(queue)
 
     async def lock(self, queue: str) -> None:
         if is_generated(queue) or await self._has_risen():

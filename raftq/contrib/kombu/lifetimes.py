@@ -9,7 +9,6 @@ from raftq.base.limits import SECOND
 from raftq.base.wire import operations as ops
 from raftq.client.internal.control_requests import ControlRequests
 from raftq.client.options import QueueOptions
-from raftq.contrib.kombu.mapping import is_generated
 
 _RENEWAL_SECONDS: Final = 1.0
 """A renewal is a commit, and Celery declares its reply queue with each task. So one serves for this long."""
@@ -42,8 +41,8 @@ class Lifetimes:
 
     async def lock(self, queue: str) -> None:
         """Own a new queue. The cluster lists a client as a consumer from its first receive until it disconnects."""
-        if not is_generated(queue) and (early := await self._client.receive(self._stored_name(queue))):
+        if early := await self._client.receive(self._stored_name(queue)):
             await self._client.nack(early, count=False)
 
     async def is_locked(self, queue: str) -> bool:
-        return not is_generated(queue) and bool(await self._client.consumers(self._stored_name(queue)))
+        return bool(await self._client.consumers(self._stored_name(queue)))

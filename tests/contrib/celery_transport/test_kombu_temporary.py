@@ -167,10 +167,11 @@ def test_only_an_exclusive_queue_is_purged_by_an_exclusive_declaration(connect, 
 
 
 @pytest.mark.parametrize("lifetime", [{}, {"exclusive": True}])
-def test_closing_spares_a_later_queue_with_the_name_of_an_exclusive_one(connect, lifetime):
+def test_closing_spares_a_later_queue_with_the_name_of_an_exclusive_one(connect, node, prefix, lifetime):
     first, second = connect(), connect()
     declare(first, "q", exclusive=True)
-    Queue("q")(second).delete()
+    with node.client() as operator:
+        operator.delete_queue(f"{prefix}q")
     queue = declare(second, "q", **lifetime)
     second.Producer().publish("kept", routing_key="q")
     first.release()
@@ -201,6 +202,36 @@ def test_only_its_owner_takes_messages_from_an_exclusive_queue(connect):
     with pytest.raises(ResourceLocked):
         other.basic_consume(queue.name, no_ack=True, callback=print, consumer_tag="other")
     assert drain(queue) == ["private"]
+
+
+@pytest.mark.parametrize("name", ["q", ""])
+def test_only_its_owner_changes_an_exclusive_queue(connect, name):
+    owner, other = connect().default_channel, connect().default_channel
+    name = owner.queue_declare(name, exclusive=True).queue
+    owner.queue_bind(name, "amq.direct", "key")
+    owner.Producer().publish("private", routing_key=name)
+    for attempt in (
+        lambda: other.queue_purge(name),
+        lambda: other.queue_delete(name),
+        lambda: other.queue_declare(name, exclusive=True),
+        lambda: other.queue_bind(name, "amq.direct", "another"),
+        lambda: other.queue_unbind(name, "amq.direct", "key"),
+    ):
+        with pytest.raises(ResourceLocked):
+            attempt()
+    assert owner.queue_purge(name) == 1
+    assert owner.queue_delete(name) == 0
+    assert other.queue_delete(name) == 0
+
+
+def test_any_connection_deletes_an_exclusive_queue_whose_owner_has_gone(connect, node, prefix):
+    owner = connect()
+    declare(owner, "q", exclusive=True)
+    owner.transport._broker._abort()
+    with node.client() as client:
+        until(lambda: not client.consumers(f"{prefix}q"))
+    Queue("q")(connect()).delete()
+    assert not exists(node, f"{prefix}q")
 
 
 def test_an_owner_that_has_connected_again_gets_the_messages_of_its_exclusive_queue(connect, node, prefix):
