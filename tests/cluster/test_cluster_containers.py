@@ -1,15 +1,18 @@
 """Validates the Dockerfile, the Compose file and the Helm chart, and runs the commands they render."""
 
 import json
+import os
 import re
 import subprocess
+import sys
 from functools import cache
 
 import pytest
 import yaml
-from container_engine import container_spec
+from container_engine import PASSWORD, PASSWORD_FILE, container_spec
 from container_launch import ROOT, need, play
 
+from raftq.embedded import Node
 from raftq.version import VERSION
 
 CHART = ROOT / "deploy/helm/raftq"
@@ -256,6 +259,36 @@ def test_nothing_in_the_chart_waits_for_readiness_before_the_cluster_is_founded(
     assert nodes["podManagementPolicy"] == "Parallel"
     assert (service["clusterIP"], service["publishNotReadyAddresses"]) == ("None", True)
     assert chart_specs()["mq-0"]["live"].endswith("/health/live")
+
+
+@pytest.mark.parametrize("password", ["outdated", ""])
+def test_the_hook_keeps_a_pod_running_while_its_login_is_refused(tmp_path, password):
+    [container] = objects(SECURED)["StatefulSet", "mq"]["spec"]["template"]["spec"]["containers"]
+    *shell, script = container["lifecycle"]["preStop"]["exec"]["command"]
+    secret = tmp_path / "password"
+    secret.write_text(password)
+    # The first pause corrects the Secret.
+    functions = f"""
+        raftq() {{ "$PYTHON" -m raftq "$@"; }}
+        sleep() {{ echo "pause $1"; printf %s '{PASSWORD}' > '{secret}'; }}
+    """
+    hook = [*shell, functions + script.replace(str(PASSWORD_FILE), str(secret))]
+    with Node("mq-0", data=tmp_path / "data", listen="127.0.0.1:0", admin_password=PASSWORD) as node:
+        login = {"RAFTQ_URL": node.url, "RAFTQ_USER": "admin"}
+        env = os.environ | login | {"RAFTQ_NAME": "mq-0", "PYTHON": sys.executable}
+        done = subprocess.run(hook, env=env, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stdout.splitlines()) == (0, ["pause 10", "pause 3"]), done.stderr
+
+
+def test_the_hook_lets_a_pod_stop_when_the_cluster_is_gone():
+    [container] = objects(SECURED)["StatefulSet", "mq"]["spec"]["template"]["spec"]["containers"]
+    *shell, script = container["lifecycle"]["preStop"]["exec"]["command"]
+    functions = """
+        cat() { echo password; }
+        raftq() { echo "ConnectionFailed: no node responds" >&2; return 1; }
+    """
+    done = subprocess.run([*shell, functions + script], capture_output=True, text=True, timeout=5, check=False)
+    assert (done.returncode, done.stderr) == (1, "ConnectionFailed: no node responds\n")
 
 
 def test_each_service_and_budget_selects_the_pods_of_one_workload():

@@ -86,11 +86,20 @@ containers:
             - sh
             - -c
             - |
-              {{- if .Values.auth.secretName }}
-              # The file follows the Secret. The variable has the password of the pod's start, which may be refused now.
-              export RAFTQ_PASSWORD="$(cat /etc/raftq/auth/password)"
-              {{- end }}
-              raftq cluster wait-to-stop "$RAFTQ_NAME" --timeout=30s && sleep 3
+              until
+                {{- if .Values.auth.secretName }}
+                # The file follows the Secret. The variable has the password of the pod's start, which may be refused now.
+                export RAFTQ_PASSWORD="$(cat /etc/raftq/auth/password)"
+                {{- end }}
+                output=$(raftq cluster wait-to-stop "$RAFTQ_NAME" --timeout=30s 2>&1)
+              do
+                case $output in
+                  # A cluster that refuses the login is serving, and may need this node for a quorum.
+                  *AuthenticationFailed:* | *AccessDenied:* | *Throttled:*) sleep 10 ;;
+                  *) echo "$output" >&2; exit 1 ;;
+                esac
+              done
+              sleep 3
     # Only readiness depends on the other nodes, so a node that waits for them is not restarted.
     startupProbe:
       {{- include "raftq.probe" (list . "admin" "/health/live") | nindent 6 }}
