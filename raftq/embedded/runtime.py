@@ -19,7 +19,7 @@ from raftq.base.env import Clock, Environment, Listener
 from raftq.base.env.disk import RealDisk
 from raftq.base.env.entropy import RealEntropy, secure_bytes
 from raftq.base.env.machine_info import memory_limit
-from raftq.base.env.network import RealNetwork, is_wildcard, own_host, parse_ip
+from raftq.base.env.network import PortMarks, RealNetwork, is_port_marked, is_wildcard, own_host, parse_ip
 from raftq.base.env.process import open_file_limit
 from raftq.base.env.threads import offload
 from raftq.base.ids import ClusterId
@@ -413,6 +413,7 @@ class LoopRuntime:
         # The most peer connections that may be in their handshake.
         self._node.host.links.pending_limit = small_port_limit(config.open_files) // 2
         try:
+            _mark_peer_ports(self._node)
             self._node.host.bootstrap_state.check_members(self._expected_members)
             await self._recheck_peer_port(self._node.context.peer_listen())
             await self._start_server()
@@ -433,8 +434,7 @@ class LoopRuntime:
             elif node.config.has_seeds:
                 await node.join.run_with_seeds(node.start, self._seed_client)
             else:
-                # Only a peer port beyond loopback can have had peers on other machines.
-                if len(node.config.members) == 1 and await exposure.is_exposed(node.context.peer_listen()):
+                if len(node.config.members) == 1 and await _may_be_dialled(node):
                     await node.join.await_former_peers()
                 if not node.stopped:
                     await node.start()
@@ -617,6 +617,26 @@ def _check_addresses(options: NodeOptions) -> None:
                 parse_address(address)
         except InvalidArgument as error:
             raise InvalidArgument(f"{error}; correct {option}") from None
+
+
+def _mark_peer_ports(node: ServerNode) -> None:
+    """Mark the other members' peer ports until the node closes, so that a wiped one on this machine waits for it."""
+    marks = PortMarks()
+
+    def update(*_: object) -> None:
+        identity = node.host.identity
+        members = identity.members if identity.state == "active" and not node.stopped else ()
+        marks.keep({each.port for each in members if each.name != identity.name})
+
+    update()
+    node.events.tick.listen(update)
+    node.events.closed.listen(update)
+
+
+async def _may_be_dialled(node: ServerNode) -> bool:
+    """Whether a single node can have former peers: on other machines, or running on this one."""
+    [own] = node.config.members
+    return is_port_marked(own.port) or await exposure.is_exposed(node.context.peer_listen())
 
 
 def _binds_stored_address(node: ServerNode) -> bool:

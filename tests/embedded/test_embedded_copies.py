@@ -117,14 +117,15 @@ def test_a_wiped_node_comes_back_with_its_usual_arguments(tmp_path, name):
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("founder", NAMES[::2])
-def test_a_wiped_founder_that_other_machines_can_reach_founds_no_second_cluster(tmp_path, founder):
+@pytest.mark.parametrize(("founder", "is_exposed"), [("n1", True), ("n3", True), ("n1", False)])
+def test_a_wiped_founder_founds_no_second_cluster(tmp_path, founder, is_exposed):
     async def main():
         peer = (await addresses())[founder]
         exposed = {"peer_listen": peer.replace("127.0.0.1", "0.0.0.0"), "peer_advertise": peer, "allow_open": True}
+        options = exposed if is_exposed else {}
         others = [name for name in NAMES if name != founder]
         async with Grown(tmp_path, await addresses()) as cluster:
-            await cluster.start(founder, **exposed)
+            await cluster.start(founder, **options)
             await cluster.call(lambda client: client.create_queue("q"), founder)
             await cluster.call(lambda client: client.send("q", b"kept"), founder)
             await cluster.start(*others, join=cluster.listen[founder])
@@ -132,7 +133,7 @@ def test_a_wiped_founder_that_other_machines_can_reach_founds_no_second_cluster(
             await cluster.call(lambda client: client.cluster.wait())
             cluster.nodes[founder].kill()
             shutil.rmtree(tmp_path / founder)
-            await cluster.start(founder, **exposed)
+            await cluster.start(founder, **options)
             async with AsyncClient(cluster.listen[founder], timeout=1) as client:
                 with pytest.raises(RaftqError):
                     await client.create_queue("lost")
@@ -142,3 +143,17 @@ def test_a_wiped_founder_that_other_machines_can_reach_founds_no_second_cluster(
             assert await cluster.bodies(founder) == [b"kept"]
 
     asyncio.run(main())
+
+
+def test_a_local_founder_starts_at_once_when_its_former_peers_have_stopped(tmp_path, caplog):
+    async def main():
+        listen = await addresses()
+        for root in (tmp_path / "first", tmp_path / "second"):
+            async with Grown(root, listen) as cluster:
+                await cluster.start("n1", "n2")
+                await cluster.nodes["n2"].ready()
+
+    with caplog.at_level("INFO", "raftq.server"):
+        asyncio.run(main())
+    assert caplog.messages
+    assert "former peers" not in caplog.text

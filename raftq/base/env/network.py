@@ -45,6 +45,8 @@ STUCK_LOOKUP_SECONDS: Final = 5.0
 
 LOOKUPS_PER_NAME_MAX: Final = 3
 
+_DYNAMIC_PORTS: Final = range(49_152, 65_536)
+
 _POOLED_RESOLVERS: Final = ("asyncio.base_events", "uvloop.loop")
 """The modules whose `getaddrinfo` takes a thread from a small pool that other work needs too."""
 
@@ -249,6 +251,44 @@ def reserved_port(port: int) -> Iterator[None]:
             if error.errno == errno.EADDRINUSE:  # A host without this address does without locks.
                 raise
         yield
+
+
+class PortMarks:
+    """Shows every process on this host which TCP ports this one wants to dial. Many can mark the same port.
+
+    A mark is a UDP port on loopback, which the kernel frees if the process dies. It is in the dynamic range,
+    where it takes no `reserved_port` and no service's port. So another program's socket can look like one.
+    """
+
+    def __init__(self) -> None:
+        self._marks: dict[int, socket.socket] = {}
+
+    def keep(self, ports: set[int]) -> None:
+        """Mark these ports and no others. A mark that cannot be set is left to the next call."""
+        for port in self._marks.keys() - ports:
+            self._marks.pop(port).close()
+        for port in ports - self._marks.keys():
+            with contextlib.suppress(OSError), contextlib.ExitStack() as attempt:
+                mark = attempt.enter_context(socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
+                # Linux shares a port among users with the first option, and BSD only with the second.
+                mark.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                mark.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                mark.bind(("127.0.0.1", _mark_of(port)))
+                self._marks[port] = mark
+                attempt.pop_all()
+
+
+def is_port_marked(port: int) -> bool:
+    """Whether a process on this host has the TCP port in its `PortMarks`."""
+    try:
+        with reserved_port(_mark_of(port)):
+            return False
+    except OSError:
+        return True
+
+
+def _mark_of(port: int) -> int:
+    return _DYNAMIC_PORTS[port % len(_DYNAMIC_PORTS)]
 
 
 class _SocketSetup(asyncio.BufferedProtocol):
