@@ -292,6 +292,8 @@ class Archiver:
 
     async def _tell_cluster(self, cluster: Cluster) -> None:
         """Make the cluster remember the destination. A failure must not stop the archiving, and a round retries it."""
+        if self._is_known_to_cluster:
+            return
         with suppress(RaftqError):
             if levels.KNOWN_ARCHIVES.at((await cluster.identity()).level):
                 await cluster.note_archive(self._destination_hash)
@@ -299,12 +301,14 @@ class Archiver:
 
     async def _run_rounds(self, cluster: Cluster, rounds: ArchiverRounds, journal: Journal) -> None:
         is_new_archive = not journal.contents.logs
+        if is_new_archive:
+            await self._tell_cluster(cluster)
         while True:
-            if not self._is_known_to_cluster:
-                await self._tell_cluster(cluster)
             is_final = not self._options.follow or self.stopping.is_set()
             errors = await rounds.run(is_final=is_final)
             self._retries.refused_since = None
+            # Not before the round, which dates the queues that a restore has taken by the metadata's last entry.
+            await self._tell_cluster(cluster)
             if is_new_archive:
                 self._report_late_start(journal.contents)
                 is_new_archive = False

@@ -419,7 +419,7 @@ def test_another_log_of_the_same_length_is_a_fork(store):
     end = intervals(store, 1)[-1].end
     job = same_cluster(200, 20)
     resumed = intervals(store, 1)[-1]
-    assert (resumed.end.index, resumed.after.kind, job.stats.gaps) == (end.index, "fork", 1)
+    assert (resumed.end.index, resumed.after.kind, job.stats.gaps) == (end.index, "fork", 2)  # With the metadata's.
     report = audit(store)
     assert report.verdict == "incomplete"
     assert [each for each in report.proven if each[1] > resumed.start.log_time] == [
