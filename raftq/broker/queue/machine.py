@@ -32,7 +32,7 @@ from raftq.broker.queue.administration import (
     truncation,
 )
 from raftq.broker.queue.administration.cleanup import IdleScan
-from raftq.broker.queue.administration.operations import OwnerLookup, claim, open_as
+from raftq.broker.queue.administration.owners import OwnerLookup, claim, open_as, open_producer
 from raftq.broker.queue.administration.queries import OutgoingDeadLetters, PartitionStats, Standing
 from raftq.broker.queue.administration.trimming import RetainedMessages
 from raftq.broker.queue.administration.undelivered import undelivered, unsettled
@@ -103,8 +103,8 @@ _PLAIN: Final[dict[int, Callable[[QueueGroupState, Meta, Any], Result[object]]]]
     layout.OPEN_SESSION: session_commands.open_session,
     layout.ATTACH: session_commands.attach,
     layout.RELEASE: session_commands.requeue_session,
-    layout.OPEN_PRODUCER: operations.open_producer,
-    layout.OPEN_PRODUCER_AT: operations.open_producer,
+    layout.OPEN_PRODUCER: open_producer,
+    layout.OPEN_PRODUCER_AT: open_producer,
     layout.OPEN_AS: open_as,
     layout.OPEN_GUEST: guests.open_guest,
     layout.DELIVER: deliver,

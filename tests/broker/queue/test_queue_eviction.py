@@ -17,7 +17,7 @@ from raftq.log.machine import Admitted, DuplicateOf, Later
 @pytest.fixture(autouse=True)
 def small_tables(monkeypatch):
     monkeypatch.setattr("raftq.broker.queue.state.group.MAX_UNNAMED_PRODUCERS", 3)
-    monkeypatch.setattr("raftq.broker.queue.administration.operations.MAX_PRODUCERS", 3)
+    monkeypatch.setattr("raftq.broker.queue.administration.owners.MAX_PRODUCERS", 3)
     monkeypatch.setattr("raftq.broker.queue.consuming.session_commands.MAX_SESSIONS", 3)
 
 

@@ -261,7 +261,7 @@ def test_an_idle_producer_is_forgotten_and_its_old_batches_are_refused_not_taken
 
 
 def test_there_are_not_more_producers_than_the_bound(monkeypatch):
-    monkeypatch.setattr("raftq.broker.queue.administration.operations.MAX_PRODUCERS", 2)
+    monkeypatch.setattr("raftq.broker.queue.administration.owners.MAX_PRODUCERS", 2)
     world = CheckedQueue()
     world.publish(1, producer=5)
     world.publish(1, producer=6)

@@ -18,7 +18,7 @@ ANN, BOB, EVE = 2, 3, 4
 
 @pytest.fixture
 def world(monkeypatch):
-    monkeypatch.setattr("raftq.broker.queue.administration.operations.MAX_PRODUCERS", 8)
+    monkeypatch.setattr("raftq.broker.queue.administration.owners.MAX_PRODUCERS", 8)
     monkeypatch.setattr("raftq.broker.queue.consuming.session_commands.MAX_SESSIONS", 8)
     monkeypatch.setattr("raftq.broker.queue.state.tenants.MAX_NODE_PRODUCERS", 2)
     world = CheckedQueue()

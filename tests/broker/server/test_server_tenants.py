@@ -168,7 +168,7 @@ def test_producer_and_session_quotas_survive_a_change_of_leader(world):
 
 
 def test_a_full_producer_table_spares_dead_letters_and_frees_a_deleted_user(world, monkeypatch):
-    monkeypatch.setattr("raftq.broker.queue.administration.operations.MAX_PRODUCERS", 4)
+    monkeypatch.setattr("raftq.broker.queue.administration.owners.MAX_PRODUCERS", 4)
     limit(world, "bob", producers=4)
     bob = world.login("bob")
     queue = create(bob, "bob-jobs")
@@ -385,7 +385,7 @@ def test_a_dead_letter_that_replaces_another_counts_with_its_own_size(world):
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 11))])
 def test_limits_hold_and_replicas_agree_while_nodes_crash(world, monkeypatch, seed):
-    monkeypatch.setattr("raftq.broker.queue.administration.operations.MAX_PRODUCERS", 8)
+    monkeypatch.setattr("raftq.broker.queue.administration.owners.MAX_PRODUCERS", 8)
     chance, created, opened = random.Random(seed), {"ann": 0, "bob": 0}, {"ann": 0, "bob": 0}
     for user in created:
         limit(world, user, queues=3)

@@ -1,6 +1,7 @@
 """The handlers of every command that neither publishes nor consumes, and the read-only queries of a partition.
 
-    operations                       partitions, subscriptions, producers, cursors and dead letters
+    operations                       partitions, subscriptions, cursors and dead letters
+    owners                           opening producers; the users who own producers and sessions
     subscription_changes, matching   a subscription's filter and options; filtering stored messages
     chosen_messages, seeking         cancel, wake, skip or redeliver messages; move a subscription
     death_reports                    which deaths workers have dealt with

@@ -16,7 +16,7 @@ from raftq.base.ids import GroupId, PartitionNumber, QueueId, SessionId
 from raftq.base.security.permissions import NODE_USER
 from raftq.base.wire import cbor, requests
 from raftq.base.wire.frames import FrameKind
-from raftq.broker.queue.administration.operations import OwnerLookup
+from raftq.broker.queue.administration.owners import OwnerLookup
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.queue.state.sessions import unknown_session
 from raftq.broker.queue.state.tenants import is_forwarding

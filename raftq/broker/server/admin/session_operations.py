@@ -14,7 +14,7 @@ from raftq.base.ids import Offset
 from raftq.base.security.account_rows import SecurityTables
 from raftq.base.wire import operations as ops
 from raftq.broker.queue import commands
-from raftq.broker.queue.administration.operations import OwnerLookup
+from raftq.broker.queue.administration.owners import OwnerLookup
 from raftq.broker.queue.commands.core import DELETED_USERS_MAX, Tenant, encode_claim, encode_open_as
 from raftq.broker.queue.replies import Attached, Delivery, ProducerOpened, SessionOpened
 from raftq.broker.queue.state.tenants import forwarding_owner
