@@ -21,14 +21,14 @@ from typer.testing import CliRunner
 
 import raftq
 from raftq.base.queue_options import labels_of
-from raftq.base.reserved_names import OwnLabels
+from raftq.base.reserved_names import DEAD_QUEUE_HEADER, OwnLabels
 from raftq.base.schedule_records import ScheduleRecord, Tick
 from raftq.cli.main import app as command_line
 from raftq.client.encryption import Keyring
 from raftq.client.internal.control_requests import ControlRequests, put_schedule_record
 from raftq.client.transport.connection import Connection
 from raftq.embedded.admin_port import metrics_page
-from raftq.errors import InvalidArgument, RaftqError
+from raftq.errors import AccessDenied, InvalidArgument, RaftqError
 from raftq.jobs import Jobs, Retry, current
 
 pytestmark = pytest.mark.cluster
@@ -238,13 +238,18 @@ def open_shop(world, shop, client):
     return [job.id for job in (failing.job, waiting.job, dead, retrying, done, forwarded)], records
 
 
-def write_records(client, records, mutator):
+def write_records(world, client, records, mutator):
     for name, messages in records.items():
         for message in mutator.random.choices(messages, k=12):
             headers = mutator.headers() | mutator.random.choice([{}, dict(message.headers)])
             timestamp = mutator.random.choice([None, None, *TIMESTAMPS])
             body = mutator.body(message.body)
-            client.send(name, body, key=message.key, headers=headers, timestamp=timestamp)
+            options = {"key": message.key, "headers": headers, "timestamp": timestamp}
+            try:
+                client.send(name, body, **options)
+            except AccessDenied:  # The shop could have stored a false origin at feature level 9.
+                assert DEAD_QUEUE_HEADER in headers
+                world.admin.send(name, body, **options)
         with suppress(InvalidArgument):
             cursor = mutator.random.choice(reserved_names("cursor")) + mutator.valid_text(40)
             reader = client.reader(name, cursor=cursor, follow=False)
@@ -358,7 +363,7 @@ def test_one_application_reaches_nothing_of_another(seed, tmp_path, caplog, monk
         mutator = Mutator(generator, foreign)
         write_extremes(client)
         for _ in range(ROUNDS):
-            write_records(client, records, mutator)
+            write_records(world, client, records, mutator)
             with arbitrary_labels(client, generator.sample(list(records), 3), mutator):
                 ids = look_at_everything(world, real_ids, generator)
         claims = write_claims(client, bank_jobs)
