@@ -309,7 +309,6 @@ class GroupSession:
         `write` describes the messages of a transaction, which may have to wait for admission.
         `waiting` is where it waits for a number, if not among the writes (rule 11).
         `is_commit` applies rules 9 and 12. Other commands can be refused after a part was applied.
-
         Raises: SessionExpired (the session is replaced), Moved or Displaced (only a receive), RaftqError.
         """
         number = 0
@@ -340,17 +339,13 @@ class GroupSession:
                 except SessionExpired:
                     if header and session == self.id and header.attachment != self._attachment:
                         continue  # The session has attached again since this was sent.
-                    self._connection = None
                     expired += 1
-                    if expired >= EXPIRED_TRIES or session != self.id:
-                        self._replace(session)
+                    if not self._may_attach_again(session, expired):
                         raise
                 except TransactionAborted:
                     raise  # Only a new transaction with new deliveries can succeed.
                 except (RaftqError, NotLeader, Moved) as error:
-                    has_left = isinstance(error, QueueNotFound) and error.reason == "moved"
-                    is_settlement = late is None and not is_commit
-                    if has_left and is_settlement and uncertain and header is None and queues:
+                    if uncertain and queues and late is None and not is_commit and _has_moved_away(error, header):
                         queues = ()  # Rule 13: only the check of the queue has refused.
                         continue
                     if is_commit and header and isinstance(error, _VERDICTS):
@@ -390,6 +385,14 @@ class GroupSession:
             if unchecked is None:
                 return connection
             await self._router.check_attempt(connection, unchecked, deadline)
+
+    def _may_attach_again(self, session: SessionId, expired: int) -> bool:
+        """Drop the connection after the `expired`-th SessionExpired, and replace the session if it is lost."""
+        self._connection = None
+        if expired < EXPIRED_TRIES and session == self.id:
+            return True
+        self._replace(session)
+        return False
 
     def _end_command(self, number: int) -> None:
         if not number:
@@ -780,6 +783,11 @@ class Sessions:
     async def close(self) -> None:
         for session in self.by_group.values():
             await session.close()
+
+
+def _has_moved_away(error: Exception, header: CommandHeader | None) -> bool:
+    """Whether an attempt was not sent, because the check of a queue found it in another cluster."""
+    return header is None and isinstance(error, QueueNotFound) and error.reason == "moved"
 
 
 def _has_result(future: asyncio.Future[Frame]) -> bool:

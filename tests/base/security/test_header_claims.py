@@ -1,6 +1,5 @@
 """A sender cannot name a dead letter's origin, or an SQS sender, beyond its own permissions."""
 
-
 import pytest
 from support.secured_world import SecuredWorld
 
