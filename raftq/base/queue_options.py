@@ -407,10 +407,15 @@ def wants_marked_bodies(config: Mapping[str, Any]) -> bool:
     return not config.get("encrypted") and labels_ask_for_encryption(config, prefix=LABEL_PREFIX)
 
 
+_MANAGED_LABEL: Final = SQS_LABEL_PREFIX + "SqsManagedSseEnabled"
+_KMS_KEY_LABEL: Final = SQS_LABEL_PREFIX + "KmsMasterKeyId"
+ENCRYPTION_LABELS: Final = (_MANAGED_LABEL, _KMS_KEY_LABEL)
+
+
 def labels_ask_for_encryption(labels: Mapping[str, Any], *, prefix: str = "") -> bool:
     """Whether the SQS attributes among labels, whose names have this prefix, ask for encryption."""
-    is_managed = labels.get(prefix + SQS_LABEL_PREFIX + "SqsManagedSseEnabled") == "true"
-    has_kms_key = bool(labels.get(prefix + SQS_LABEL_PREFIX + "KmsMasterKeyId"))
+    is_managed = labels.get(prefix + _MANAGED_LABEL) == "true"
+    has_kms_key = bool(labels.get(prefix + _KMS_KEY_LABEL))
     return is_managed or has_kms_key
 
 

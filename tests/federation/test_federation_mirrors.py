@@ -11,6 +11,8 @@ from support.default_retries import RETRY_CONFIG
 import raftq
 from raftq.base.batch import ALWAYS_REPEATED, Batch
 from raftq.base.limits import DELAY_US_MAX, SECOND
+from raftq.base.queue_options import labels_of, wants_marked_bodies
+from raftq.base.reserved_names import OwnLabels
 from raftq.broker.server.context import NodeConfig
 from raftq.client.options import QueueOptions
 from raftq.client.partitions import Columns
@@ -504,3 +506,21 @@ def test_the_longest_delay_is_copied_whatever_the_clocks_say(skew):
         assert await audit(a, b) == {"matched": 2}
 
     run(scenario, skew={host: seconds * SECOND for host, seconds in skew.items()})
+
+
+def test_a_mirror_never_switches_the_encryption_of_its_target_off():
+    async def scenario(world, _):
+        async with world.direct("a") as a, world.direct("b") as b:
+            await a.create_queue("q", labels=OwnLabels({"aws:SqsManagedSseEnabled": "false"}))
+            await Mirror(a, b, "q").run(once=True)
+            await b.update_labels("q", OwnLabels({"aws:SqsManagedSseEnabled": "true"}))
+            await a.update_labels("q", {"team": "shop"})
+            await a.send("q", b"plain")
+            mirror = Mirror(a, b, "q")
+            await mirror.run(once=True)
+            assert mirror.stats.copied == 1
+            config = (await b.get_queue("q")).config
+            assert labels_of(config)["team"] == "shop"
+            assert wants_marked_bodies(config)
+
+    simulate(scenario, members="ab")

@@ -5,7 +5,14 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from raftq.base import last_release, reserved_names
-from raftq.base.queue_options import FILTERS_KEY, OPTIONS, exported_options, filter_bits
+from raftq.base.queue_options import (
+    ENCRYPTION_LABELS,
+    FILTERS_KEY,
+    OPTIONS,
+    exported_options,
+    filter_bits,
+    labels_ask_for_encryption,
+)
 from raftq.client.administration.older_clusters import with_known_options
 from raftq.client.transport.router_cache import QueueInfo
 from raftq.federation.member_client import ClusterClient
@@ -77,6 +84,15 @@ def _partitioning(config: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
+def _followed_labels(present: Mapping[str, str], source: Mapping[str, str]) -> dict[str, str]:
+    """The labels that a target gets. It keeps the settings that its source lacks, as any update would leave them."""
+    labels = reserved_names.replaced_labels(present, source)
+    if labels_ask_for_encryption(present) and not labels_ask_for_encryption(labels):
+        # Switching encryption off would let the target's own senders store plain text.
+        labels |= {name: present[name] for name in ENCRYPTION_LABELS if name in present}
+    return labels
+
+
 async def grow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, Any]) -> QueueInfo:
     """Give `queue` the partitions of a source with this `config`. Returns it as it is then."""
     if len(queue.groups) >= config.get("partitions", 1):
@@ -96,8 +112,7 @@ async def follow(target: ClusterClient, queue: QueueInfo, config: Mapping[str, A
         # The target keeps the names of its own filters, so no update could make the labels equal.
         config = {**config, FILTERS_KEY: queue.config.get(FILTERS_KEY)}
     present, wanted = _changeable(queue.config), _changeable(config)
-    # The target keeps settings that its source lacks, so no update could make those equal either.
-    wanted["labels"] = reserved_names.OwnLabels(reserved_names.replaced_labels(present["labels"], wanted["labels"]))
+    wanted["labels"] = reserved_names.OwnLabels(_followed_labels(present["labels"], wanted["labels"]))
     changes = changes_between(present, wanted)
     if not queue.config.get("index_keys"):
         changes = {name: value for name, value in changes.items() if name not in _NEEDING_INDEX}
