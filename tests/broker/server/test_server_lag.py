@@ -127,6 +127,31 @@ def test_messages_that_have_just_become_due_hide_no_older_lag(world, state):
     world.carry_out(scenario)
 
 
+@pytest.mark.parametrize(("before", "after"), [(8, 0), (11, 11), (500, 0)])
+def test_a_plain_message_lags_among_scheduled_ones_that_nobody_has_received(world, before, after):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1)
+        await client.send_many("q", [b"later"] * before, delay=20)
+        await client.send("q", b"now")
+        await client.send_many("q", [b"later"] * after, delay=20)
+        await asyncio.sleep(22)
+        assert await lag(client) == (22, before + 1 + after)
+
+    world.carry_out(scenario)
+
+
+def test_messages_that_become_due_in_reverse_order_lag_from_the_earliest(world):
+    async def scenario(client):
+        await client.create_queue("q", partitions=1)
+        start = world.client_environment.clock.wall() / SECOND
+        await asyncio.gather(*(client.send("q", b"x", deliver_at=start + due) for due in range(200, 0, -2)))
+        await client.send_many("q", [b"much later"] * 5_000, delay=HOUR)
+        await asyncio.sleep(61)
+        assert await lag(client) == (59, 30)
+
+    world.carry_out(scenario)
+
+
 @pytest.mark.parametrize("state", ["in_flight", "delayed"])
 def test_many_scheduled_messages_hide_no_lag(world, state):
     async def scenario(client):

@@ -32,6 +32,7 @@ RELEASED: Final = "released"
 
 _RANGES_SEARCHED: Final = 256
 _SAMPLED: Final = 8
+_PROBES: Final = 24
 
 
 class SubscriptionStats(NamedTuple):
@@ -397,32 +398,36 @@ def due(partition: Partition, subscription: Subscription) -> Unfinished | None:
     messages = subscription.unfinished - subscription.scheduled_messages
     if not messages:
         return None
-    for offset in _due_from(partition, subscription, subscription.start):
-        return Unfinished(offset, messages)
+    if first_due := _next_due_range(partition, subscription, subscription.start):
+        return Unfinished(first_due.start, messages)
     # So many scheduled messages come first that each state is asked for its oldest instead.
     offsets = _first_in_each_state(partition, subscription, _RANGES_SEARCHED)
     return Unfinished(min(offsets), messages) if offsets else None
 
 
-def due_samples(partition: Partition, subscription: Subscription) -> list[int]:
+def due_samples(partition: Partition, subscription: Subscription, lowest: int) -> list[int]:
     """A few ascending offsets among which to look for the message that has been due for longest.
 
-    It need not have the lowest offset, because a scheduled message is sent before others that are due earlier.
+    It need not have the `lowest` offset, because a scheduled message is sent before others that are due earlier.
+    The samples are spread over the whole backlog, so that no run of messages that have just become due hides the rest.
     """
     offsets = _first_in_each_state(partition, subscription, _SAMPLED)
-    offsets += islice(_due_from(partition, subscription, subscription.start), _SAMPLED)
+    step = (partition.next_offset - lowest) // _PROBES + 1
     # A backlog that the consumers have not reached begins after the last message that they have finished.
-    offsets += islice(_due_from(partition, subscription, subscription.finished.end), _SAMPLED)
+    for probe in (*range(lowest, partition.next_offset, step), subscription.finished.end):
+        if found := _next_due_range(partition, subscription, probe):
+            offsets += (found[0], found[-1])
     return sorted({offset for offset in offsets if not subscription.finished.overlaps(offset, offset + 1)})
 
 
-def _due_from(partition: Partition, subscription: Subscription, first: int) -> Iterator[int]:
-    """Yield the unfinished offsets from `first` on that are not scheduled for later. It may stop early."""
+def _next_due_range(partition: Partition, subscription: Subscription, first: int) -> range:
+    """The first run of unfinished offsets from `first` on that are not scheduled for later; empty if none is near."""
     first = min(max(first, subscription.start), partition.next_offset)
     unfinished = subscription.finished.missing(first, partition.next_offset)
     for part in islice(unfinished, _RANGES_SEARCHED):
         for start, stop in partition.timers.scheduled.waiting.missing(*part):
-            yield from range(start, stop)
+            return range(start, stop)
+    return range(0)
 
 
 def _first_in_each_state(partition: Partition, subscription: Subscription, most: int) -> list[int]:

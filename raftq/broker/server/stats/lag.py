@@ -121,7 +121,7 @@ def oldest_due(group: Group, partition: Partition, subscription: Subscription, q
     since = due_times.of(oldest)
     if since is not None and not runs_long and since != _published_at(group, partition, oldest):
         # It was scheduled, and must not hide a later message that has waited for longer.
-        for offset in queries.due_samples(partition, subscription):
+        for offset in queries.due_samples(partition, subscription, found.oldest):
             due = due_times.of(offset)
             if due is not None and due < since:
                 oldest = offset
