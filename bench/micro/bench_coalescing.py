@@ -14,6 +14,7 @@ from raftq.broker.queue.config import QueueConfig
 from raftq.broker.queue.machine import QueueMachine
 from raftq.broker.server.handlers.publish import CoalescedPublishes, PublishCoalescer
 from raftq.log.host import LogPosition
+from raftq.log.host.proposals import DeferredProposals
 from raftq.log.machine import Meta
 
 QUEUE, PARTITION, GROUP = QueueId(1), PartitionNumber(0), GroupId(1)
@@ -35,6 +36,7 @@ class FakeLeader:
     def __init__(self) -> None:
         self.coalesced: Any = None
         self.group = GROUP
+        self.proposals = SimpleNamespace(deferred=DeferredProposals())
         self.machine = QueueMachine()
         self.admission = self.machine.admission()
         self.index = Index(1)
