@@ -49,7 +49,7 @@ class Allowance(Enum):
     # Dedup ids and unique jobs.
     REPLACEMENT_KEEPS_OLD_WINDOW = _SCHEDULES, "from the first call that has used it"
     CANCEL_TAKES_ABSORBED_CALLS = _SCHEDULES, "also cancels the calls that it has absorbed"
-    ABSORPTION_PASSES_UNKNOWN_KEY = _SCHEDULES, "Without `receive` on the queue, it can absorb a call out of order"
+    EXTRA_JOB_WITHOUT_RECEIVE = _SCHEDULES, "each of its calls with a key therefore makes a job"
     EXTRA_JOB_IF_FAR_BACK = _SCHEDULES, "has a key and thousands of messages behind it"
     EXTRA_JOB_BEYOND_TOKENS = None, "A unique call is compared with only the latest 16 jobs of its value."
     EXTRA_JOB_IF_PREFETCHED = _SCHEDULES, "is prefetched by a worker"
@@ -66,14 +66,13 @@ class Allowance(Enum):
     ID_FUNCTION_HIDES_NUMBER = _SCHEDULES, "cannot see into the text that a function returns"
     CHANGED_VALIDATOR_FAILS_JOB = _TASKS, "the job fails with `InvalidValue`"
     DIGEST_IS_UNREADABLE = None, "A result without room to describe its classes is unreadable once they change."
-    LARGE_CALL_READ_BY_POSITION = None, "A flow's call or an `on_failure` without room for names is read by position."
     FOREIGN_CALL_READ_BY_VALUE = _LANGUAGES, "do not renumber an enum"
     RESULT_LOSES_FIELD = None, "A result loses a field that the reader's version of its class lacks."
     RESULT_IS_UNREADABLE = _RESULTS, "`unreadable_result`"
 
     # States and results.
     RESULT_IS_UNSTORABLE = _RESULTS, "`unstorable_result`"
-    FULL_DISK_FORGETS_JOB = _RESULTS, "It forgets sooner if the disk fills up"
+    FULL_DISK_FORGETS_JOB = _RESULTS, "or less if the disk fills up"
     EARLY_ACK_HAS_NO_OUTCOME = (
         None,
         "After an early ack by middleware, `result` raises JobNotFound until the task ends.",
@@ -98,7 +97,7 @@ class Allowance(Enum):
     ABORTED_JOB_IS_DEAD = None, "An aborted job is dead at first if it is requeued after its expiry or last attempt."
     OTHER_SUBSCRIPTION_PREVENTS_CANCEL = None, "An aborted job is dead if another subscription has received it."
     THREAD_OUTLASTS_ABORT = _RESULTS, "does not stop a thread"
-    ABORT_STAYS_IN_ITS_CLUSTER = None, "A pending abort does not move to another cluster with its queue."
+    ABORT_STAYS_IN_ITS_CLUSTER = None, "A pending abort ends if the cluster that its queue has left is removed."
     RECORD_LAPSES = _DEPLOYING, "a record lapses only if"
 
     # Progress.
