@@ -30,7 +30,6 @@ TEST_PACKAGES = {
     "pytest-timeout",
     "pytest-xdist",
     "sentry-sdk",
-    "starlette",
     "time-machine",
 }
 """The part of the extra `dev` that these tests need."""
@@ -66,7 +65,7 @@ def declared_versions() -> list[str]:
 
 def requirements() -> list[str]:
     dev = project()["optional-dependencies"]["dev"]
-    return [str(ROOT), *(each for each in dev if Requirement(each).name in TEST_PACKAGES)]
+    return [f"{ROOT}[gateway]", *(each for each in dev if Requirement(each).name in TEST_PACKAGES)]
 
 
 def output_of(*command: str | Path, **variables: str) -> str:
