@@ -11,6 +11,7 @@ from raftq.sim.checks.replicated_log import (
     LeaderCompleteness,
     LogAgreement,
     MembershipRules,
+    SnapshotMembers,
     ViolationError,
 )
 
@@ -239,6 +240,19 @@ def test_configurations_follow_one_another():
         changed(three, four, before_index=10)
     with pytest.raises(ViolationError, match="majorities may not overlap"):
         changed(three, other)
+
+
+def test_a_snapshot_has_the_configuration_of_its_index():
+    first, second, third = Membership((1, 2, 3)), Membership((1, 2, 3), (4,)), Membership((1, 2, 4), retired=3)
+    checker = SnapshotMembers()
+    checker.committed(G, 5, second)
+    checker.committed(G, 9, third)
+    for index, membership in (4, first), (5, second), (8, second), (9, third), (20, third):
+        checker.stored("n1", G, index, membership)
+    with pytest.raises(ViolationError, match="the entry at 9 committed"):
+        checker.stored("n1", G, 20, second)
+    with pytest.raises(ViolationError, match="the entry at 5 committed"):
+        checker.stored("n1", G, 8, third)
 
 
 # --- Ledger ----------------------------------------------------------------------------------------

@@ -267,6 +267,30 @@ class MembershipRules:
             )
 
 
+class SnapshotMembers:
+    """A snapshot has the last configuration that was committed at or before its index.
+
+    Compaction deletes the entries, so a replica with any other counts the wrong voters from then on.
+    """
+
+    def __init__(self) -> None:
+        self._changes: dict[GroupId, dict[Index, Membership]] = {}
+
+    def committed(self, group: GroupId, index: Index, membership: Membership) -> None:
+        """The committed entry at `index` has this configuration."""
+        self._changes.setdefault(group, {})[index] = membership
+
+    def stored(self, node: str, group: GroupId, index: Index, membership: Membership) -> None:
+        """The node's newest snapshot is at `index`, and has this configuration."""
+        changes = self._changes.get(group, {})
+        changed_at = max((each for each in changes if each <= index), default=None)
+        if changed_at is not None and changes[changed_at] != membership:
+            raise ViolationError(
+                f"group {group}: {node} has a snapshot at index {index} with {membership}, "
+                f"but the entry at {changed_at} committed {changes[changed_at]}"
+            )
+
+
 class _ClockShift(NamedTuple):
     """How far a node's wall clock has been set from true time, and since when."""
 

@@ -20,6 +20,7 @@ from raftq.log.host import Group
 from raftq.log.machine import Meta
 from raftq.log.raft import Entry, Message, Ready, Role, Write
 from raftq.log.raft.entry import COMMANDS, MEMBERSHIP, commands
+from raftq.log.raft.membership import decode as decode_membership
 from raftq.log.raft.messages import AppendReply, SnapshotReply, TimeoutNow, VoteReply, VoteRequest
 from raftq.log.storage.group_log import Condition
 from raftq.sim.checks.partition_locations import PartitionLocations
@@ -35,6 +36,7 @@ from raftq.sim.checks.replicated_log import (
     LogAgreement,
     LogTimeRules,
     MembershipRules,
+    SnapshotMembers,
     ViolationError,
 )
 from raftq.sim.checks.stored_messages import KeptRules
@@ -54,6 +56,7 @@ class ReplicaMonitor:
         self.durability = Durability()
         self.quorum = CommitQuorum()
         self.members = MembershipRules()
+        self.snapshot_members = SnapshotMembers()
         self.log_time = LogTimeRules()
         self.early_responses = EarlyResponses()
         self.locations = PartitionLocations()
@@ -111,6 +114,8 @@ class ReplicaMonitor:
             node, raft = _replica_name(group), group.raft
             self.early_responses.nothing_is_owed()
             self.kept.observe(group)
+            snapshot = group.log.snapshot
+            self.snapshot_members.stored(node, group.group, snapshot.index, snapshot.membership)
             self.amnesia.ready(node, group, ready)
             if ready.write is not None:
                 self._wrote(node, group, ready.write)
@@ -159,6 +164,8 @@ class ReplicaMonitor:
                 self._first_applied(group, entry, replies)
 
     def _first_applied(self, group: Group, entry: Entry, replies: Sequence[object]) -> None:
+        if entry.kind == MEMBERSHIP:
+            self.snapshot_members.committed(group.group, entry.index, decode_membership(commands(entry)[0].header))
         memberships = self.redundancy.memberships
         if entry.kind == MEMBERSHIP or group.group not in memberships:
             memberships[group.group] = group.raft.membership_at(entry.index)
