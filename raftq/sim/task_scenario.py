@@ -15,7 +15,7 @@ every third seed encrypts its queues. A seed draws three of these episodes:
 - Aimed crashes: A long job is aborted just after its worker has crashed. Then all workers crash just after a flow has
   begun.
 - Overrun: A job exceeds a time limit that an operator has given its queue, while another with its key waits.
-- Gap: Everything stands still for 14 hours or three days.
+- Gap: Everything stands still for 14 hours or three days. A call with a dedup id is repeated afterwards.
 - Restore: The cluster is lost after a backup, and new jobs take the positions of lost ones.
 
 A seed in which no job has succeeded fails. Not covered are handler processes, soft time limits, batches, priorities,
@@ -301,6 +301,8 @@ class TaskRun:
 
     async def gap(self) -> None:
         """Workers end in the middle of their work, and everything stands still for hours or days."""
+        before = self._users.draw_call("once", self._version())
+        await self._process.spawn(self._users.enqueue(before))
         await self._work(2)
         await self._aim()
         await together(map(self._end_worker, self._operations.hosts))
@@ -309,6 +311,8 @@ class TaskRun:
         await self._operations.stand_still(self._choose.choice(_GAPS_SECONDS))
         self._process.resume()
         self._operations.start_workers()
+        after = self._users.draw_call("once", self._version())
+        self._begin(self._users.enqueue(replace(after, values=before.values)))
         await self._work(3)
 
     async def restore(self) -> None:

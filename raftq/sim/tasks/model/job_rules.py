@@ -48,6 +48,8 @@ _OVERLAP_SECONDS: Final = 4
 
 _EXPIRING_SECONDS: Final = 2
 """A queue notices an expiry within this time."""
+_LOOKING_SECONDS: Final = 1
+"""A worker that starts has not looked at the dead letters for up to this long."""
 
 
 def check_views(history: History, verdict: Verdict) -> None:
@@ -193,9 +195,19 @@ def _check_on_failure(history: History, verdict: Verdict, look: Look) -> None:
     # The job may be retried before any worker that knows its task has seen the dead letter.
     may_be_unknown = task_history.has_waited_out(history, call, look.ended)
     is_retried = task_history.is_retried(history, call, call.began, math.inf)
+    is_retried_at_once = task_history.is_retried(history, call, look.ended, look.ended + _LOOKING_SECONDS)
+    earliest_death = call.began
+    if look.reason == "expired" and call.declared.expires is not None:
+        earliest_death = task_history.first_due(history, call) + call.declared.expires
+    has_had_worker = any(
+        worker.service == call.declared.service
+        and min(worker.ended, look.ended) - max(worker.began, earliest_death) >= _LOOKING_SECONDS
+        for worker in history.workers
+    )
+    has_vanished = (may_be_unknown and is_retried) or (is_retried_at_once and not has_had_worker)
     is_told = (
         any(alarm.token in tokens and alarm.job_id == look.job_id for alarm in history.alarms)
-        or verdict.allows(Allowance.VANISHED_LETTER_HAS_NO_ON_FAILURE, may_be_unknown and is_retried)
+        or verdict.allows(Allowance.VANISHED_LETTER_HAS_NO_ON_FAILURE, has_vanished)
         or verdict.allows(Allowance.ABORTED_JOB_IS_DEAD, task_history.is_asked_to_stop(history, call, look.ended))
     )
     verdict.require("a death has its on_failure", is_told, call, look)
