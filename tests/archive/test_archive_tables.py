@@ -145,6 +145,8 @@ def test_a_queue_skips_other_groups_and_the_time_outside_its_life(tmp_path, open
         assert len(set(opened)) <= 3 < len(intervals(store, 1)) - 5
 
 
+# The gap also warns if the workload has put a duplicate or a removal in it.
+@pytest.mark.filterwarnings("ignore:.*rows may be duplicates, cancelled or erased")
 @pytest.mark.parametrize("table", TABLES)
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"altered")])
 def test_a_damaged_interval_fails_or_is_a_row(saved, tmp_path, table, damage):
