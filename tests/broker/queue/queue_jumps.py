@@ -10,6 +10,7 @@ from raftq.base.filters import encode_filter
 from raftq.base.jumps import FIRST_FLOOR, LAST_FLOOR, NO_JUMPS, floor_at
 from raftq.broker.queue import commands
 from raftq.broker.queue.administration import jumping, tick
+from raftq.broker.queue.administration.sweeps import TURN_US
 from raftq.broker.queue.commands import SESSIONLESS, subscription_commands
 from raftq.broker.queue.commands.offset_commands import encode_cancel
 from raftq.broker.queue.commands.recovery_commands import at_floor, encode_jump
@@ -289,6 +290,10 @@ class InterruptedRun(JumpingTwins):
     def step(self):
         MovingTwins.step(self)
         _match_stored(self.copy)
+
+    def finish_steps(self):
+        self.clock.now += TURN_US  # Other work may wait behind a redrive whose caller has gone.
+        super().finish_steps()
 
     sweep = MovingTwins.sweep
 

@@ -122,7 +122,6 @@ def test_a_deletion_that_cannot_be_undone_is_not_refused(world):
     apply = subscription_copies._subscription_commands
 
     async def scenario(client):
-        await client.create_queue("q", partitions=2)
         await client.subscribe("q", "billing")
         stuck = (await client.describe_queue("q")).partitions[1].group
 
@@ -138,4 +137,5 @@ def test_a_deletion_that_cannot_be_undone_is_not_refused(world):
         await client.unsubscribe("q", "billing")
         assert await names(client) == {"default"}
 
+    world.carry_out(lambda client: client.create_queue("q", partitions=2))
     world.carry_out(scenario, timeout=0.5)

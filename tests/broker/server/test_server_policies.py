@@ -184,7 +184,7 @@ def test_a_running_consumer_follows_the_timeout_and_a_pause(world):
             await send(client, 1)
             message = await anext(consumer)
             await asyncio.sleep(10)
-            assert 0 < await deadline_in(client) <= 3
+            assert 0 < await deadline_in(client) <= 3.1  # The node's clock may be ahead.
             await message.ack()
             await client.update_subscription("q", "billing", visibility_timeout=300)
             await send(client, 50)

@@ -45,6 +45,7 @@ class Declared:
     """The connections that have a channel for it."""
     drains: bool = False
     """Whether its messages expire at once, by their own TTL."""
+    is_redeclared: bool = False
 
     @property
     def arguments(self):
@@ -205,8 +206,10 @@ class Comparison:
             self.both(connection, "close")
         with Connection(self.rabbitmq_url) as connection:
             channel = connection.default_channel
-            ended = [queue.name for queue in (*self.ended, *(each for each in self.queues if each.is_exclusive))]
-            until(lambda: not any(exists(channel, name) for name in ended), every=0.2)
+            deleted = [*self.ended, *(each for each in self.queues if each.is_exclusive)]
+            until(lambda: not any(exists(channel, queue.name) for queue in deleted), every=0.2)
+            # Temporary queues: a declaration makes an auto-delete queue wait a day for its next consumer.
+            ended = [queue.name for queue in deleted if queue.is_exclusive or not queue.is_redeclared]
             permanent = [queue.name for queue in self.queues if queue.is_permanent]
             check_leftovers(client, self.rabbitmq_url, permanent=permanent, ended=ended, stored_prefix=stored_prefix)
             for queue in self.queues:
@@ -282,6 +285,7 @@ class Comparison:
         # Redeclaring: with the same options, because raftq accepts some changes.
         queue = self.pick()
         self.both(self.anyone(), "declare", queue.name, **queue.options)
+        queue.is_redeclared = True
 
     def bind(self, method="queue_bind"):
         # Several queues that dead-letter one message do so in no particular order.
