@@ -85,6 +85,7 @@ def test_gaps_before_the_snapshot_cost_their_own_messages_and_new_replicas_get_t
         world.start()
         for name in "n2", "n3":
             ask(world, name)
+        world.until(lambda: 1 in world.nodes["n1"].host.groups)
         world.until(lambda: len(world.group("n1", 1).raft.membership.voters) == 3, 30)
         world.run(3)
         world.until(lambda: world.digests_agree(1))
