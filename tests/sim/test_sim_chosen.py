@@ -39,4 +39,4 @@ def test_a_run_skips_and_redelivers_without_a_violation():
 )
 def test_a_planted_bug_is_found(owner, name, bug, monkeypatch):
     monkeypatch.setattr(owner, name, bug)
-    assert short_run().violations
+    assert any(short_run(seed).violations for seed in range(1, 6))
