@@ -22,6 +22,8 @@ SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 20
 STEP = 6
 """Seconds between rounds. Every duration ends about halfway between two, so no twin is on its edge."""
 SHORT, MEDIUM, LONG = 3, 9, 3_600
+BACKOFF = {"backoff": 2, "max_backoff": 2}
+"""With any jitter it ends between two rounds, both after a nack and after a timeout."""
 SKEW = {"b": 7_200 * SECOND, "c": -600 * SECOND}
 OPTIONS = {
     "delivery_limit": (2, 3),
@@ -154,7 +156,7 @@ def test_a_queue_that_keeps_moving_stays_equal_to_its_twin(seed):
                 dead = f"{twin.name}-dead"
                 await client.create_queue(dead, clusters=["a"], encrypted=options["encrypted"])
                 own = options | {"dead_letter_queue": options["dead_letter_queue"] and dead}
-                await client.create_queue(twin.name, clusters=["a"], audit_retention=0, **own)
+                await client.create_queue(twin.name, clusters=["a"], audit_retention=0, **BACKOFF, **own)
                 await client.subscribe(twin.name, "second")
             begun = loop.time()
             for turn in range(1, 6):
