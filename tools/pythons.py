@@ -16,7 +16,7 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).resolve().parents[1]
 NEWEST = "newest"
 LOOPS = ("asyncio", "uvloop")
-RUN_SECONDS = 900
+RUN_SECONDS = 1800
 
 TEST_PACKAGES = {
     "cryptography",
