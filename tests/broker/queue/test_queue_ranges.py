@@ -173,3 +173,11 @@ def test_two_sets_are_compared_by_the_block(seed):
     spans = [range(start, one.equal_until(other, start)) for start in range(6_010)]
     assert not any(number in span for span in spans for number in differences)
     assert max(map(len, spans)) > 100
+
+
+def test_an_empty_range_at_the_end_needs_no_mark():
+    sizes = MessageBytes()
+    assert sizes.between(0, 0) == 0
+    sizes.extend([10], [1_000])
+    sizes.forget_below(10)
+    assert (sizes.between(10, 10), sizes.position(10)) == (0, 1_000)

@@ -163,6 +163,8 @@ class MessageBytes:
 
     def position(self, offset: int) -> int:
         """Return the total size of the messages before `offset`, interpolated between two marks."""
+        if offset == self.end_offset:  # No mark may be left.
+            return self.end_position
         at = bisect_right(self._offsets, offset) - 1
         assert at >= self._forgotten, "an offset that was forgotten"
         base = self._offsets[at]
@@ -176,8 +178,7 @@ class MessageBytes:
 
     def between(self, start: int, stop: int) -> int:
         """Bytes of the messages in [start, stop)."""
-        end = self.end_position if stop == self.end_offset else self.position(stop)
-        return end - self.position(start)
+        return self.position(stop) - self.position(start)
 
     def empty_within(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
         """The parts of [start, stop) between two successive marks that have no bytes."""
