@@ -25,6 +25,7 @@ from raftq.sim.checks.copied_queue import CopyExpectations, FilterExpectations, 
 from raftq.sim.checks.feature_coverage import MOVE, SCALING
 from raftq.sim.checks.partition_locations import PartitionLocations
 from raftq.sim.checks.partition_model import LASTING, PartitionModel, ends_messages
+from raftq.sim.checks.redelivery_model import SKIPPED
 from raftq.sim.checks.replicated_log import ViolationError
 
 JOBS, DONE, DEAD = QUEUES = ("inbox", "outbox", "dead")
@@ -357,7 +358,8 @@ class _MessageOutcomes:
         if model.delay_of(offset) > _DISTANT_US:
             self.not_due.add(record)
         removal = model.removed.get(offset)
-        if removal is not None and removal.at < self._window.first:
+        is_spared = offset in subscription.redriven  # A dead letter outlasts its removal, and may be delivered again.
+        if removal is not None and removal.at < self._window.first and not is_spared:
             self.removed.add(record)
         elif removal is not None and removal.at <= self._window.last:
             self.removed_from_end[record] = removal.end
@@ -372,7 +374,9 @@ class _MessageOutcomes:
             self.dead.add(record)
         may_be_settled = ended == "settled" and ended_at <= self._window.last
         may_be_gone = offset < model.trimmed or model.may_end_unsettled(subscription, offset)
-        if not (is_transient or may_be_settled or may_be_gone):
+        # A restore ends the delivery, and so carries out a skip that waits for that.
+        awaits_skip = subscription.marks.get(offset) == SKIPPED
+        if not (is_transient or may_be_settled or may_be_gone or awaits_skip):
             self.owed.add(record)
         if model.config.priorities > 1:
             self._add_by_priority(record, model, was_delivered=message is not None)

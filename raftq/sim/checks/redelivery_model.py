@@ -22,7 +22,7 @@ from raftq.broker.queue.state.partition import Partition
 from raftq.sim.checks.partition_model import NEVER_HAD, MessageState, PartitionKey, PartitionModel, SubscriptionModel
 from raftq.sim.checks.replicated_log import ViolationError
 
-_SKIPPED: Final = "skipped"
+SKIPPED: Final = "skipped"
 _REPEATED: Final = "repeated"
 
 EndDelivery = Callable[[PartitionModel, SubscriptionModel, int], object]
@@ -103,7 +103,7 @@ def apply_chosen(
         if problem := _problem(partition, subscription, command, offset, outcome):
             raise ViolationError(f"{command} has the outcome {outcome!r} for offset {offset}, {problem}")
         if outcome == "after_delivery":
-            subscription.marks[offset] = _SKIPPED if isinstance(command, Skip) else _REPEATED
+            subscription.marks[offset] = SKIPPED if isinstance(command, Skip) else _REPEATED
         elif outcome in CHANGES:
             message = subscription.messages.get(offset)
             if message is not None and message.is_unacked:  # Its delivery has timed out.
@@ -181,7 +181,7 @@ def end_mark(partition: PartitionModel, subscription: SubscriptionModel, offset:
     if mark is None:
         return
     subscription.settled -= subscription.messages[offset].ended == "settled"
-    if mark == _SKIPPED:
+    if mark == SKIPPED:
         _skip(subscription, offset, now)
     else:
         _renew(partition, subscription, offset)

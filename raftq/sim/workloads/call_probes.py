@@ -52,6 +52,7 @@ class HealthSampler:
         self._slow_until: dict[str, float] = {}
         self._stalled: dict[str, int] = {}
         self._starts: dict[str, int] = {}
+        self._servers: dict[str, object] = {}
         self._undeferred_at = 0.0
 
     def sample(self) -> ClusterSituation:
@@ -96,7 +97,10 @@ class HealthSampler:
         self._stalled[node] = machine.disk.stalled_us
         if stall or cluster.fabric.is_slow:
             self._slow_until[node] = now + stall / MICROS + MEMORY_SECONDS
-        if self._starts.get(node, machine.starts) != machine.starts:
+        # After a failed sync, a node starts again within its process.
+        has_reopened = server is not None and server is not self._servers.get(node) and not server.host.links.is_open
+        self._servers[node] = server
+        if has_reopened or self._starts.get(node, machine.starts) != machine.starts:
             # It waits for absent members, which might know that its directory is an old copy.
             self._slow_until[node] = max(self._slow_until.get(node, 0), now + STRAGGLER_SECONDS)
         self._starts[node] = machine.starts
