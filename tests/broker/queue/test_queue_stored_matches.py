@@ -117,6 +117,23 @@ def test_only_the_counted_matches_must_fit_the_limit_and_their_room_stays_free()
     assert world.partition().messages == 10
 
 
+@pytest.mark.parametrize("overflow", ["drop_oldest", "dead_letter"])
+@pytest.mark.parametrize("limit", ["max_messages", "max_bytes"])
+def test_a_send_evicts_nothing_that_a_joining_subscription_would_take_back(overflow, limit):
+    probe = log_world(max_bytes=1_000_000)
+    send(probe, "a" * 10)
+    full = {"max_messages": 10, "max_bytes": probe.partition().message_bytes}
+    world = log_world(overflow=overflow, **{limit: full[limit]})
+    send(world, "a" * 10)
+    assert isinstance(subscribe(world, "s", A, start="earliest"), Busy)
+    early = send(world, "bbb")
+    catch_up(world, "s")
+    assert partition_of(world).has_room(0, 0)
+    assert isinstance(early, Busy)
+    assert send(world, "bbb").base_offset == 10
+    assert drain(world, "s") == list(range(3, 10))
+
+
 @pytest.mark.parametrize("wanted", [((3, 3),), ((3, 5), (5, 6)), ((1, 4),), ((8, 10),)])
 def test_malformed_ranges_are_refused(wanted):
     with pytest.raises(InvalidArgument, match="must ascend"):

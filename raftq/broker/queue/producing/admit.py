@@ -772,7 +772,8 @@ def _full(count: int, partition: Partition, tail: _PartitionTail | None, size: i
 def _may_displace_new_subscription(count: int, partition: Partition, tail: _PartitionTail | None, size: int) -> bool:
     """Whether the batch may take capacity that a new subscription's backlog needs.
 
-    Ticks add that backlog whatever the limits, so its capacity must stay free.
+    Ticks add that backlog whatever the limits, so its capacity must stay free. An eviction frees none for certain,
+    because the new subscription takes back what becomes a dead letter or stays in a log.
     """
     joining = [each for each in partition.subscriptions.values() if each.is_joining]
     starts = [max(each.start, each.seek.target) if each.seek else each.start for each in joining]
@@ -790,10 +791,11 @@ def _may_displace_new_subscription(count: int, partition: Partition, tail: _Part
         message_bytes = sum(each.room_bytes for each in matchings)
         if not messages or partition.has_room(messages + count, message_bytes + size):
             return False
+    may_evict = partition.config.overflow != REJECT
     # The rough bound costs less, and is enough unless the queue is nearly full.
     for bound in Partition.may_count_again, capacity_to_join:
         messages, message_bytes = bound(partition, start)
-        if not messages or partition.has_room(messages + count, message_bytes + size):
+        if not (messages or may_evict) or partition.has_room(messages + count, message_bytes + size):
             return False
     return True
 
