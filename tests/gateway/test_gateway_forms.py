@@ -70,9 +70,14 @@ def site(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def browser():
+def page():
     with chromium_page() as page:
-        yield page.context.browser
+        yield page
+
+
+@pytest.fixture(scope="module")
+def plain_page(page):
+    return page.context.browser.new_context(java_script_enabled=False).new_page()
 
 
 class Tab:
@@ -147,23 +152,28 @@ class Tab:
 
 
 @contextmanager
-def new_tab(browser, site, **options):
-    with closing(browser.new_context(**options)) as context:
-        context.add_cookies(
-            [{"name": "raftq_session", "value": f"supplied.{site.token}", "url": f"{site.endpoint}/ui/"}]
-        )
-        yield Tab(context.new_page(), Subject(site))
+def new_tab(page, site):
+    """A logged-in tab in a page that tests share, because Chromium takes seconds to open a window."""
+    page.context.add_cookies(
+        [{"name": "raftq_session", "value": f"supplied.{site.token}", "url": f"{site.endpoint}/ui/"}]
+    )
+    try:
+        yield Tab(page, Subject(site))
+    finally:
+        page.unroute_all(behavior="ignoreErrors")
+        page.goto("about:blank")
+        page.context.clear_cookies()
 
 
 @pytest.fixture
-def tab(browser, site):
-    with new_tab(browser, site) as tab:
+def tab(page, site):
+    with new_tab(page, site) as tab:
         yield tab
 
 
 @pytest.fixture
-def plain_tab(browser, site):
-    with new_tab(browser, site, java_script_enabled=False) as tab:
+def plain_tab(plain_page, site):
+    with new_tab(plain_page, site) as tab:
         yield tab
 
 
@@ -438,9 +448,9 @@ def test_a_large_body_is_sent_or_comes_back(tab):
 
 
 @pytest.mark.cluster
-def test_without_a_quorum_a_form_comes_back_and_works_later(tmp_path, browser, monkeypatch):
+def test_without_a_quorum_a_form_comes_back_and_works_later(tmp_path, plain_page, monkeypatch):
     typed_in = [route for route, form in FORMS.items() if form.typed and route != "/ui/account"]
-    with proxied_site(tmp_path, nodes=3) as site, new_tab(browser, site, java_script_enabled=False) as first:
+    with proxied_site(tmp_path, nodes=3) as site, new_tab(plain_page, site) as first:
         subjects = {build: Subject(site) for build in {FORMS[route].build for route in typed_in}}
         for build, subject in subjects.items():
             build(subject)
