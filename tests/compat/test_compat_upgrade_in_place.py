@@ -117,6 +117,7 @@ def installed(request, release, tmp_path):
 
 
 @pytest.mark.parametrize("shared", [False, True])
+@pytest.mark.soak_cases("upgrade-False", "rollback-True", "later-False", "removal-True")
 def test_an_application_is_told_why_its_embedded_node_stays_down(installed, shared):
     with installed.running("-c", HOLDER.format(shared=shared)) as holder:
         installed.wait_for("the node", lambda: "running" in installed.log())

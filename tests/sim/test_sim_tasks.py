@@ -38,6 +38,7 @@ pytestmark = pytest.mark.simulation
 
 
 @pytest.mark.parametrize("seed", [1, 3, 12])
+@pytest.mark.campaign("seed")
 def test_a_seed_is_clean(seed):
     result = run_tasks(seed)
     assert result.violations == ()
