@@ -14,6 +14,7 @@ from raftq.past.lives import history
 
 
 @pytest.mark.cluster
+@pytest.mark.soak
 def test_a_short_play_leaves_an_archive_and_the_truth(tmp_path):
     recording = tmp_path / "recording"
     asyncio.run(play("wikimedia", recording, scale=0.04))

@@ -22,6 +22,7 @@ def test_every_feature_of_the_clients_runs():
     [(0, None), (2, FEATURES["send encrypted"].audit), (2, FEATURES["receive encrypted"].audit)],
     ids=["by its own count", "not encrypted", "not settled"],
 )
+@pytest.mark.soak
 def test_a_feature_that_does_less_fails_the_run(monkeypatch, claimed, audit):
     async def nothing(_client, _trial):
         return claimed

@@ -185,6 +185,7 @@ class SlowDisks(Processes):
 
 
 @pytest.mark.cluster
+@pytest.mark.soak
 def test_the_guide_on_a_disk_that_is_too_slow_for_its_latency(tmp_path):
     steps = re.findall(r"^ +raftq (bench load .*)", GUIDE.read_text(), re.MULTILINE)
     peak, highest = map(shlex.split, steps)

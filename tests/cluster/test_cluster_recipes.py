@@ -69,6 +69,7 @@ def assert_clean(workstation):
 
 @pytest.mark.cluster
 @needs_programs
+@pytest.mark.soak
 def test_three_machines_serve_the_shop_before_and_after_a_disaster(site):
     follow(site, "deploy.md#on-three-machines")
     workstation = site["workstation"]

@@ -63,6 +63,7 @@ def test_a_released_node_refuses_a_newer_queue_option_and_still_carries_a_load(r
             assert command.wait(WAIT_SECONDS) == 0
 
 
+@pytest.mark.soak
 def test_a_cluster_of_0_8_0_upgrades_with_a_stop_and_then_refuses_a_peer_of_that_release(tree_of, tmp_path):
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:

@@ -171,6 +171,7 @@ def waiting_jobs(client):
     return {message.body: message.failures for message in client.receive("jobs", max_messages=10, wait=5)}
 
 
+@pytest.mark.campaign("installed")
 def test_a_worker_that_needs_a_process_stops_and_fails_no_job(installed):
     with worker_of(installed, "--processes", 1, "--max-tasks", 1) as (worker, client):
         installed.switch()
@@ -230,6 +231,7 @@ def has_started(worker):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="finds the worker processes in /proc")
+@pytest.mark.campaign("installed")
 def test_a_gateway_that_needs_a_worker_process_stops(installed):
     pytest.importorskip("uvicorn", reason="needs the extra gateway")
 

@@ -47,6 +47,7 @@ def start_site(stack, env):
     return Site(listener)
 
 
+@pytest.mark.soak
 def test_exports_finish_although_a_worker_and_a_node_are_killed(tmp_path):
     nodes = Processes(3, data=tmp_path)
     with ExitStack() as stack:

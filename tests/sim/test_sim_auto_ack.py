@@ -33,6 +33,7 @@ def test_every_message_is_yielded_once(seed):
     assert run_plan(seed, PLAN).violations == ()
 
 
+@pytest.mark.soak
 def test_an_ack_that_starts_over_is_found(monkeypatch):
     ack = Settling.ack
 

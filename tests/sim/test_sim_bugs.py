@@ -65,6 +65,7 @@ def assert_is_found(name, bug):
 @pytest.mark.end_to_end("answered-before-commit")
 @pytest.mark.soak_cases(
     "churn-fails-backup",
+    "churn-stalls-standby",
     "copy-shares-dead-letters",
     "letter-returns-to-all",
     "loss-reads-as-gap",

@@ -64,6 +64,7 @@ def test_a_mirror_that_deletes_what_it_should_keep_is_found(monkeypatch):
     assert_is_found("only copy deleted", CopyRun.rollback)
 
 
+@pytest.mark.soak
 def test_a_mirror_that_accepts_no_proof_is_found(monkeypatch):
     monkeypatch.setattr(PrimaryHistory, "continues", lambda *_: False)
     assert_is_found("needless stop", CopyRun.stopped_mirror, first_seed=3)
@@ -74,11 +75,13 @@ def test_a_mirror_that_stops_without_a_reason_is_found(monkeypatch):
     assert_is_found("silent stop")
 
 
+@pytest.mark.soak
 def test_a_mirror_that_follows_no_deletion_is_found(monkeypatch):
     monkeypatch.setattr(StandbyQueues, "_delete", do_nothing)
     assert_is_found("standby outlives queue", CopyRun.restart)
 
 
+@pytest.mark.soak
 def test_a_mirror_that_never_recovers_from_a_full_disk_is_found(monkeypatch):
     call = ClusterRequests.call
 
@@ -157,6 +160,7 @@ def test_the_dead_letter_of_a_resent_message_is_found(monkeypatch):
     assert_is_found("resent twice", CopyRun.failback, first_seed=4)
 
 
+@pytest.mark.soak
 def test_a_mirror_that_needs_the_primarys_uptime_is_found(monkeypatch):
     monkeypatch.setattr(MirrorRun, "_has_marks", lambda _: False)
     assert_is_found(("needless stop", "standby outlives queue"), CopyRun.stopped_mirror, first_seed=24)

@@ -82,6 +82,7 @@ def test_filtered_ranges_that_pile_up_are_found(monkeypatch):
 
 
 @pytest.mark.parametrize("action", ON_A_COPY)
+@pytest.mark.campaign("action")
 def test_a_copy_keeps_its_filters(action):
     result = short_run(action, ClusterSetup(has_users=True))
     assert result.violations == ()
@@ -90,6 +91,7 @@ def test_a_copy_keeps_its_filters(action):
 
 
 @pytest.mark.parametrize(("wants_all", "violation"), [(True, "has delivered the unwanted"), (False, "lacks")])
+@pytest.mark.soak
 def test_a_copy_that_filters_wrongly_is_found(monkeypatch, wants_all, violation):
     """Only the check of a copy writes this body, so no queue model sees it."""
     masks_of = filtering.masks_of

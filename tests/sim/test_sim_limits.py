@@ -61,6 +61,7 @@ def test_each_rule_finds_its_bug(monkeypatch, violation):
     assert is_found(violation)
 
 
+@pytest.mark.soak
 def test_a_policy_that_the_state_machine_ignores_is_found(monkeypatch):
     monkeypatch.setattr(Partition, "limits_for", lambda partition, _subscription: partition.limits)
     assert is_found("during a pause|default has .* in flight|default had .* deliveries in")

@@ -21,7 +21,6 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 MODEL_SOURCE = "".join(path.read_text() for path in Path(model.__file__).parent.glob("*.py"))
 BUGS = RELEASED_BUGS | INVENTED_BUGS
 BUGS_IN_CI = (
-    "an argument moves to another parameter",
     "a superseded attempt runs on",
     "on_failure is not sent",
     "an expired job has no on_failure",

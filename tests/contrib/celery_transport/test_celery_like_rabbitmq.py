@@ -67,6 +67,7 @@ def test_every_feature_and_pool_of_the_table_is_compared():
 @pytest.mark.campaign("seed")
 @pytest.mark.parametrize("seed", range(4))
 @on_pools(default=["prefork"])
+@pytest.mark.soak
 def test_random_steps_with_two_workers(rabbitmq_url, tmp_path_factory, pool, seed):
     steps = [step for steps in FEATURES.values() for step in steps if step not in WITHOUT_REFERENCE.get(pool, ())]
     at_any_pace(partial(compare, rabbitmq_url, tmp_path_factory, steps, seed, pool))
