@@ -269,3 +269,5 @@ QUEUE_EXPIRY: Final = Rule(10, "a queue's expires_after")
 """The metadata records when a queue was last used, and deletes it once it has been unused for that long."""
 OWN_TTL_ARRIVALS: Final = Rule(10, "recording when a message with its own ttl has arrived")
 """A native queue records the arrivals that a switch to SQS semantics could not derive from expiry times."""
+RESERVED_ROOM: Final = Rule(10, "reserving room for a joining subscription")
+"""Another subscription, a redrive or a redelivery cannot take the part of the size limits that its backlog needs."""

@@ -113,6 +113,46 @@ def test_only_its_matches_must_fit_the_limit(world):
     world.carry_out(scenario)
 
 
+FURTHER_BACKLOGS = {
+    "subscribe": lambda client: client.subscribe("q", "t", filter={"id": [1, 2, 4, 5, 7, 8]}, start="earliest"),
+    "subscribe to all": lambda client: client.subscribe("q", "t", start=50),
+    "redrive": lambda client: client.redrive("q"),
+    "redeliver": lambda client: client.redeliver("q", [(0, offset) for offset in (1, 2, 4, 5, 7, 8)]),
+    "seek": lambda client: client.seek("q", "default", to=50, partition=0),
+}
+
+
+@pytest.mark.parametrize("call", FURTHER_BACKLOGS.values(), ids=FURTHER_BACKLOGS)
+@pytest.mark.parametrize("limit", [25, 27])
+def test_a_further_backlog_must_fit_beside_that_of_a_joining_subscription(world, call, limit):
+    """The subscription takes 20 messages, and each call adds 6 or 7 others."""
+
+    async def scenario(client):
+        await client.create_queue("q", retain="log", partitions=1, max_messages=limit)
+        for first in range(0, 60, 20):
+            await send(client, range(first, first + 20))
+            for message in await client.receive("q", max_messages=20):
+                if message.offset in (1, 2, 4, 5, 7, 8):
+                    await client.nack(message, reject=True)
+                else:
+                    await client.ack(message)
+        with matching_stalled(commands=0) as stall:
+            subscribing = asyncio.create_task(client.subscribe("q", "s", filter=PAID, start="earliest"))
+            await until_async(lambda: stall.has_stalled)
+            calling = asyncio.create_task(call(client))
+            await asyncio.sleep(1)
+        await subscribing
+        if limit == 25:
+            with pytest.raises(QueueFull):
+                await calling
+            assert sorted((await client.describe_queue("q")).subscriptions) == ["default", "s"]
+        else:
+            await calling
+        assert await drain(client) == [*range(0, 60, 3)]
+
+    world.carry_out(scenario)
+
+
 def test_a_new_leader_goes_on_although_the_caller_has_gone(world):
     async def begin(client):
         await client.create_queue("q", retain="log", partitions=1)

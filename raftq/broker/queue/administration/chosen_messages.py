@@ -305,7 +305,7 @@ def redeliver(state: QueueGroupState, _: Meta, command: Redeliver) -> Result[Cho
         }
         again = sorted(offset for offset, outcome in outcomes.items() if outcome == "redelivered")
         uncounted = [part for each in again for part in partition.backlog.finished_elsewhere(None, each, each + 1)]
-        if full := too_full(partition, *partition.backlog.measure(uncounted)):
+        if full := too_full(state, partition, *partition.backlog.measure(uncounted)):
             return full
         if partition.config.is_sqs_fifo and not CHANGES.isdisjoint(outcomes.values()):
             # There, a message is otherwise delivered beside later ones of its key that are in flight.

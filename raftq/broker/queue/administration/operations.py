@@ -66,7 +66,7 @@ from raftq.broker.queue.state import operation_progress
 from raftq.broker.queue.state.dead_letters import DeadSpan
 from raftq.broker.queue.state.dedup import DedupIndex
 from raftq.broker.queue.state.group import DELETED_QUEUES, QueueGroupState
-from raftq.broker.queue.state.join_capacity import capacity_to_accept
+from raftq.broker.queue.state.join_capacity import capacity_to_accept, may_displace_backlog, room_is_reserved
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.transit import GONE
@@ -322,7 +322,7 @@ def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[
                 "when the backlog has drained"
             )
         )
-    full = too_full(partition, *partition.would_count(start))
+    full = too_full(state, partition, *partition.would_count(start))
     if full is not None:
         return Applied(full)
     state.touch(partition)
@@ -332,14 +332,14 @@ def subscribe(state: QueueGroupState, meta: Meta, command: Subscribe) -> Result[
 
 def _too_full_to_join(
     state: QueueGroupState, partition: Partition, start: int, matches: MatchCount | None
-) -> QueueFull | None:
+) -> QueueFull | Busy | None:
     if not partition.config.is_bounded:
         return None
     if matches is not None:
-        return too_full(partition, *matching.capacity(partition, start, matches))
+        return too_full(state, partition, *matching.capacity(partition, start, matches))
     if state.has(levels.SCATTERED_JOINS):
-        return too_full(partition, *capacity_to_accept(partition, start))
-    return too_full(partition, *partition.may_count_again(start))
+        return too_full(state, partition, *capacity_to_accept(partition, start))
+    return too_full(state, partition, *partition.may_count_again(start))
 
 
 def _can_join_in_steps(state: QueueGroupState, partition: Partition) -> bool:
@@ -586,7 +586,7 @@ def redrive(state: QueueGroupState, _: Meta, command: Redrive) -> Result[Redrive
     reply = Redriven(sum(stop - start for start, stop in ranges), ranges)
     if command.dry_run or not chosen:
         return Applied(reply)
-    full = too_full(partition, *room_needed(partition, subscription, chosen))
+    full = too_full(state, partition, *room_needed(partition, subscription, chosen))
     if full is not None:
         return Applied(full)
     state.touch(partition)
@@ -613,12 +613,16 @@ def revive_dead(state: QueueGroupState, partition: Partition, subscription: Subs
         partition.revive(subscription, revived)
 
 
-def too_full(partition: Partition, more: int, more_bytes: int) -> QueueFull | None:
+def too_full(state: QueueGroupState, partition: Partition, more: int, more_bytes: int) -> QueueFull | Busy | None:
     """The error if making this many uncounted messages ready would exceed the limits."""
-    if more and not partition.has_room(more, more_bytes):
+    if not more or not partition.config.is_bounded:
+        return None
+    if not partition.has_room(more, more_bytes):
         return QueueFull(
             f"queue {partition.queue}, partition {partition.number} has no room for {more} messages "
             "that would become ready again; take fewer at a time or begin later, consume, or raise "
             "the limit"
         )
+    if state.has(levels.RESERVED_ROOM) and may_displace_backlog(partition, more, more_bytes):
+        return room_is_reserved(partition)
     return None

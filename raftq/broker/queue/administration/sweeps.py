@@ -170,7 +170,7 @@ class _SweepRunner:
 
     def _fits(self, messages: int, message_bytes: int) -> bool:
         progress = self._progress
-        full = operations.too_full(self._partition, messages, message_bytes)
+        full = operations.too_full(self._state, self._partition, messages, message_bytes)
         if full is not None:
             before = sum(progress.counts.values())
             progress.stage = DONE

@@ -97,13 +97,13 @@ from raftq.broker.queue.producing.largest_backlog import cause_of_refusal
 from raftq.broker.queue.producing.publish import check_batch, message_sizes
 from raftq.broker.queue.replies import Published, no_partition
 from raftq.broker.queue.state.group import QueueGroupState
-from raftq.broker.queue.state.join_capacity import capacity_to_join
+from raftq.broker.queue.state.join_capacity import may_displace_backlog, room_is_reserved
 from raftq.broker.queue.state.key_versions import KeyVersions
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.producers import SEQUENCE_MAX, AssignedBatch, not_a_retry, out_of_order, possibly_evicted
 from raftq.broker.queue.state.subscription import Subscription
 from raftq.broker.queue.state.transit import COPYING
-from raftq.errors import RETRY_SOON_SECONDS, Busy, Conflict, InvalidArgument, QueueFull, RaftqError
+from raftq.errors import Busy, Conflict, InvalidArgument, QueueFull, RaftqError
 from raftq.log.machine import Admitted, DuplicateOf, Later, Verdict
 
 _GAP_BYTES: Final = 8
@@ -533,11 +533,7 @@ class QueueAdmission:
         self, count: int, partition: Partition, tail: _PartitionTail | None, size: int
     ) -> Verdict | None:
         if _may_displace_new_subscription(count, partition, tail, size):
-            return Busy(
-                f"queue {partition.queue}, partition {partition.number} may need its room for the "
-                "backlog of a new subscription; retry",
-                retry_after=RETRY_SOON_SECONDS,
-            )
+            return room_is_reserved(partition)
         full = _full(count, partition, tail, size)
         if full is None or partition.config.overflow == REJECT:
             return full
@@ -770,34 +766,10 @@ def _full(count: int, partition: Partition, tail: _PartitionTail | None, size: i
 
 
 def _may_displace_new_subscription(count: int, partition: Partition, tail: _PartitionTail | None, size: int) -> bool:
-    """Whether the batch may take capacity that a new subscription's backlog needs.
-
-    Ticks add that backlog whatever the limits, so its capacity must stay free. An eviction frees none for certain,
-    because the new subscription takes back what becomes a dead letter or stays in a log.
-    """
-    joining = [each for each in partition.subscriptions.values() if each.is_joining]
-    starts = [max(each.start, each.seek.target) if each.seek else each.start for each in joining]
-    if not starts:
-        return False
-    start = max(min(starts), partition.bounds.earliest)
-    if start >= partition.next_offset:
-        return False
     if tail is not None:
         count += tail.messages - tail.unwanted
         size += tail.message_bytes
-    matchings = [each.matching for each in partition.subscriptions.values() if each.is_joining and each.matching]
-    if len(matchings) == len(starts):  # All have filters, which may want only a few of the messages.
-        messages = sum(each.room_messages for each in matchings)
-        message_bytes = sum(each.room_bytes for each in matchings)
-        if not messages or partition.has_room(messages + count, message_bytes + size):
-            return False
-    may_evict = partition.config.overflow != REJECT
-    # The rough bound costs less, and is enough unless the queue is nearly full.
-    for bound in Partition.may_count_again, capacity_to_join:
-        messages, message_bytes = bound(partition, start)
-        if not (messages or may_evict) or partition.has_room(messages + count, message_bytes + size):
-            return False
-    return True
+    return may_displace_backlog(partition, count, size)
 
 
 def _over(count: int, partition: Partition, messages: int, message_bytes: int, size: int) -> QueueFull | None:

@@ -9,8 +9,10 @@ command.
 from itertools import chain, islice
 from typing import Final
 
+from raftq.broker.queue.config import REJECT
 from raftq.broker.queue.state.partition import Partition
 from raftq.broker.queue.state.subscription import Subscription
+from raftq.errors import RETRY_SOON_SECONDS, Busy
 
 _MEASURED_SPANS: Final = 2_000
 """The most offset ranges that are looked at one by one for a quick bound."""
@@ -29,6 +31,42 @@ def capacity_to_accept(partition: Partition, start: int) -> tuple[int, int]:
     if partition.has_room(*quick):
         return quick
     return _bound(partition, start, _MEASURED_BEFORE_REFUSAL)
+
+
+def may_displace_backlog(partition: Partition, count: int, size: int) -> bool:
+    """Whether this many more messages and bytes may take capacity that a joining subscription needs.
+
+    Ticks add its backlog whatever the limits, so that capacity must stay free. An eviction frees none for certain,
+    because the subscription takes back what becomes a dead letter or stays in a log.
+    """
+    joining = [each for each in partition.subscriptions.values() if each.is_joining]
+    if not joining:
+        return False
+    starts = [max(each.start, each.seek.target) if each.seek else each.start for each in joining]
+    start = max(min(starts), partition.bounds.earliest)
+    if start >= partition.next_offset:
+        return False
+    matchings = [each.matching for each in joining if each.matching]
+    if len(matchings) == len(joining):  # All have filters, which may want only a few of the messages.
+        messages = sum(each.room_messages for each in matchings)
+        message_bytes = sum(each.room_bytes for each in matchings)
+        if not messages or partition.has_room(messages + count, message_bytes + size):
+            return False
+    may_evict = partition.config.overflow != REJECT
+    # The rough bound costs less, and is enough unless the queue is nearly full.
+    for bound in Partition.may_count_again, capacity_to_join:
+        messages, message_bytes = bound(partition, start)
+        if not (messages or may_evict) or partition.has_room(messages + count, message_bytes + size):
+            return False
+    return True
+
+
+def room_is_reserved(partition: Partition) -> Busy:
+    return Busy(
+        f"queue {partition.queue}, partition {partition.number} may need its room for the "
+        "backlog of a new subscription; retry",
+        retry_after=RETRY_SOON_SECONDS,
+    )
 
 
 def _bound(partition: Partition, start: int, most: int) -> tuple[int, int]:

@@ -23,6 +23,7 @@ from raftq.broker.metadata import Queue
 from raftq.broker.queue.administration.seeking import SeekCounter
 from raftq.broker.queue.commands.core import UNCOUNTED, MatchCount
 from raftq.broker.queue.commands.subscription_commands import OrderSeek, Seek, encode_order_seek, encode_seek
+from raftq.broker.queue.state.join_capacity import may_displace_backlog, room_is_reserved
 from raftq.broker.queue.state.operation_progress import SeekCounts, SeekOrder
 from raftq.broker.queue.state.partition import Partition as PartitionState
 from raftq.broker.server.routing.dispatcher import check_partitions, serves
@@ -299,6 +300,10 @@ async def _count(call: ServerCall, fields: ops.SurveySeek, number: int, counter:
             counter.count_in_flight(partition, subscription)
             is_first = False
         if counter.cursor >= counter.stop:
-            return counter.fits(partition)
+            fits = counter.fits(partition)
+            adds = counter.messages > 0
+            if fits and adds and may_displace_backlog(partition, counter.messages, counter.message_bytes):
+                raise room_is_reserved(partition)
+            return fits
         counter.step(partition, subscription)
         await asyncio.sleep(0)  # A scattered backlog would otherwise stall the node.
