@@ -14,7 +14,7 @@ from functools import cache
 import pytest
 import typer.main
 import typer.testing
-from support import clean_start, collecting, default_run, scenarios, seeds, spark_workers, timings
+from support import clean_start, collecting, default_run, further_cases, scenarios, seeds, spark_workers, timings
 from support.affected.plugin import AffectedOnly
 
 from raftq.base.env.loop import loop_factory
@@ -90,8 +90,9 @@ def pytest_collection_modifyitems(config, items):
         if "s3_endpoint" in item.fixturenames:  # The server takes 15 s to start.
             item.add_marker(pytest.mark.together("s3"))
     times = timings.load()
+    further = mark_further_cases(config, items, times)
     left_out = outside_quick(config, items) | outside_half(config, items)
-    left_out |= outside_scenarios(config, items) | outside_default(config, items, times)
+    left_out |= outside_scenarios(config, items, further) | outside_default(config, items, times)
     deselect(config, items, left_out)
     workers = getattr(config, "workerinput", {}).get("workercount", 1)
     assign_workers(items, times, workers)
@@ -134,10 +135,10 @@ def outside_half(config, items):
     return {item for item in items if item.path.parent.name != "env" and zlib.crc32(item.name.encode()) % 2 != half}
 
 
-def outside_scenarios(config, items):
+def outside_scenarios(config, items, further):
     if not config.getoption("scenarios"):
         return set()
-    return set(items) - scenarios.among(items)
+    return set(items) - scenarios.among(items) - further
 
 
 def outside_sample(config, items):
@@ -177,6 +178,13 @@ def mark_soak_cases(items):
             item.add_marker(pytest.mark.soak)
 
 
+def mark_further_cases(config, items, times):
+    further = further_cases.among(items, times) if further_cases.applies(config) else set()
+    for item in further:
+        item.add_marker(pytest.mark.soak)
+    return further
+
+
 def mark_spark(item):
     if "spark" in item.fixturenames:
         item.add_marker(pytest.mark.spark)
@@ -211,7 +219,7 @@ def assign_workers(items, times, workers):
 def pytest_terminal_summary(terminalreporter, config):
     run = config.getoption("run")
     if run == "all":
-        terminalreporter.write_line("tools/soak --tests runs the long campaigns.")
+        terminalreporter.write_line("tools/soak --tests runs the long campaigns, and the further cases of slow tests.")
     elif default_run.applies(config):
         passed = terminalreporter.getreports("passed")
         if slow := default_run.slow_without_a_time(passed, timings.load()):

@@ -70,7 +70,7 @@ def run_pytest(folder, *options):
         ("--quick", "cheap new[1] cases[a]"),
         ("--default -n 1", "cheap new[1] scenario cases[a]"),
         ("--quick tests/test_a.py", "cheap costly served new[1]"),
-        ("--all", "cheap costly served cluster new[1] scenario cases[a] cases[b] waits"),
+        ("--all", "cheap costly served cluster new[1] scenario cases[a] waits"),
     ],
     ids=["quick", "default", "paths", "all"],
 )
@@ -124,6 +124,31 @@ def test_long(seeds): pass
         "pools[True-solo]",
         "long[seeds0]",
     ]
+
+
+@pytest.mark.parametrize(
+    ("options", "passed"),
+    [
+        ("--all", "0 1 3 4 5"),
+        ("-m soak --scenarios", "2 6"),
+        ("--all tests/test_a.py", "0 1 2 3 4 5 6"),
+        ("--all --seed-offset 1", "0 1 2 3 4 5 6"),
+    ],
+    ids=["ci", "release check", "paths", "seeds"],
+)
+def test_costly_cases_beyond_the_budget_of_their_test_wait_for_the_release_check(tmp_path, options, passed):
+    """Case 3 is cheap, 4 is new, and 5 is in the default run."""
+    sample = """
+import pytest
+
+@pytest.mark.end_to_end("5")
+@pytest.mark.parametrize("number", range(7))
+def test_cases(number): pass
+"""
+    times = {f"[{number}]": [1, 1.5] for number in (0, 1, 2, 5, 6)} | {"[3]": [0.05, 0.1]}
+    write_project(tmp_path, {"test_a.py": sample}, {"test_a.py": {"test_cases": times}})
+    output = run_pytest(tmp_path, "-rp", *options.split())
+    assert re.findall(r"PASSED .*::test_cases\[(\d)", output) == passed.split()
 
 
 def test_the_page_on_releasing_lists_the_steps_of_the_release_check():

@@ -28,7 +28,6 @@ HOSTS = {
 
 
 @pytest.mark.parametrize("kind", HOSTS)
-@pytest.mark.campaign("kind")
 def test_nodes_clients_and_gateways_reach_each_other(tmp_path, kind):
     change, addresses = HOSTS[kind]
     (tmp_path / "hosts").write_text("".join(f"{each.strip('[]')} mq.test\n" for each in addresses))

@@ -234,7 +234,6 @@ def test_a_form_does_what_it_says_once_or_not_at_all(plain_tab, route):
 
 
 @pytest.mark.parametrize("route", OF_QUEUES)
-@pytest.mark.campaign("route")
 def test_a_stale_form_does_not_reach_a_recreated_queue(plain_tab, route):
     tab, subject, form = plain_tab, plain_tab.subject, FORMS[route]
     form.build(subject)
@@ -373,7 +372,6 @@ def test_a_double_click_sends_one_message(tab):
 
 
 @pytest.mark.parametrize("kind", ["native", "keyed", "deduplicating", "standard", "fifo"])
-@pytest.mark.campaign("kind")
 def test_simultaneous_submissions_to_two_gateways_send_one_message(plain_tab, kind):
     tab, subject, route = plain_tab, plain_tab.subject, f"{QUEUE}/send"
     subject.name += ".fifo" if kind == "fifo" else ""

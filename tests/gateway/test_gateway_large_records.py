@@ -52,7 +52,6 @@ def read_within_budget(site, path):
 
 
 @pytest.mark.parametrize("batch", BATCHES.values(), ids=BATCHES)
-@pytest.mark.campaign("batch")
 def test_large_jobs(site, batch):
     template = batch("NUMBER")
     for number in range(COUNT):

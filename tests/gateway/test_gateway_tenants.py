@@ -342,8 +342,7 @@ def act_on_the_shop(world, ids, generator):
     world.run("dead", "redrive", "default")
 
 
-@pytest.mark.campaign("seed")
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))])
 def test_one_application_reaches_nothing_of_another(seed, tmp_path, caplog, monkeypatch):
     caplog.set_level(logging.INFO)
     generator = random.Random(seed)

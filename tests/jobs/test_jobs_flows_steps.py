@@ -205,7 +205,6 @@ def interrupt_at(monkeypatch, site, point):
 
 @pytest.mark.parametrize("outage", [0, WINDOW * 0.6])
 @pytest.mark.parametrize("fault", ["kill", "stop", "freeze"])
-@pytest.mark.campaign("fault")
 def test_a_fault_at_each_write_of_a_step_repeats_no_call(fault, outage):
     deaths = []
     with simulated() as site:

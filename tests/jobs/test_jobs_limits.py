@@ -184,7 +184,6 @@ class Discarding(io.TextIOBase):
 
 
 @pytest.mark.parametrize("options", [[], ["--json"], ["--state", "succeeded", "--json"]], ids=str)
-@pytest.mark.campaign("options")
 def test_a_list_without_a_limit_does_not_keep_its_messages(cluster, client, prefix, options):
     queue, count = f"{prefix}default", 200
     client.create_queue(queue, partitions=1, compression="zstd")

@@ -27,13 +27,11 @@ async def outages_and_a_failover(driver):
 PLAN = SimPlan(nodes=3, groups=2, seconds=5, operations=20, scenario=outages_and_a_failover)
 
 
-@pytest.mark.campaign("seed")
-@pytest.mark.parametrize("seed", range(1, 12))
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 12))])
 def test_every_message_is_yielded_once(seed):
     assert run_plan(seed, PLAN).violations == ()
 
 
-@pytest.mark.soak
 def test_an_ack_that_starts_over_is_found(monkeypatch):
     ack = Settling.ack
 

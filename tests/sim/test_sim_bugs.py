@@ -63,15 +63,6 @@ def assert_is_found(name, bug):
     "name", [pytest.param(name, marks=pytest.mark.soak if name in SAME_CHECKER_AS else ()) for name in KNOWN_BUGS]
 )
 @pytest.mark.end_to_end("answered-before-commit")
-@pytest.mark.soak_cases(
-    "churn-fails-backup",
-    "churn-stalls-standby",
-    "copy-shares-dead-letters",
-    "letter-returns-to-all",
-    "loss-reads-as-gap",
-    "receive-recreates-unfiltered",
-    "stored-match-missed",
-)
 def test_a_planted_bug_is_found(name):
     assert_is_found(name, KNOWN_BUGS[name])
 

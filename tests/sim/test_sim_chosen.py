@@ -37,7 +37,6 @@ def test_a_run_skips_and_redelivers_without_a_violation():
         (DeliveryMarks, "with_skipped", lambda marks, _: marks),
     ],
 )
-@pytest.mark.soak_cases("DeliveryMarks-with_skipped-<lambda>")
 def test_a_planted_bug_is_found(owner, name, bug, monkeypatch):
     monkeypatch.setattr(owner, name, bug)
     assert any(short_run(seed).violations for seed in range(1, 6))

@@ -82,7 +82,6 @@ def test_filtered_ranges_that_pile_up_are_found(monkeypatch):
 
 
 @pytest.mark.parametrize("action", ON_A_COPY)
-@pytest.mark.campaign("action")
 def test_a_copy_keeps_its_filters(action):
     result = short_run(action, ClusterSetup(has_users=True))
     assert result.violations == ()

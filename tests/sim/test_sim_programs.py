@@ -21,8 +21,7 @@ SEEDS_MAX = 60
 pytestmark = pytest.mark.simulation
 
 
-@pytest.mark.campaign("seed")
-@pytest.mark.parametrize("seed", range(1, 61))
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 61))])
 def test_a_seed_is_clean(seed):
     result = run_programs(seed)
     assert result.violations == ()

@@ -8,7 +8,6 @@ pytestmark = pytest.mark.simulation
 
 
 @pytest.mark.parametrize(("nodes", "kind"), [(1, "remove"), (3, "drain")])
-@pytest.mark.campaign("kind")
 def test_the_members_change_while_nodes_crash(nodes, kind):
     for seed in range(1, 20):  # A seed may draw no crash.
         result = simulate(seed, nodes=nodes, kinds=[kind], faults=1, seconds=10, operations=100)

@@ -21,6 +21,7 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 MODEL_SOURCE = "".join(path.read_text() for path in Path(model.__file__).parent.glob("*.py"))
 BUGS = RELEASED_BUGS | INVENTED_BUGS
 BUGS_IN_CI = (
+    "an argument moves to another parameter",
     "a superseded attempt runs on",
     "on_failure is not sent",
     "an expired job has no on_failure",
@@ -37,7 +38,6 @@ pytestmark = pytest.mark.simulation
 
 
 @pytest.mark.parametrize("seed", [1, 3, 12])
-@pytest.mark.campaign("seed")
 def test_a_seed_is_clean(seed):
     result = run_tasks(seed)
     assert result.violations == ()

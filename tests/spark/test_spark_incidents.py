@@ -209,7 +209,6 @@ def test_a_new_task_that_takes_every_slot(findings_of):
     ("option", "value"),
     [("delivery_rate", 2), ("max_in_flight", 2), ("delivery_rate_per_key", 2), ("max_in_flight_per_key", 2)],
 )
-@pytest.mark.campaign("option")
 def test_campaigns_that_wait_for_a_limit_are_one_finding(findings_of, option, value):
     def play(site):
         site.queue("jobs", **{option: value})

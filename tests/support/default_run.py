@@ -18,10 +18,13 @@ NOT_QUICK = NEVER_CHEAP | {"simulation"}
 """The markers of the tests that `--quick` leaves out of the default run."""
 
 
+def is_whole_suite(config):
+    return all(timings.FILE.is_relative_to(Path(each).resolve()) for each in config.args)
+
+
 def applies(config):
     """Paths that are narrower than the whole suite take the place of the rule."""
-    is_whole = all(timings.FILE.is_relative_to(Path(each).resolve()) for each in config.args)
-    return is_whole and config.getoption("run") in ("quick", "default")
+    return is_whole_suite(config) and config.getoption("run") in ("quick", "default")
 
 
 def includes(item, times):
@@ -33,12 +36,12 @@ def includes(item, times):
         return True
     if not NEVER_CHEAP.isdisjoint(marks):
         return False
-    if not _is_within(times.get(timings.key_of_test(item)), CHEAP_TEST):
+    if not is_within(times.get(timings.key_of_test(item)), CHEAP_TEST):
         return False
-    return all(_is_within(times.get(key), CHEAP_FIXTURE) for key in timings.shared_fixtures(item))
+    return all(is_within(times.get(key), CHEAP_FIXTURE) for key in timings.shared_fixtures(item))
 
 
-def _is_within(took, limit):
+def is_within(took, limit):
     return took is None or (took.cpu <= limit.cpu and took.wall <= limit.wall)
 
 

@@ -115,7 +115,6 @@ BUGS = {
 @pytest.mark.parametrize(
     "name", [name if index < 2 else pytest.param(name, marks=pytest.mark.soak) for index, name in enumerate(BUGS)]
 )
-@pytest.mark.soak_cases("a new queue ignores keys")
 def test_a_planted_bug_is_found(name, judged, monkeypatch):
     rule, patches = BUGS[name]
     for owner, attribute, replacement in patches:
