@@ -3,6 +3,7 @@
 Every test keeps a case in CI. The release check runs all the further cases, as do named paths and `--changed`.
 """
 
+import re
 from collections import Counter
 
 from support import default_run, timings
@@ -10,8 +11,11 @@ from support import default_run, timings
 BUDGET_SECONDS = 2
 """A case is a further one if the test's earlier costly cases have taken this long."""
 
-WHOLE_FOLDERS = frozenset(("architecture", "compat", "docs", "guarantees"))
-"""Each of their cases is a check of the tree, a released format, an example of the manual or a promise."""
+WHOLE_FOLDERS = re.compile(r"architecture|compat|docs|guarantees")
+"""Each of their cases is a check of the tree, a released format, an example of the manual or a promise.
+
+As separate strings, `--changed` would take them for folders that every test reads.
+"""
 
 
 def applies(config):
@@ -24,7 +28,7 @@ def among(items, times):
     further = set()
     for item in items:
         took = times.get(timings.key_of_test(item))
-        is_exempt = took is None or item.path.parent.name in WHOLE_FOLDERS or item.get_closest_marker("soak")
+        is_exempt = WHOLE_FOLDERS.fullmatch(item.path.parent.name) or item.get_closest_marker("soak")
         if is_exempt or default_run.is_within(took, default_run.CHEAP_TEST):
             continue
         test = item.nodeid.partition("[")[0]
