@@ -64,7 +64,7 @@ def may_displace_backlog(partition: Partition, count: int, size: int) -> bool:
 def room_is_reserved(partition: Partition) -> Busy:
     return Busy(
         f"queue {partition.queue}, partition {partition.number} may need its room for the "
-        "backlog of a new subscription; retry",
+        "backlog of a subscription that is new or seeking; retry",
         retry_after=RETRY_SOON_SECONDS,
     )
 
