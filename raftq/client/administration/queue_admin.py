@@ -710,7 +710,8 @@ class Administration(ChosenMessages):
             QueueNotEmpty: `force` is false, and unfinished messages would be skipped.
             QueueFull: The messages to repeat do not fit `max_messages` or `max_bytes`.
             OffsetOutOfRange: The partition does not retain that offset.
-            InvalidArgument: An argument is invalid, the subscription is missing, or the queue is no log.
+            InvalidArgument: An argument is invalid, the subscription is missing, or the queue is no log. With the
+                `outcome` "unknown", the reply was lost, and another seek has followed this one.
             UnsupportedVersion: The cluster is below feature level 10.
             QueueNotFound: The queue does not exist.
             NoQuorum: One of the queue's groups is down.

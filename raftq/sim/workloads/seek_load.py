@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftq.base.ids import DEFAULT_SUBSCRIPTION
-from raftq.errors import UnsupportedVersion
+from raftq.errors import InvalidArgument, UnsupportedVersion
 from raftq.sim.checks.feature_coverage import SEEKS
 from raftq.sim.checks.replicated_log import ViolationError
 from raftq.sim.deployment.sim_cluster import SimCluster
@@ -104,8 +104,14 @@ class SeekLoad(SideLoad):
         number = self._choose.randrange(_PARTITIONS)
         model = self._cluster.monitor.locations.partitions_of(self._queue_id)[number]
         position = f"{number}/{self._choose.randint(0, model.next_offset)}"
-        with suppress(UnsupportedVersion):
+        try:
             await self._seek(self._choose.choice(("earliest", "latest", "3s", "10s", position)))
+        except UnsupportedVersion:
+            return
+        except InvalidArgument as error:
+            # Its reply was lost, and another seek came before its retry.
+            if error.outcome != "unknown":
+                raise
 
     async def _seek(self, to: str) -> None:
         self._calls += 1
