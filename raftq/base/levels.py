@@ -271,3 +271,5 @@ OWN_TTL_ARRIVALS: Final = Rule(10, "recording when a message with its own ttl ha
 """A native queue records the arrivals that a switch to SQS semantics could not derive from expiry times."""
 RESERVED_ROOM: Final = Rule(10, "reserving room for a joining subscription")
 """Another subscription, a redrive or a redelivery cannot take the part of the size limits that its backlog needs."""
+WAITING_PARTITIONS: Final = Rule(10, "receiving past a partition that must wait")
+"""A partition that is joining, or at the limit in flight, does not keep a receive from the group's other partitions."""

@@ -241,6 +241,27 @@ def test_the_limits_refuse_and_lose_nothing(monkeypatch):
     assert len(offsets(*client.take(100).ranges)) == 18
 
 
+@pytest.mark.parametrize("fair", [False, True])
+def test_a_partition_that_must_wait_holds_up_no_other(monkeypatch, fair):
+    monkeypatch.setattr(checked_sources, "MAX_IN_FLIGHT_MESSAGES", 3)
+    for level in 9, 10:
+        world = CheckedQueue(partitions=2, configure=False)
+        world.apply(encode_activate_level(level))
+        world.configure(fair=fair)
+        world.publish(10, partition=0, keys=[b"%d" % key for key in range(10)])
+        client = Client(world)
+        assert client.take(3).partition == 0
+        world.publish(1, partition=1)
+        assert client.take(1).partition == 1
+        world.publish(1, partition=1)
+        received = client.receive(1)
+        if level == 9:
+            assert isinstance(received, Busy)
+        else:
+            assert [each.partition for each in received] == [1]
+            assert isinstance(client.receive(1), Busy)
+
+
 class Backlog:
     """A state machine with messages of one kind, without the checks of `CheckedQueue`."""
 

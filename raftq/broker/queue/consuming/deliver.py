@@ -11,6 +11,8 @@ Rules:
    If nothing is left, it runs again.
 3. A request that gets nothing stores no reply, so it can wait and be proposed again with its number.
 4. If a receive gets its first delivery from partition n, the next starts at n + 1, so none starves.
+5. A partition that has ready messages but must wait (`source_for`) is passed over. Otherwise the rotation would stay
+   at it, and starve the others.
 
 `raftq.broker.queue.prediction` foresees which messages the simplest request takes, with the same rotation, byte limit
 and deadline.
@@ -229,6 +231,8 @@ def _pick(
                 state, turn, meta.log_time, effects, wanted=(messages, message_bytes), first=first
             )
         if not held:
+            if first and state.has(levels.WAITING_PARTITIONS):
+                continue  # Rule 5. The byte budget never stops a first message.
             # A scan sorts new messages into per-key FIFOs, and may not have reached the deliverable ones.
             if subscription.deliverable and not pending_scan(subscription):
                 break  # The next message exceeds the remaining byte budget.
