@@ -52,13 +52,13 @@ def expire(connect, node, prefix, monkeypatch):
             return {name.removeprefix(prefix) for name in found if name.startswith(prefix)}
 
     def expire():
-        connect().connect()
+        sweeper = connect().default_channel
         for _ in range(2):  # The round that deletes the first has ended before the second is gone.
             with connect() as gone:
                 declare(gone, "abandoned", expires=60)
             ahead = 7 * 86_400 * next(weeks)
             monkeypatch.setattr(last_release, "time", SimpleNamespace(time=lambda ahead=ahead: time.time() + ahead))
-            until(lambda: "abandoned" not in names())
+            until(lambda: "abandoned" not in sweeper._tables().leases)  # A deletion ends with that.
         return names() - {"kombu.topology"}
 
     return expire
