@@ -122,7 +122,7 @@ class QueueNotEmpty(RaftqError):
 
 
 class QueueFull(RaftqError):
-    """The queue is full and its overflow policy is reject; consume messages, or raise the limit."""
+    """The messages do not fit the queue's size limits; consume messages, or raise the limit."""
 
     code = 13
     retriable = True
@@ -233,7 +233,7 @@ class ConnectionFailed(RaftqError, ConnectionError):
 
 
 class Busy(RaftqError):
-    """Too many requests are in progress; slow down and retry after `retry_after` seconds."""
+    """Other requests or changes are in progress; slow down and retry after `retry_after` seconds."""
 
     code = 33
     retriable = True

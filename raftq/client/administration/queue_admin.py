@@ -618,6 +618,7 @@ class Administration(ChosenMessages):
         Raises:
             InvalidArgument: An argument is invalid, or the subscription exists and has never had this filter.
             AccessDenied: It had a filter and was deleted, and the user may only receive from it.
+            QueueFull: Its backlog does not fit `max_messages` or `max_bytes`.
             QueueNotFound: The queue does not exist.
             NoQuorum: The subscription is new, and one of the queue's groups is down.
         """
@@ -855,6 +856,7 @@ class Administration(ChosenMessages):
 
         Raises:
             InvalidArgument: An argument is invalid.
+            QueueFull: The rest of the dead letters do not fit `max_messages` or `max_bytes`.
             QueueNotFound: The queue does not exist.
         """
         chosen = None

@@ -1,6 +1,7 @@
 """A leader matches stored messages for a filtered subscription that starts before "latest"."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from support.kept_files import TUNING
@@ -12,7 +13,8 @@ from support.waiting import until_async
 from raftq.base.batch.returned import marker_for
 from raftq.base.queue_options import FILTERS_KEY
 from raftq.base.reserved_names import RETURNED_HEADER
-from raftq.broker.server.subscriptions import stored_matches
+from raftq.broker.queue.administration import seeking
+from raftq.broker.server.subscriptions import seek_operations, stored_matches
 from raftq.errors import InvalidArgument, QueueFull, QueueNotEmpty, UnsupportedVersion
 
 PAID = {"type": "paid"}
@@ -149,6 +151,36 @@ def test_a_further_backlog_must_fit_beside_that_of_a_joining_subscription(world,
         else:
             await calling
         assert await drain(client) == [*range(0, 60, 3)]
+
+    world.carry_out(scenario)
+
+
+def test_a_seek_is_not_refused_for_messages_that_a_joining_subscription_takes_meanwhile(world, monkeypatch):
+    """The seek has counted them as further messages, and now they count against the limit as well."""
+    monkeypatch.setattr(seeking, "_STEP_SPANS", 1)
+
+    async def scenario(client):
+        await client.create_queue("q", retain="log", partitions=1, max_messages=60)
+        await send(client, range(60))
+        await client.ack((await client.receive("q", max_messages=60))[::3])
+        joined = asyncio.Event()
+        steps = []
+        step = seeking.SeekCounter.step
+
+        def slow_step(counter, *state):
+            if len(steps) < 10 or joined.is_set():
+                steps.append(step(counter, *state))
+
+        with matching_stalled(commands=0) as stall:
+            subscribing = asyncio.create_task(client.subscribe("q", "s", filter=PAID, start="earliest"))
+            await until_async(lambda: stall.has_stalled)
+            monkeypatch.setattr(seeking.SeekCounter, "step", slow_step)
+            monkeypatch.setattr(seek_operations, "asyncio", SimpleNamespace(sleep=lambda _: asyncio.sleep(0.01)))
+            planning = asyncio.create_task(client.seek("q", "default", to="earliest", dry_run=True))
+            await until_async(lambda: len(steps) == 10)
+        await subscribing
+        joined.set()
+        assert (await planning).fits
 
     world.carry_out(scenario)
 

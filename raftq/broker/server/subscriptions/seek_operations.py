@@ -291,6 +291,7 @@ def _check_range(partition: PartitionState, name: str, to: int) -> None:
 async def _count(call: ServerCall, fields: ops.SurveySeek, number: int, counter: SeekCounter) -> bool:
     """Run the counter to its end, and return whether the seek fits the partition."""
     is_first = True
+    has_met_join = False
     while True:
         partition = open_partition(call.machine, fields["queue"], number)
         subscription = partition.subscriptions.get(fields["subscription"])
@@ -299,8 +300,11 @@ async def _count(call: ServerCall, fields: ops.SurveySeek, number: int, counter:
         if is_first:
             counter.count_in_flight(partition, subscription)
             is_first = False
+        has_met_join |= any(each.is_joining for each in partition.subscriptions.values())
         if counter.cursor >= counter.stop:
             fits = counter.fits(partition)
+            if has_met_join and not fits:  # What the other has taken meanwhile may be counted twice.
+                raise room_is_reserved(partition)
             adds = counter.messages > 0
             if fits and adds and may_displace_backlog(partition, counter.messages, counter.message_bytes):
                 raise room_is_reserved(partition)
