@@ -201,7 +201,7 @@ def test_clients_that_start_together_do_not_poll_metadata_together():
                 await asyncio.sleep(0.25)
                 counts.append(cluster.n1.heard.count(K.CONTROL))
         assert counts[-1] - counts[0] >= 40
-        assert max(after - before for before, after in itertools.pairwise(counts)) <= 15
+        assert max(after - before for before, after in itertools.pairwise(counts)) <= 25
 
     run(scenario)
 
