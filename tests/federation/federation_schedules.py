@@ -56,4 +56,7 @@ async def stored(client):
 
 
 async def until_phase(world, period, phase):
-    await asyncio.sleep((phase - now(world)) % period)
+    """Sleep by the cluster's clock, which drifts by seconds in a day."""
+    end = now(world) + (phase - now(world)) % period
+    await asyncio.sleep(0.99 * (end - now(world)))
+    await asyncio.sleep(end - now(world))
