@@ -85,6 +85,13 @@ def test_a_job_waits_unless_its_argument_keeps_its_parameter(create, old, new, r
     assert (job.status().state == "acked") == runs
 
 
+def test_the_check_finds_a_keyword_whose_parameter_has_become_positional_only(create):
+    create().task(name="task")(taking("a=0, b=0")).enqueue(b=1)
+    jobs = create()
+    jobs.task(name="task")(taking("a=0, b=0, /"))
+    assert "positional-only" in texts(jobs)
+
+
 def random_signature(draw):
     words = draw.sample("abcd", draw.randrange(1, 5))
     required = draw.randrange(len(words) + 1)
@@ -108,6 +115,7 @@ def random_function(draw, signature, note):
 
 def parameters_by_value(signature, args, kwargs):
     """Ask Python which parameter gets each value. Raises: TypeError."""
+    taking(signature)(*args, **kwargs)  # `bind` accepts some calls that Python refuses.
     bound = inspect.signature(taking(signature)).bind(*args, **kwargs).arguments
     rest = bound.pop("rest", ())
     return {value: name for name, value in bound.items()} | dict.fromkeys(rest, "rest")

@@ -200,6 +200,11 @@ def binding_error(
         bind(*[None] * positional, **dict.fromkeys(keywords))
     except TypeError as error:
         return start_of(str(error), 200)
+    kinds = {name: each.kind for name, each in signature.parameters.items()}
+    if Parameter.VAR_KEYWORD not in kinds.values():
+        for name in keywords:  # `bind` accepts such a keyword after an omitted default, but a call does not.
+            if kinds.get(name) is Parameter.POSITIONAL_ONLY:
+                return f"the positional-only argument {name!r} is passed as a keyword"
     return None
 
 
