@@ -297,6 +297,10 @@ def check_standings(machine, stats):
         assert at == stats.next_offset or not told[found.name]
         for state in ("ready", "in_flight", "delayed", "dead"):
             assert count[state] == getattr(found, state), state
+        subscription = machine._state.partitions[stats.queue, stats.partition].subscriptions[found.name]
+        if subscription.seek and subscription.filtered_from:  # See `Subscription.forget_settled`.
+            assert count["settled"] + count["discarded"] <= found.settled + found.discarded
+            continue
         assert count["settled"] <= found.settled
         assert count["discarded"] <= found.discarded
 

@@ -80,10 +80,12 @@ def test_folding_changes_nothing_that_clients_see(seed, monkeypatch):
         use_small_steps(monkeypatch)
         monkeypatch.setattr(per_key, "_LOOK_AHEAD", 3)
     twins = FoldedTwins(seed)
-    for step in range(250):
+    for step in range(1_000):
         twins.step()
         if step % 10 == 9:
             twins.check()
+            if step >= 249 and twins.folded:
+                break
     assert twins.folded or seed >= len(KINDS)
 
 

@@ -122,6 +122,8 @@ class PolicyRun(Run):
     def change_policy(self):
         twin = self.draw.choice(self.twins)
         name = self.draw.choice(list(CHOICES))
+        if name == "backoff" and self.world.config.is_sqs_fifo:
+            return  # Each range has its own jitter, so a filter's gaps change which message group is freed first.
         if self.draw.randrange(3):
             value = self.draw.choice(CHOICES[name])
             set_policy(self.world, twin.name, **{name: value})
