@@ -200,11 +200,11 @@ def binding_error(
         bind(*[None] * positional, **dict.fromkeys(keywords))
     except TypeError as error:
         return start_of(str(error), 200)
-    kinds = {name: each.kind for name, each in signature.parameters.items()}
-    if Parameter.VAR_KEYWORD not in kinds.values():
-        for name in keywords:  # `bind` accepts such a keyword after an omitted default, but a call does not.
-            if kinds.get(name) is Parameter.POSITIONAL_ONLY:
-                return f"the positional-only argument {name!r} is passed as a keyword"
+    parameters = signature.parameters
+    for name in keywords:  # `bind` accepts a positional-only one after an omitted default, but a call does not.
+        is_positional_only = name in parameters and parameters[name].kind is Parameter.POSITIONAL_ONLY
+        if is_positional_only and all(each.kind is not Parameter.VAR_KEYWORD for each in parameters.values()):
+            return f"the positional-only argument {name!r} is passed as a keyword"
     return None
 
 
