@@ -60,7 +60,9 @@ def test_a_campaign_meets_every_combination_several_times():
 
 
 def test_only_what_raftq_refuses_counts_as_refused():
-    refused = {CoveragePair("dedicated", "move")}
+    newer = [name for name, option in OPTIONS.items() if option.needs and not option.needs.at(LOWEST_LIVE_LEVEL)]
+    assert "implicit_limit" in newer
+    refused = {CoveragePair("dedicated", "move"), *(CoveragePair(name, UPGRADE) for name in newer)}
     others = {
         CoveragePair("dedicated", UPGRADE),
         CoveragePair("index_keys", UPGRADE),

@@ -99,6 +99,10 @@ def test_the_pause_begins_within_a_second_and_stops_growing_at_a_minute(world):
         ),
         ({"max_backoff": 5}, RETRY_CONFIG | {"max_backoff_us": 5_000_000}),
         ({"semantics": "sqs"}, {"semantics": "sqs", "delivery_limit": 0}),
+        (
+            {"semantics": "sqs", "implicit_limit": True},
+            {"semantics": "sqs", "delivery_limit": LIMIT, "implicit_limit": True},
+        ),
     ],
 )
 def test_a_new_queue_stores_what_it_does_not_name(world, options, expected):
