@@ -227,7 +227,8 @@ class DeclaredQueues:
             await self._client.delete_queue(found.name, force=not if_empty)
         await self._lifetimes.unlock(queue)
         self._forget(queue)
-        await self.topology.write("delete_queue", queue)
+        if await self.topology.unbind_deleted(queue):
+            await self._lifetimes.end_lease(queue)
         return ready
 
     def _forget(self, queue: str) -> None:

@@ -117,6 +117,9 @@ class LeasedLifetimes(Lifetimes):
             # Nothing expires on a full disk, and waiting for space would keep consumers from freeing it.
             await self._topology.write_unless_full("lease", queue, time.time() + expiry + _SPARE_SECONDS)
 
+    async def end_lease(self, queue: str) -> None:
+        await self._topology.write("lease", queue, None)
+
     async def note_get(self, queue: str) -> None:
         """Count a single get as a use, which the cluster does by itself after the rise."""
         if not await self._has_risen():

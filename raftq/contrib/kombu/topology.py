@@ -14,7 +14,7 @@ frees them.
 import asyncio
 import json
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -65,7 +65,7 @@ class RoutingTables:
                 self.leases.pop(queue, None)
             case ["lease", queue, until]:
                 self.leases[queue] = until
-            case ["delete_queue", queue]:
+            case ["delete_queue", queue]:  # As stored by releases up to 0.9.0.
                 self.leases.pop(queue, None)
                 for pairs in self.bindings.values():
                     pairs[:] = [pair for pair in pairs if pair[1] != queue]
@@ -182,16 +182,34 @@ class Topology:
                 await self._append("checkpoint", end, vars(self._tables))
                 await reader.commit()
                 bound = {queue for pairs in self._tables.bindings.values() for _, queue in pairs}
-                await finish_all(map(self._unbind_if_expired, filter(is_generated, bound)))
+                # The cluster knows no bindings, so those of each crashed process would stay for good.
+                generated = filter(is_generated, bound)
+                await finish_all(self._unbind_if_gone(each, self._tables, self._append) for each in generated)
         await self._append(*record)
 
-    async def _unbind_if_expired(self, queue: str) -> None:
-        """The cluster knows no bindings, so those of each crashed process would stay for good."""
+    async def unbind_deleted(self, queue: str) -> bool:
+        """Remove the bindings of a deleted queue, unless it has been declared again. Return whether it is gone."""
+        return await self._unbind_if_gone(queue, await self.read(), self.write)
+
+    async def _unbind_if_gone(self, queue: str, tables: RoutingTables, write: Callable[..., Awaitable[None]]) -> bool:
+        if await self._exists(queue):
+            return False
+        if not (bindings := tables.bindings_of(queue)):
+            return True
+        await finish_all(write("unbind", exchange, key, queue) for exchange, key in bindings)
+        if not await self._exists(queue):
+            return True
+        # Whoever has declared it meanwhile may have found its bindings in place, and recorded none.
+        await finish_all(write("bind", exchange, key, queue) for exchange, key in bindings)
+        return False
+
+    async def _exists(self, queue: str) -> bool:
         try:
             with suppress(AccessDenied):
                 await self._client.get_queue(self._stored_name(queue))
         except QueueNotFound:
-            await self._append("delete_queue", queue)
+            return False
+        return True
 
     async def is_disk_full(self) -> bool:
         """Whether a full disk refuses the log's records."""

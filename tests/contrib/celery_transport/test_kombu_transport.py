@@ -1,5 +1,6 @@
 """The transport through kombu's API. Connections share nothing but the node."""
 
+import asyncio
 import socket
 import time
 from datetime import UTC, datetime
@@ -256,6 +257,23 @@ def test_a_queue_that_was_not_deleted_keeps_its_dead_letter_exchange(connect, no
     queue.channel.Producer().publish("rejected", routing_key="q")
     queue.get().reject()
     assert until(lambda: drain(dead)) == ["rejected"]
+
+
+@pytest.mark.parametrize("key", ["old", "new"])
+@pytest.mark.parametrize("step", ["read", "_append"])
+def test_a_queue_that_is_declared_again_during_its_deletion_stays_bound(connect, monkeypatch, step, key):
+    deleted = declare(connect(), "q", Exchange("x"), "old")
+    original, other, declared = getattr(topology.Topology, step), connect(), []
+
+    async def after_a_declaration(self, *record):
+        monkeypatch.undo()
+        declared.append(await asyncio.to_thread(declare, other, "q", Exchange("x"), key))
+        return await original(self, *record)
+
+    monkeypatch.setattr(topology.Topology, step, after_a_declaration)
+    deleted.delete()
+    connect().Producer().publish("kept", exchange="x", routing_key=key)
+    assert drain(declared[0]) == ["kept"]
 
 
 def test_the_binding_of_a_deleted_queue_does_not_hide_the_alternate_exchange(connect, node, prefix):
