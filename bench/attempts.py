@@ -50,7 +50,7 @@ def empty_cluster() -> ArchiveRepository:
     store = MemoryStore()
     with import_module("support.server_world").ServerCluster("n1", groups=1) as world:
         helpers = import_module("support.archive_world")
-        helpers.work(world, 0, partitions=1)
+        helpers.work(world, 0, partitions=1, backoff=None)  # The generated retries come at once.
         helpers.archive(world, store)
     return ArchiveRepository(store)
 
@@ -117,9 +117,9 @@ class GeneratedLog:
         )
 
     async def extent(self) -> ReplayableRange:
-        """The end is not known before the last entry is made, so it is given as far away."""
         since = self._first_entries[0].log_time
-        return ReplayableRange(GROUP, (BEGINNING,), since=since, last=Index(1 << 62), until=since)
+        last = max(entry.index for entry in self._all_entries())
+        return ReplayableRange(GROUP, (BEGINNING,), since=since, last=last, until=since)
 
     async def entries(self, start: Start, _stop: int) -> AsyncIterator[Entry]:
         for entry in self._all_entries():

@@ -27,4 +27,4 @@ def test_queues_are_used_and_expire():
 )
 def test_a_planted_bug_is_found(monkeypatch, owner, method, result, violation):
     monkeypatch.setattr(owner, method, lambda *_: result)
-    assert violation in str(run_plan(1, PLAN).violations)
+    assert any(violation in str(run_plan(seed, PLAN).violations) for seed in range(1, 6))

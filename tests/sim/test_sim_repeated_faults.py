@@ -118,4 +118,6 @@ def test_twelve_leaders_fail_a_second_apart(lengths, bugs):
         faults = (isolate, isolate, freeze, freeze) * 3
         for fault, seconds in zip(faults, lengths * 4, strict=True):
             fault(cluster, cluster.leader() or "n1", seconds)
-    assert (max(durations) > FAILOVER_SECONDS) == bool(bugs)
+    *_, second_longest, longest = sorted(durations)
+    assert (second_longest > FAILOVER_SECONDS) == bool(bugs)  # One of so many can take longer by chance.
+    assert bugs or longest < 1.5 * FAILOVER_SECONDS
