@@ -48,10 +48,10 @@ def with_defaults(options: Mapping[str, Any], level: int) -> dict[str, Any]:
         if has_level:
             defaults["max_backoff"] = MAX_BACKOFF_SECONDS
     if "delivery_limit" not in options:
-        is_asked = options.get("implicit_limit")  # Any other limit would switch that off without a word.
-        if not is_asked and _spares_messages(options) and (is_sqs or not has_level):
+        names_implicit_limit = options.get("implicit_limit")  # Any limit but the default would switch it off.
+        if not names_implicit_limit and _spares_messages(options) and (is_sqs or not has_level):
             defaults["delivery_limit"] = None
-        elif is_asked or has_level:
+        elif names_implicit_limit or has_level:
             defaults["delivery_limit"] = DELIVERY_LIMIT
             defaults["implicit_limit"] = True
             if options.get("backoff"):

@@ -263,10 +263,12 @@ def test_a_queue_that_was_not_deleted_keeps_its_dead_letter_exchange(connect, no
 @pytest.mark.parametrize("step", ["read", "_append"])
 def test_a_queue_that_is_declared_again_during_its_deletion_stays_bound(connect, monkeypatch, step, key):
     deleted = declare(connect(), "q", Exchange("x"), "old")
-    original, other, declared = getattr(topology.Topology, step), connect(), []
+    original = getattr(topology.Topology, step)
+    other = connect()
+    declared = []
 
     async def after_a_declaration(self, *record):
-        monkeypatch.undo()
+        monkeypatch.setattr(topology.Topology, step, original)
         declared.append(await asyncio.to_thread(declare, other, "q", Exchange("x"), key))
         return await original(self, *record)
 
